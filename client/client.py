@@ -160,9 +160,13 @@ class Client:
             check_key(key)
         future: asyncio.Future[Ack] = self._loop.create_future()
         content = body if headers is None else with_headers(body, headers)
-        if tracing.spans is not None:
-            content = tracing.spans.send_until(future, session, with_headers(body, headers), self._limits.body_bytes_max)
-        queue = self._outbox.enqueue(session, content, sender, future, time_ns() // 1000, key)
+        if tracing.spans is None:
+            queue = self._outbox.enqueue(session, content, sender, future, time_ns() // 1000, key)
+        else:
+            with tracing.spans.sending_until(
+                future, session, with_headers(body, headers), self._limits.body_bytes_max
+            ) as traced:
+                queue = self._outbox.enqueue(session, traced, sender, future, time_ns() // 1000, key)
         if deadline_s is not None:
             self._watch(queue, future, deadline_s)
         return future
@@ -187,9 +191,13 @@ class Client:
             check_key(key)
         future: asyncio.Future[Ack] = self._loop.create_future()
         content = body if headers is None else with_headers(body, headers)
-        if tracing.spans is not None:
-            content = tracing.spans.send_until(future, session, with_headers(body, headers), self._limits.body_bytes_max)
-        queue = self._outbox.enqueue(session, content, sender, future, time_ns() // 1000, key, True)
+        if tracing.spans is None:
+            queue = self._outbox.enqueue(session, content, sender, future, time_ns() // 1000, key, True)
+        else:
+            with tracing.spans.sending_until(
+                future, session, with_headers(body, headers), self._limits.body_bytes_max
+            ) as traced:
+                queue = self._outbox.enqueue(session, traced, sender, future, time_ns() // 1000, key, True)
         if deadline_s is not None:
             self._watch(queue, future, deadline_s)
         return await future
@@ -220,8 +228,8 @@ class Client:
         if (spans := tracing.spans) is None:
             return await write(content)
         span, content = spans.begin_send("write", session, content, self._limits.body_bytes_max)
-        with spans.ending(span):
-            return await write(content)
+        ack: Ack = await spans.until(span, write(content))
+        return ack
 
     async def send_batch(
         self,

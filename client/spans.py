@@ -3,14 +3,16 @@
 1. The parent of a send's span is the current span. If there is no current span, the parent is taken from the message's headers.
 2. The parent of a handler's span is the span that sent its message, never a span that happens to be current in the worker.
 3. Tracing does not make a message too large: if the trace's headers do not fit, the message is sent without them.
+4. Attributes follow OpenTelemetry's conventions for messaging and for errors. A span's name never has a session's name, or a
+   method name that the actor's class lacks, so that the number of names is bounded.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Awaitable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from opentelemetry import trace
 from opentelemetry.context import Context
@@ -19,74 +21,202 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from trilogue.actors.protocol.errors import InvalidHeaders
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, content_of, pack_headers, unpack_headers
+from trilogue.actors.protocol.messages import Ack
+from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage, pack_call, unpack_call
+from trilogue.client.calls.outcomes import MESSAGE_CHARACTERS_MAX, Failure, failure_behind, failure_in
+from trilogue.client.values.exceptions import text_of
+
+if TYPE_CHECKING:
+    from trilogue.client.handlers.event import Event
+    from trilogue.client.handlers.group import Handler
 
 _W3C: Final = TraceContextTextMapPropagator()
+_OPERATIONS: Final = {CALL: "call", SEND: "send", SCHEDULE: "schedule", UNSCHEDULE: "unschedule"}
+_MESSAGE_ID: Final = "messaging.message.id"
 
 
 class Spans:
-    """Creates the spans of one process. The session's name is an attribute of a span, not part of the span's name."""
+    """Creates the spans of one process."""
 
     def __init__(self, tracer_provider: trace.TracerProvider | None) -> None:
         self._tracer = trace.get_tracer("trilogue", tracer_provider=tracer_provider)
 
-    def begin_send(self, name: str, session: str, content: Content, bytes_max: int) -> tuple[Span, Content]:
+    # ------------------------------------------------------------------ the sender's side
+
+    def begin_send(self, operation: str, session: str, content: Content, bytes_max: int) -> tuple[Span, Content]:
         """Start the span of an outgoing message.
 
         Return the span, and the message with the span's headers. The caller must end the span.
         """
-        body, headers = (content.body, unpack_headers(content.headers)) if isinstance(content, HeadedBody) else (content, {})
-        parent = None if trace.get_current_span().get_span_context().is_valid else _W3C.extract(headers, Context())
-        span = self._tracer.start_span(name, parent, SpanKind.PRODUCER, _attributes("send", session))
-        own: dict[str, str] = {}
-        _W3C.inject(own, trace.set_span_in_context(span))
-        if own:
+        span = self._start(operation, "send", session, "", _parent_of(content))
+        return span, self.with_trace(span, content, bytes_max)
+
+    def begin_call(self, session: str, content: Content, bytes_max: int) -> tuple[Span, Content]:
+        """Like `begin_send`, for a message that is a call to an actor."""
+        call = unpack_call(content.body if isinstance(content, HeadedBody) else content)
+        operation, method = ("send", "") if call is None else (_OPERATIONS[call.kind], call.method)
+        span = self._start(operation, "send", session, method, _parent_of(content))
+        return span, self.with_trace(span, content, bytes_max)
+
+    def begin_query(self, session: str, body: bytes, bytes_max: int) -> tuple[Span, bytes]:
+        """Like `begin_send`, for a read-only call. Such a call has no headers, so its `detail` carries the trace."""
+        if (call := unpack_call(body)) is None:
+            return trace.INVALID_SPAN, body
+        span = self._start("query", "send", session, call.method, None, SpanKind.CLIENT)
+        traced = pack_call(*call._replace(detail=_headers_of(span) or None))
+        return span, traced if len(traced) <= bytes_max else body
+
+    def begin_result(self, session: str, method: str, seq: int) -> Span:
+        """Start the span of a wait for the outcome of a stored call. `method` is "" if it is not known."""
+        span = self._start("result", "receive", session, method, None, SpanKind.CLIENT)
+        self.note_seq(span, seq)
+        return span
+
+    @contextmanager
+    def sending_until(self, future: Any, session: str, content: Content, bytes_max: int) -> Iterator[Content]:
+        """Yield the message with the headers of a new span, for the block to enqueue.
+
+        The span ends when the block raises, or else when `future` has the message's ack or error.
+        """
+        span, content = self.begin_send("send", session, content, bytes_max)
+        try:
+            yield content
+        except BaseException as error:
+            _note_error(span, error)
+            span.end()
+            raise
+        future.add_done_callback(partial(_end_send, span))
+
+    def with_trace(self, span: Span, content: Content, bytes_max: int) -> Content:
+        """Return the message with the span's headers, if they fit (rule 3)."""
+        if own := _headers_of(span):
+            body, headers = (
+                (content.body, unpack_headers(content.headers)) if isinstance(content, HeadedBody) else (content, {})
+            )
             others = {key: value for key, value in headers.items() if key not in _W3C.fields}
             with suppress(InvalidHeaders):
                 if len(traced := content_of(body, pack_headers(others | own))) <= bytes_max:
-                    return span, traced
-        return span, content
-
-    def send_until(self, future: Any, session: str, content: Content, bytes_max: int) -> Content:
-        """Start a span that ends when the message is acked or fails. Return the message with the span's headers."""
-        span, content = self.begin_send("send", session, content, bytes_max)
-        future.add_done_callback(partial(_end_send, span))
+                    return traced
         return content
 
-    def ending(self, span: Span) -> AbstractContextManager[Span]:
-        """Return a context manager that records any exception in the span, and ends the span on exit."""
-        return trace.use_span(span, end_on_exit=True)
+    # ------------------------------------------------------------------ the worker's side
 
-    def step(self, name: str) -> AbstractContextManager[Span]:
+    def processing(self, event: Event, handler: Handler, group: str) -> ExitStack:
+        """Start the span of one attempt at an event, and make it current until the returned stack exits."""
+        call = None if handler.runner is None else unpack_call(event.body)
+        span = self._start_process(handler, group, event.session, call, event.headers)
+        span.set_attributes({"trilogue.timer": event.timer} if event.timer else {_MESSAGE_ID: str(event.seq)})
+        stack = ExitStack()
+        stack.enter_context(_current(span))
+        return stack
+
+    def begin_answer(self, handler: Handler, group: str, session: str, body: bytes) -> Span:
+        """Start the span of a read-only call in its worker."""
+        if (call := unpack_call(body)) is None:
+            return trace.INVALID_SPAN
+        detail = call.detail if type(call.detail) is dict else {}
+        headers = {name: text for name, text in detail.items() if type(text) is str}
+        return self._start_process(handler, group, session, call, headers)
+
+    def step(self, name: str) -> AbstractContextManager[None]:
         """Return a context manager for the span of one execution of a step."""
-        return self._tracer.start_as_current_span("step", attributes={"trilogue.step": name})
+        return _current(self._tracer.start_span("step", attributes={"trilogue.step": name}))
 
-    def around(self, function: Callable[[Any, Any], Any], pattern: str, *, is_async: bool) -> Callable[[Any, Any], Any]:
-        """Return the handler's function with a span around each attempt at an event."""
+    # ------------------------------------------------------------------ outcomes
 
-        def span_of(event: Any) -> AbstractContextManager[Span]:
-            which = {"trilogue.timer": event.timer} if event.timer else {"messaging.message.id": str(event.seq)}
-            parent, attributes = _W3C.extract(event.headers, Context()), _attributes("process", event.session) | which
-            return self._tracer.start_as_current_span(f"process {pattern}", parent, SpanKind.CONSUMER, attributes)
+    async def until(self, span: Span, work: Awaitable[Any]) -> Any:
+        """Await `work` in the span, and end the span. Record its exception, its ack, or the failure in a call's outcome."""
+        with _current(span):
+            result = await work
+            if isinstance(result, Ack):
+                self.note_seq(span, result.seq)
+            elif isinstance(result, bytes) and (failure := failure_in(result)) is not None:
+                _note_failure(span, failure)
+            return result
 
-        def plain(event: Any, context: Any) -> Any:
-            with span_of(event):
-                return function(event, context)
+    def note_seq(self, span: Span, seq: int) -> None:
+        """Record the seq of the span's message."""
+        span.set_attribute(_MESSAGE_ID, str(seq))
 
-        async def awaiting(event: Any, context: Any) -> Any:
-            with span_of(event):
-                return await function(event, context)
+    def _start(
+        self, operation: str, kind: str, session: str, method: str, parent: Context | None, role: SpanKind = SpanKind.PRODUCER
+    ) -> Span:
+        name, attributes = operation, _attributes(operation, kind, session)
+        if method:
+            actor_class = session.partition("/")[0]
+            name = f"{operation} {actor_class}.{method}"
+            attributes |= {"messaging.destination.template": f"{actor_class}/*", "trilogue.method": method}
+        return self._tracer.start_span(name, parent, role, attributes)
 
-        return awaiting if is_async else plain
+    def _start_process(
+        self, handler: Handler, group: str, session: str, call: CallMessage | None, headers: Mapping[str, str]
+    ) -> Span:
+        subject, attributes = handler.pattern, _attributes("process", "process", session)
+        attributes |= {"messaging.destination.template": handler.pattern, "messaging.consumer.group.name": group}
+        if call is not None and handler.runner is not None and call.method in handler.runner.interface.methods:
+            attributes["trilogue.method"] = call.method
+            if call.kind <= SEND:  # Other kinds only change schedules.
+                subject = f"{handler.runner.interface.name}.{call.method}"
+        return self._tracer.start_span(f"process {subject}", _W3C.extract(headers, Context()), SpanKind.CONSUMER, attributes)
 
 
-def _attributes(operation: str, session: str) -> dict[str, str]:
-    return {"messaging.system": "trilogue", "messaging.operation.type": operation, "messaging.destination.name": session}
+def _attributes(operation: str, kind: str, session: str) -> dict[str, str]:
+    return {
+        "messaging.system": "trilogue",
+        "messaging.operation.name": operation,
+        "messaging.operation.type": kind,
+        "messaging.destination.name": session,
+    }
+
+
+def _parent_of(content: Content) -> Context | None:
+    """Return the parent of a send's span, where None means the current span (rule 1)."""
+    if trace.get_current_span().get_span_context().is_valid or not isinstance(content, HeadedBody):
+        return None
+    return _W3C.extract(unpack_headers(content.headers), Context())
+
+
+def _headers_of(span: Span) -> dict[str, str]:
+    headers: dict[str, str] = {}
+    _W3C.inject(headers, trace.set_span_in_context(span))
+    return headers
+
+
+@contextmanager
+def _current(span: Span) -> Iterator[None]:
+    """Make the span current in the block, record the block's exception, and end the span."""
+    with trace.use_span(span, end_on_exit=True, record_exception=False, set_status_on_exception=False):
+        try:
+            yield
+        except BaseException as error:
+            _note_error(span, error)
+            raise
+
+
+def _note_error(span: Span, error: BaseException) -> None:
+    if not isinstance(error, Exception | SystemExit):  # A cancellation, or a takeover by another worker, is no failure.
+        return
+    type_name = type(error).__name__ if (failure := failure_behind(error)) is None else failure.type_name
+    _set_error(span, Failure(type_name, text_of(error, MESSAGE_CHARACTERS_MAX)))
+    with suppress(Exception):  # The SDK calls `str(error)`, which is the user's code.
+        span.record_exception(error)
+
+
+def _note_failure(span: Span, failure: Failure) -> None:
+    _set_error(span, failure)
+    details = {"type": failure.type_name, "message": failure.message, "stacktrace": failure.traceback}
+    span.add_event("exception", {f"exception.{name}": text for name, text in details.items() if text})
+
+
+def _set_error(span: Span, failure: Failure) -> None:
+    span.set_attribute("error.type", failure.type_name)
+    span.set_status(StatusCode.ERROR, str(failure))
 
 
 def _end_send(span: Span, future: Any) -> None:
     if not future.cancelled():
         if (error := future.exception()) is not None:
-            span.set_status(StatusCode.ERROR, f"{type(error).__name__}: {error}")
+            _note_error(span, error)
         else:
-            span.set_attribute("messaging.message.id", str(future.result().seq))
+            span.set_attribute(_MESSAGE_ID, str(future.result().seq))
     span.end()

@@ -131,8 +131,23 @@ class SyncClient:
         body = self._client._outbox.check(session, body, sender)
         content = body if headers is None else with_headers(body, headers)
         future: Future[Ack] = Future()
-        if tracing.spans is not None:
-            content = tracing.spans.send_until(future, session, content, self._client._limits.body_bytes_max)
+        if tracing.spans is None:
+            self._queue(loop, session, content, sender, future, key, deadline_s)
+        else:
+            with tracing.spans.sending_until(future, session, content, self._client._limits.body_bytes_max) as traced:
+                self._queue(loop, session, traced, sender, future, key, deadline_s)
+        return future
+
+    def _queue(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        session: str,
+        content: Content,
+        sender: str | None,
+        future: Future[Ack],
+        key: str | None,
+        deadline_s: float | None,
+    ) -> None:
         key_bytes = len(key.encode()) if key is not None else 0
         with self._lock:
             if self._closed:
@@ -143,7 +158,6 @@ class SyncClient:
                 loop.call_soon_threadsafe(self._take)
             self._queued_bytes += len(content) + key_bytes
             self._posts.append((session, content, sender, future, key, deadline_s, at))
-        return future
 
     def send(
         self,

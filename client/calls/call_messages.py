@@ -4,7 +4,8 @@ A body is the msgpack array ``[kind, method, {parameter: value}, is_json, detail
 If `is_json` is true, the values and the result are JSON text instead. Later versions may append items to the array. `detail`
 depends on the kind:
 
-    CALL        None, or the sessions of the actors that wait for it, first caller first (a call whose result is stored)
+    CALL        None, or the sessions of the actors that wait for it, first caller first (a call whose result is stored).
+                In a read-only call: None, or a map with the headers of its trace
     SEND        None, or [reply_to, on_error], each None or a `ReplyTarget`
     SCHEDULE    a `Schedule` (``schedules``)
     UNSCHEDULE  the schedule's name, or None for all schedules of the method

@@ -14,7 +14,7 @@ import math
 from collections.abc import Awaitable
 from functools import partial
 from time import time_ns
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import CallTimeout, ClientClosed, ConflictingKey, Forbidden, NoResult, Unavailable
@@ -109,12 +109,13 @@ class Caller:
         method: MethodInterface | None = None,
     ) -> bytes:
         """Store a call, and return its outcome. Also raises the errors of `Client.send`, and `NoResult`."""
-        run = self._run if tracing.spans is None else self._run_traced
+        if tracing.spans is not None:
+            return cast(bytes, await self._run_traced(group, session, body, key, timeout_s, sender, method, True))
         try:
-            outcome: bytes = await run(group, session, body, key, timeout_s, sender, True)
+            outcome: bytes = await self._run(group, session, body, key, timeout_s, sender, True)
         except ConflictingKey as conflict:
             body = await self._original(conflict, group, session, body, timeout_s, method)
-            outcome = await run(group, session, body, key, timeout_s, sender, True)
+            outcome = await self._run(group, session, body, key, timeout_s, sender, True)
         return outcome
 
     async def store(
@@ -128,16 +129,27 @@ class Caller:
         method: MethodInterface | None = None,
     ) -> Ack:
         """Store a call without waiting for it to run. Also raises the errors of `Client.send`."""
-        run = self._run if tracing.spans is None else self._run_traced
+        if tracing.spans is not None:
+            return cast(Ack, await self._run_traced(group, session, body, key, timeout_s, sender, method, False))
         try:
-            ack: Ack = await run(group, session, body, key, timeout_s, sender, False)
+            ack: Ack = await self._run(group, session, body, key, timeout_s, sender, False)
         except ConflictingKey as conflict:
             body = await self._original(conflict, group, session, body, timeout_s, method)
-            ack = await run(group, session, body, key, timeout_s, sender, False)
+            ack = await self._run(group, session, body, key, timeout_s, sender, False)
         return ack
 
-    async def outcome(self, group: str, session: str, seq: int, timeout_s: float | None) -> bytes:
-        """Wait for the outcome of the call that is stored as message `seq`, and return it. Also raises `NoResult`."""
+    async def outcome(self, group: str, session: str, seq: int, timeout_s: float | None, method: str = "") -> bytes:
+        """Wait for the outcome of the call that is stored as message `seq`, and return it. Also raises `NoResult`.
+
+        `method` only names the span.
+        """
+        work = self.untraced_outcome(group, session, seq, timeout_s)
+        if (spans := tracing.spans) is not None:
+            work = spans.until(spans.begin_result(session, method, seq), work)
+        return await work
+
+    async def untraced_outcome(self, group: str, session: str, seq: int, timeout_s: float | None) -> bytes:
+        """Like `outcome`, for a caller that has its own span."""
         self._check_readable(session)
         link = self._links.link(partition_of(session, await self._links.partitions()))
         self._links.notify(self)
@@ -165,6 +177,13 @@ class Caller:
 
     async def query(self, group: str, session: str, body: bytes, timeout_s: float | None) -> bytes:
         """Run a read-only call without storing it, and return its outcome. Also raises `MessageTooLarge`."""
+        if (spans := tracing.spans) is None:
+            return await self._query(group, session, body, timeout_s)
+        span, body = spans.begin_query(session, body, self._links.limits.body_bytes_max)
+        outcome: bytes = await spans.until(span, self._query(group, session, body, timeout_s))
+        return outcome
+
+    async def _query(self, group: str, session: str, body: bytes, timeout_s: float | None) -> bytes:
         self._check_readable(session)
         check_size(len(body), self._links.limits)
         problem: object = "it has not returned"
@@ -238,18 +257,44 @@ class Caller:
         timeout_s: float | None,
         method: MethodInterface | None,
     ) -> Awaitable[bytes]:
-        judge = method or partial(self.query, group, session)
+        judge = method or partial(self._query, group, session)
         return original_body(conflict, History(self._links), session, body, judge, timeout_s)
 
     def _run(self, *call: Any) -> Awaitable[Any]:
         return self._wait(self._enqueue(*call))
 
-    async def _run_traced(self, group: str, session: str, body: bytes, *options: Any) -> Any:
-        spans = tracing.spans
+    def _run_traced(
+        self,
+        group: str,
+        session: str,
+        body: bytes,
+        key: str | None,
+        timeout_s: float | None,
+        sender: str | None,
+        method: MethodInterface | None,
+        waits: bool,
+    ) -> Awaitable[Any]:
+        """Implement `call` and `store` within one span."""
+        spans, bytes_max = tracing.spans, self._outbox.limits.body_bytes_max
         assert spans is not None
-        span, content = spans.begin_send("call", session, body, self._outbox.limits.body_bytes_max)
-        with spans.ending(span):
-            return await self._run(group, session, content, *options)
+        span, content = spans.begin_call(session, body, bytes_max)
+
+        async def attempt(content: Content) -> Any:
+            wait = self._enqueue(group, session, content, key, timeout_s, sender, waits)
+            try:
+                return await self._wait(wait)
+            finally:
+                if wait.seq:
+                    spans.note_seq(span, wait.seq)
+
+        async def run() -> Any:
+            try:
+                return await attempt(content)
+            except ConflictingKey as conflict:
+                original = await self._original(conflict, group, session, body, timeout_s, method)
+                return await attempt(spans.with_trace(span, original, bytes_max))
+
+        return spans.until(span, run())
 
     def _enqueue(
         self, group: str, session: str, body: Content, key: str | None, timeout_s: float | None, sender: str | None, waits: bool

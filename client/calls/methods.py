@@ -160,7 +160,8 @@ class ActorMethod(Generic[P, R]):
 
     async def _result(self, seq: int) -> R:
         self._use()
-        value: R = self._method.value_of(await self._caller().outcome(self._group, self._session, seq, self._timeout_s))
+        outcome = await self._caller().outcome(self._group, self._session, seq, self._timeout_s, self._method.name)
+        value: R = self._method.value_of(outcome)
         return value
 
     async def _start(self, body: bytes) -> CallHandle[R]:

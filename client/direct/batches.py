@@ -105,8 +105,9 @@ class Batches:
         if (spans := tracing.spans) is None:
             return await self._store(mutation, sender, key)
         span, traced = spans.begin_send("send_batch", session, b"", self._links.limits.body_bytes_max)
-        with spans.ending(span):
-            return await self._store(self._with_trace(mutation, traced), sender, key)
+        span.set_attribute("messaging.batch.message_count", len(batch))
+        acks: list[Ack] = await spans.until(span, self._store(self._with_trace(mutation, traced), sender, key))
+        return acks
 
     def _with_trace(self, mutation: Mutation, traced: Content) -> Mutation:
         """Add the trace's headers to each message, unless that exceeds a limit. A message's own trace takes precedence."""

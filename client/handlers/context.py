@@ -7,6 +7,7 @@ import inspect
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from hashlib import sha256
 from random import Random
 from typing import Any, Final, NamedTuple, TypeVar, overload
@@ -150,12 +151,13 @@ class Context:
         """
         self._send(session, body, headers)
 
-    def _send(self, session: str, body: bytes, headers: Headers | None) -> object:
+    def _send(self, session: str, body: bytes, headers: Headers | None, *, is_call: bool = False) -> object:
         self._check_committable("send")
         call, content = self._call, as_bytes(body) if headers is None else with_headers(body, headers)
         session = check_writable(session)
-        if tracing.spans is not None:
-            span, content = tracing.spans.begin_send("send", session, content, call.limits.commit_bytes_max // 2)
+        if (spans := tracing.spans) is not None:
+            begin = spans.begin_call if is_call else partial(spans.begin_send, "send")
+            span, content = begin(session, content, call.limits.commit_bytes_max // 2)
             span.end()
         send = session, content
         call.sends.append(send)
@@ -238,7 +240,7 @@ class Context:
         if kind != SEND and session == self.session and (runner := self._call.runner) is not None:
             runner.schedule_own(self._call, body)
             return None
-        return self._send(session, body, None)
+        return self._send(session, body, None, is_call=True)
 
     def _await_call(self, call: OutgoingCall) -> Awaitable[bytes]:
         """See `OneWaySender`."""

@@ -11,7 +11,6 @@ from trilogue.actors.protocol.errors import UsageError
 _WRAPPERS: Final = (
     "trilogue.client.handlers.method_runner",
     "trilogue.client.handlers.scheduled_calls",
-    "trilogue.client.spans",
 )
 _WORKER: Final = ("trilogue.client.handlers.", "trilogue.client.workers.", "trilogue.client.durable.")
 

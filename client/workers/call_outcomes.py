@@ -43,7 +43,7 @@ class CallOutcomes:
 
     async def outcome_of(self, call: OutgoingCall, seq: int) -> bytes:
         """Wait for the outcome of the stored call `seq`. Raises `NoResult`."""
-        fetch = partial(self._parts.caller.outcome, call.group, call.session, seq, None)
+        fetch = partial(self._parts.caller.untraced_outcome, call.group, call.session, seq, None)
         timeout_s = call.timeout_s
         while True:
             with contextlib.suppress(TimeoutError):

@@ -159,8 +159,7 @@ class HandlerCall:
         function = handler.function
         context = Context(self)
         codec = StateCodec(handler.state, self.host.warn)
-        if tracing.spans is not None:
-            function = tracing.spans.around(function, handler.pattern, is_async=handler.is_async)
+        spans, span = tracing.spans, None
         end_us = now_us() + 1000 * self.limits.call_ms
         try:
             context.state = codec.load(self._done_state)
@@ -169,6 +168,8 @@ class HandlerCall:
             for event in self._events():
                 self.event = event
                 self.chain = ()
+                if spans is not None:
+                    span = spans.processing(event, handler, self.own_sender[1:].partition("/")[0])
                 returned = function(event, context)
                 if handler.is_async:
                     await returned
@@ -178,13 +179,18 @@ class HandlerCall:
                 if has_recorded or self.expressions:
                     self._check_event()
                 state, context.state = codec.save(context.state)
-                if self._finish_event(state) or has_recorded or now_us() > end_us:
+                is_full = self._finish_event(state)
+                if span is not None:
+                    span.close()
+                if is_full or has_recorded or now_us() > end_us:
                     break
             self._steps = {}
             self._awaited = None
         except InvariantBroken:
             raise
         except BaseException as error:  # Also catches `sys.exit`, `GeneratorExit`, and awaiting a cancelled task.
+            if span is not None:
+                span.__exit__(type(error), error, error.__traceback__)
             is_outdated = self.is_outdated and not self.is_answered
             failed = self.end(traceback_of(error), None if is_outdated else attempts_allowed_by(error))
             self.outcome = failed._replace(error=error if self.is_answered else None, is_outdated=is_outdated)
@@ -332,7 +338,10 @@ class HandlerCall:
 
     async def outcome_of(self, call: OutgoingCall, seq: int) -> bytes:
         """See `AwaitingHost`."""
-        return await self.host.outcome_of(self.handled, call, seq)
+        work = self.host.outcome_of(self.handled, call, seq)
+        if (spans := tracing.spans) is not None:
+            work = spans.until(spans.begin_result(call.session, call.method, seq), work)
+        return await work
 
     async def check_newest(self, event: Event) -> None:
         """See `StepHost`."""

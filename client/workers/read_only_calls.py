@@ -11,6 +11,7 @@ from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client import tracing
 from trilogue.client.calls.outcomes import describe_error
 from trilogue.client.durable.commits import GroupSessionNames, commit_of
 from trilogue.client.durable.partition_io import PartitionAccess, retry_forever
@@ -54,7 +55,10 @@ class ReadOnlyServer:
         permit = None if handler is None else self._permits.for_body(handler, body)
         async with permit or contextlib.nullcontext(), self._slots:
             if not connection.closed:
-                connection.send([MessageType.ANSWER, ticket, await self._outcome(handler, session, number, body)])
+                work = self._outcome(handler, session, number, body)
+                if (spans := tracing.spans) is not None and handler is not None:
+                    work = spans.until(spans.begin_answer(handler, self._group.name, session, body), work)
+                connection.send([MessageType.ANSWER, ticket, await work])
 
     async def _outcome(self, handler: Handler | None, session: str, number: int, body: bytes) -> bytes:
         bytes_max = self._access.limits.commit_bytes_max

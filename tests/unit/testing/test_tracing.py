@@ -1,15 +1,18 @@
 """OpenTelemetry traces, as the SDK's in-memory exporter receives them."""
 
 import asyncio
+import threading
 from dataclasses import dataclass
 
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.semconv._incubating.attributes import messaging_attributes
+from opentelemetry.trace import StatusCode
 
-from trilogue.client import disable_tracing, enable_tracing
-from trilogue.cluster import App, Context
+from trilogue.client import CallFailed, MessageTooLarge, disable_tracing, enable_tracing
+from trilogue.cluster import App, Context, read_only
 
 app = App("traced")
 
@@ -29,6 +32,22 @@ class Counter:
     def add(self, ctx: Context) -> int:
         self.count += 1
         return self.count
+
+    def fail(self) -> None:
+        raise KeyError("no receipt")
+
+    @read_only
+    def peek(self) -> None:
+        raise KeyError("no receipt")
+
+    async def relay(self, ctx: Context) -> None:
+        await ctx.actor(Counter, "other").fail()
+
+    async def take_step(self, ctx: Context) -> None:
+        await ctx.once("look up", {}.pop, "receipt")
+
+    def spoil(self) -> None:
+        self.count = threading.Lock()
 
 
 @pytest.fixture
@@ -63,7 +82,7 @@ def test_one_trace_covers_a_send_and_everything_that_its_handler_does(system, tr
         asyncio.run(send()) if is_async else system.client.send("order-1", b"x")
     system.settle()
     handler = "request > send > process order-*"
-    assert paths(exporter) >= {f"{handler} > step", f"{handler} > send > process Counter/*"}
+    assert paths(exporter) >= {f"{handler} > step", f"{handler} > send Counter.add > process Counter.add"}
     [trace_id] = {span.context.trace_id for span in exporter.get_finished_spans()}
     [receipt] = system.client.history("receipts")
     assert (receipt.headers["kind"], receipt.headers["traceparent"].split("-")[1]) == ("receipt", f"{trace_id:032x}")
@@ -74,7 +93,14 @@ def test_a_call_repeated_with_the_same_key_has_a_processing_span_only_in_the_tra
     for name in ("first", "second"):
         with tracer.start_as_current_span(name):
             assert system.client.actor(Counter, "b").add.options(key="k")() == 1
-    assert paths(exporter) == {"first", "first > call", "first > call > process Counter/*", "second", "second > call"}
+    call = "call Counter.add"
+    assert paths(exporter) == {
+        "first",
+        f"first > {call}",
+        f"first > {call} > process Counter.add",
+        "second",
+        f"second > {call}",
+    }
 
 
 def test_a_message_with_the_maximum_number_of_headers_is_sent_without_the_trace_header(system, traced):
@@ -96,3 +122,81 @@ def test_all_messages_of_a_batch_share_one_trace_span(system, traced):
     assert "request > send_batch > process order-*" in paths(exporter)
     first, second = system.client.history("order-1")
     assert first.headers == {"k": "v", "traceparent": second.headers["traceparent"]}
+
+
+def errors(exporter):
+    """Return the `error.type` of each span, and check that its status and events agree."""
+    for span in exporter.get_finished_spans():
+        has_failed = "error.type" in span.attributes
+        assert (span.status.status_code is StatusCode.ERROR) == has_failed
+        assert [event.name for event in span.events] == ["exception"] * has_failed
+    return {span.name: span.attributes.get("error.type") for span in exporter.get_finished_spans()}
+
+
+@pytest.mark.parametrize(
+    ("make", "failed", "fine"),
+    [
+        (lambda actor: actor.fail(), ["call Counter.fail", "process Counter.fail"], []),
+        (lambda actor: actor.peek(), ["query Counter.peek", "process Counter.peek"], []),
+        (lambda actor: actor.fail.start().result(), ["result Counter.fail", "process Counter.fail"], ["call Counter.fail"]),
+        (lambda actor: actor.take_step(), ["call Counter.take_step", "process Counter.take_step", "step"], []),
+        (
+            lambda actor: actor.relay(),
+            ["call Counter.relay", "process Counter.relay", "result Counter.fail", "process Counter.fail"],
+            ["send Counter.fail"],
+        ),
+    ],
+    ids=["awaited", "read-only", "started", "step", "between actors"],
+)
+def test_the_spans_of_a_failed_call_name_its_method_and_its_error_in_one_trace(system, traced, make, failed, fine):
+    tracer, exporter = traced
+    with tracer.start_as_current_span("request"), pytest.raises(KeyError):
+        make(system.client.actor(Counter, "a"))
+    assert errors(exporter) == dict.fromkeys(failed, "KeyError") | dict.fromkeys(["request", *fine])
+    assert len({span.context.trace_id for span in exporter.get_finished_spans()}) == 1
+
+
+def test_a_state_that_cannot_be_stored_fails_the_span_of_its_method(system, traced):
+    _, exporter = traced
+    with pytest.raises(CallFailed) as raised:
+        system.client.actor(Counter, "a").spoil()
+    assert errors(exporter) == dict.fromkeys(["call Counter.spoil", "process Counter.spoil"], raised.value.type_name)
+
+
+@pytest.mark.parametrize("how", ["post", "send"])
+def test_a_send_that_the_client_refuses_ends_its_span_with_the_error(system, traced, how):
+    _, exporter = traced
+
+    async def send():
+        async with system.async_client() as client:
+            await getattr(client, how)("s", bytes(2**22))
+
+    with pytest.raises(MessageTooLarge):
+        asyncio.run(send())
+    assert errors(exporter) == {"send": "MessageTooLarge"}
+
+
+def test_every_kind_of_send_has_the_attributes_of_the_messaging_conventions(system, traced):
+    _, exporter = traced
+    client, add = system.client, system.client.actor(Counter, "a").add
+    client.send("s", b"x")
+    client.write("s", b"x", n=1)
+    client.send_batch("s", [b"x", b"y"])
+    add()
+    add.send()
+    add.schedule(after=60)()
+    add.unschedule()
+    system.settle()
+    spans = {span.name: dict(span.attributes) for span in exporter.get_finished_spans()}
+    calls = [f"{operation} Counter.add" for operation in ("call", "send", "schedule", "unschedule", "process")]
+    assert spans.keys() == {"send", "write", "send_batch", "process Counter/*", *calls}
+    known = {value for name, value in vars(messaging_attributes).items() if name.startswith("MESSAGING_")}
+    for name, attributes in spans.items():
+        assert attributes["messaging.operation.name"] == name.split()[0]
+        assert attributes["messaging.operation.type"] == ("process" if name.startswith("process") else "send")
+        assert attributes["messaging.destination.name"] == ("Counter/a" if "Counter" in name else "s")
+        assert attributes.pop("trilogue.method", None) == ("add" if "Counter" in name else None)
+        assert attributes.keys() <= known
+    assert [spans[name]["messaging.message.id"] for name in ("send", "write", *calls[:4])] == [*"121234"]
+    assert spans["send_batch"]["messaging.batch.message_count"] == 2
+    assert spans["process Counter.add"]["messaging.consumer.group.name"] == "traced"

@@ -6,6 +6,7 @@
    causes a refresh before it is refused. If the catalogue cannot be fetched, valid calls are served with the cached copy.
 3. A call goes through the gateway's in-memory outbox, under the member's name. After a 503 or 504 the call may still run.
 4. A member sees a traceback only if it may read the actor's commits, because those contain the traceback anyway.
+5. If the connection closes, the wait for the result ends. The call is still stored and run.
 """
 
 from __future__ import annotations
@@ -46,14 +47,16 @@ from trilogue.client.client import parts_of
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.client.durable.commits import GroupSessionNames
 from trilogue.client.values.classes import name_of
-from trilogue.cluster.gateway import openapi
+from trilogue.cluster.gateway import openapi, traces
 from trilogue.cluster.gateway.authentication import AdmittedRequest, check_member_may
+from trilogue.cluster.gateway.proxies import root_path_of
 from trilogue.cluster.gateway.responses import (
     JSON,
     NO_STORE,
     RETRY_SOON,
     BadRequest,
     HttpResponse,
+    ProblemType,
     idempotency_key_of,
     json_response,
     problem,
@@ -143,7 +146,9 @@ class ActorRoutes:
 
     async def document(self, admitted: AdmittedRequest) -> HttpResponse:
         """Return the OpenAPI document of the calls that the member may make."""
-        return json_response(openapi.document(await self._current(), admitted.rights, _root(admitted), self._has_keys))
+        return json_response(
+            openapi.document(await self._current(), admitted.rights, root_path_of(admitted.scope), self._has_keys)
+        )
 
     # ------------------------------------------------------------------ the catalogue (rule 2)
 
@@ -181,11 +186,15 @@ class ActorRoutes:
         self, admitted: AdmittedRequest, target: _Target, group: str, body: bytes, key: str | None, is_one_way: bool
     ) -> HttpResponse:
         timeout_s = self._limits.http_answer_ms / 1000
-        ack = await self._caller.store(group, target.session, body, key, timeout_s, admitted.rights.name)
+        with traces.continuing(admitted.request):
+            ack = await self._caller.store(group, target.session, body, key, timeout_s, admitted.rights.name)
         return json_response({"seq": ack.seq}, 202) if is_one_way else _accepted(_results_path(admitted, target), ack.seq)
 
     async def _result(self, admitted: AdmittedRequest, group: str, session: str, waiting: Awaitable[bytes]) -> HttpResponse:
-        if (failure := failure_in(outcome := await waiting)) is None:
+        with traces.continuing(admitted.request):
+            async with admitted.connection.cancelling():
+                outcome = await waiting
+        if (failure := failure_in(outcome)) is None:
             return HttpResponse(200, [(b"content-type", JSON.encode()), NO_STORE], result_json(outcome))
         error = {"type": failure.type_name, "message": failure.message}
         count = await parts_of(self._client).links.partitions()
@@ -201,11 +210,12 @@ class ActorRoutes:
         try:
             return await responding
         except ConflictingKey:
-            return problem(409, "this Idempotency-Key was used for a different call to this actor: nothing was stored")
+            detail = "this Idempotency-Key was used for a different call to this actor: nothing was stored"
+            return problem(409, detail, kind=ProblemType.KEY_REUSED)
         except SessionClosed:
-            return problem(409, "this actor's session is closed: nothing was stored")
+            return problem(409, "this actor's session is closed: nothing was stored", kind=ProblemType.SESSION_CLOSED)
         except NoResult as error:
-            return problem(404, str(error))
+            return problem(404, str(error), kind=ProblemType.NO_RESULT)
         except Overloaded:
             return problem(429, "this gateway has too many calls that are not stored yet: send it again", RETRY_SOON)
         except (Unavailable, ClientClosed) as error:
@@ -267,13 +277,8 @@ def _target_of(admitted: AdmittedRequest, form: str) -> _Target:
     return _Target(class_name, actor_id, last, session_of(class_name, actor_id))
 
 
-def _root(admitted: AdmittedRequest) -> str:
-    """Return the path at which the gateway is mounted."""
-    return quote(str(admitted.scope.get("root_path", "")).rstrip("/"))
-
-
 def _results_path(admitted: AdmittedRequest, target: _Target) -> str:
-    return f"{_root(admitted)}/v1/result/{quote(target.class_name)}/{quote(target.actor_id, safe='')}/"
+    return f"{root_path_of(admitted.scope)}/v1/result/{quote(target.class_name)}/{quote(target.actor_id, safe='')}/"
 
 
 def _is_one_way(pairs: list[tuple[str, str]]) -> bool:

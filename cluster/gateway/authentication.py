@@ -31,7 +31,8 @@ from trilogue.actors.protocol.ids import check_sender, check_session
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.rights import Budget, Rights
 from trilogue.actors.protocol.sequencing.mutations import Mutation
-from trilogue.cluster.gateway.responses import RETRY_SOON, BadRequest, Receive, Request, Scope, Send
+from trilogue.cluster.gateway.disconnects import DisconnectWatch
+from trilogue.cluster.gateway.responses import RETRY_SOON, BadRequest, Request, Scope, Send
 from trilogue.cluster.gateway.signing_keys import Key, KeyFiles
 
 CLAIMS: Final = ("read", "write", "trim", "requests_per_s", "bytes_per_s", "connections_max", "watch")
@@ -223,7 +224,7 @@ class AdmittedRequest(NamedTuple):
     rights: Rights
     account: Account
     scope: Scope
-    receive: Receive
+    connection: DisconnectWatch
     send: Send
 
 
@@ -315,6 +316,11 @@ class Admission:
         ticket.account.budget.spend(rights, self._loop.time(), size_bytes=body_bytes)
         ticket.reduce(self._bodies, body_bytes)
         ticket.reduce(ticket.account.bodies, body_bytes)
+
+    def disconnected(self, ticket: Ticket) -> None:
+        """Stop counting a request as one of its member's connections. It keeps its body's memory until it leaves."""
+        ticket.reduce(ticket.account.requests)
+        ticket.reduce(ticket.account.live_reads)
 
     def leave(self, ticket: Ticket) -> None:
         ticket.account.open -= 1

@@ -28,6 +28,7 @@ from trilogue.cluster.gateway.responses import (
     JSON,
     BadRequest,
     HttpResponse,
+    ProblemType,
     Request,
     idempotency_key_of,
     json_response,
@@ -47,7 +48,7 @@ _SEPARATOR: Final = re.compile(r"[ \t\r\n]*[\[,][ \t\r\n]*")
 _decode_value: Final = json.JSONDecoder().raw_decode
 
 
-def batch_of(request: Request, limits: Limits, *, is_traced: bool = False) -> tuple[Mutation, str]:
+def batch_of(request: Request, limits: Limits) -> tuple[Mutation, str]:
     """Parse a request into (mutation, producer id or ""). Raises `BadRequest` or `UsageError`."""
     headers = request.headers
     for name in _NOT_FOR_BATCHES.keys() & headers.keys():
@@ -63,7 +64,7 @@ def batch_of(request: Request, limits: Limits, *, is_traced: bool = False) -> tu
         raise BadRequest(400, "JSON messages are the array's elements themselves: leave ?type= out")
     else:
         bodies = [_from_base64(element, number) for number, element in enumerate(elements, 1)]
-    packed_headers = streams.message_headers(headers, is_traced=is_traced)
+    packed_headers = streams.message_headers(headers)
     batch = [(body, packed_headers) for body in bodies]
     mutation = check_batch(
         Mutation(request.name, APPEND, content_type=kind, if_head=streams.if_head_of(headers), batch=batch), limits
@@ -94,7 +95,7 @@ def _from_base64(element: Any, number: int) -> bytes:
 def stored(mutation: Mutation, result: MutationResult) -> HttpResponse:
     """Return the HTTP response to a batch."""
     if result.outcome == MutationOutcome.OTHER_BODY:
-        return problem(409, "this Idempotency-Key was used for another batch: use a new key")
+        return problem(409, "this Idempotency-Key was used for another batch: use a new key", kind=ProblemType.KEY_REUSED)
     if result.outcome > MutationOutcome.DUPLICATE:
         return streams.changed(mutation._replace(n=0), result)
     last_seq, is_duplicate = result.seq + len(mutation.batch) - 1, result.outcome == MutationOutcome.DUPLICATE

@@ -7,6 +7,7 @@ import json
 import re
 import zlib
 from collections.abc import Awaitable, Callable, MutableMapping, Sequence
+from enum import StrEnum
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl
@@ -40,17 +41,76 @@ class HttpResponse(NamedTuple):
     body: bytes = b""
 
 
+PROBLEM_TYPE_PREFIX: Final = "urn:trilogue:problem:"
+
+
+class ProblemType(StrEnum):
+    """The last part of an error's `type` (docs/http.md#errors). Programs compare these, so they never change."""
+
+    INVALID_REQUEST = "invalid-request"
+    INVALID_ARGUMENTS = "invalid-arguments"
+    INVALID_TOKEN = "invalid-token"
+    FORBIDDEN = "forbidden"
+    STALE_EPOCH = "stale-epoch"
+    NOT_FOUND = "not-found"
+    NO_RESULT = "no-result"
+    METHOD_NOT_ALLOWED = "method-not-allowed"
+    REQUEST_TIMEOUT = "request-timeout"
+    KEY_REUSED = "key-reused"
+    PRODUCER_SEQ_REUSED = "producer-seq-reused"
+    PRODUCER_GAP = "producer-gap"
+    SESSION_CLOSED = "session-closed"
+    SESSION_MISMATCH = "session-mismatch"
+    TRIMMED = "trimmed"
+    OVERTAKEN = "overtaken"
+    TOO_LARGE = "too-large"
+    UNSUPPORTED_MEDIA_TYPE = "unsupported-media-type"
+    CALL_REJECTED = "call-rejected"
+    TOO_MANY_REQUESTS = "too-many-requests"
+    CALL_FAILED = "call-failed"
+    NOT_SUPPORTED = "not-supported"
+    UPGRADE_NEEDED = "upgrade-needed"
+    UNAVAILABLE = "unavailable"
+    CALL_TIMEOUT = "call-timeout"
+
+
+_USUAL_TYPES: Final = {
+    400: ProblemType.INVALID_REQUEST,
+    401: ProblemType.INVALID_TOKEN,
+    403: ProblemType.FORBIDDEN,
+    404: ProblemType.NOT_FOUND,
+    405: ProblemType.METHOD_NOT_ALLOWED,
+    408: ProblemType.REQUEST_TIMEOUT,
+    409: ProblemType.SESSION_MISMATCH,
+    410: ProblemType.TRIMMED,
+    412: ProblemType.OVERTAKEN,
+    413: ProblemType.TOO_LARGE,
+    415: ProblemType.UNSUPPORTED_MEDIA_TYPE,
+    422: ProblemType.CALL_REJECTED,
+    429: ProblemType.TOO_MANY_REQUESTS,
+    431: ProblemType.TOO_LARGE,
+    500: ProblemType.CALL_FAILED,
+    501: ProblemType.NOT_SUPPORTED,
+    503: ProblemType.UNAVAILABLE,
+    504: ProblemType.CALL_TIMEOUT,
+}
+
+
 class BadRequest(Exception):
     """A client error that changed nothing. `response` is the response to send."""
 
-    def __init__(self, status: int, detail: str, *headers: Header) -> None:
+    def __init__(self, status: int, detail: str, *headers: Header, kind: ProblemType | None = None) -> None:
         super().__init__(detail)
-        self.response = problem(status, detail, *headers)
+        self.response = problem(status, detail, *headers, kind=kind)
 
 
-def problem(status: int, detail: str, *headers: Header, **more: Any) -> HttpResponse:
-    """Return an RFC 9457 error response. `detail` tells the client what to do next, and `more` adds JSON fields."""
-    body = json_of({"status": status, "title": HTTPStatus(status).phrase, "detail": detail, **more})
+def problem(status: int, detail: str, *headers: Header, kind: ProblemType | None = None, **more: Any) -> HttpResponse:
+    """Return an RFC 9457 error response. `detail` tells the client what to do next, and `more` adds JSON fields.
+
+    Without a `kind`, the error has the usual type of its status.
+    """
+    uri = PROBLEM_TYPE_PREFIX + (kind or _USUAL_TYPES[status])
+    body = json_of({"type": uri, "status": status, "title": HTTPStatus(status).phrase, "detail": detail, **more})
     return HttpResponse(status, [(b"content-type", b"application/problem+json"), NO_STORE, *headers], body + b"\n")
 
 

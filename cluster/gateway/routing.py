@@ -6,6 +6,8 @@
 3. At most `http_bodies_bytes_max` of request bodies are held in memory. Further requests wait before their body is read.
 4. After a 503, a write may have been applied. After any other error status, the write was not applied (G8). Calls to actors
    have their own rules (``actor_calls``).
+5. A request whose connection has closed no longer counts as a connection of its member. If it is queued or only reads, it
+   ends. A write that has begun is completed.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ from urllib.parse import parse_qsl, quote
 from trilogue.actors.protocol.errors import (
     ClientClosed,
     HistoryTrimmed,
+    InvalidArguments,
     MessageTooLarge,
     NotAuthorized,
     SessionClosed,
@@ -48,15 +51,16 @@ from trilogue.actors.protocol.retention_policy import policy_as_json
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, Mutation, MutationOutcome, MutationResult
 from trilogue.actors.runtime.tasks import Tasks
-from trilogue.client import Client, tracing
+from trilogue.client import Client
 from trilogue.client.client import parts_of
 from trilogue.client.direct.mutation_requests import BATCHES_NEED_UPGRADE
 from trilogue.client.outbox.outbox import check_size
 from trilogue.client.reading.listing import list_sessions
 from trilogue.cluster.config.settings import LOOPBACK
-from trilogue.cluster.gateway import batches, listing, responses, streams
+from trilogue.cluster.gateway import batches, listing, proxies, responses, streams, traces
 from trilogue.cluster.gateway.actor_calls import ActorRoutes
 from trilogue.cluster.gateway.authentication import Admission, AdmittedRequest, Members, TokenPolicy, check_member_may
+from trilogue.cluster.gateway.disconnects import EARLY_BODY_BYTES_MAX, DisconnectWatch
 from trilogue.cluster.gateway.following import PatternResponse, follow_query_of
 from trilogue.cluster.gateway.live import FollowedSession, Live, LiveReader
 from trilogue.cluster.gateway.responses import (
@@ -64,6 +68,7 @@ from trilogue.cluster.gateway.responses import (
     BadRequest,
     Header,
     HttpResponse,
+    ProblemType,
     Receive,
     Request,
     Scope,
@@ -88,22 +93,6 @@ PAGE_HEADERS: Final = (
     (b"content-security-policy", b"default-src 'self'; frame-ancestors 'none'; base-uri 'none'"),
     (b"cache-control", b"no-cache"),
 )
-PROXY_HEADERS: Final = frozenset(
-    (
-        b"forwarded",
-        b"via",
-        b"x-real-ip",
-        b"x-client-ip",
-        b"true-client-ip",
-        b"cf-connecting-ip",
-        b"fastly-client-ip",
-        b"fly-client-ip",
-        b"x-cluster-client-ip",
-        b"x-original-forwarded-for",
-        b"x-envoy-external-address",
-    )
-)
-"""Headers that indicate a proxy, in addition to all that start with X-Forwarded."""
 LIST_HEADERS: Final = frozenset((b"content-encoding", b"prefer"))
 """Headers that may be repeated. Their values are joined into one list."""
 STOPPING_S: Final = 120
@@ -318,17 +307,21 @@ class Gateway:
             return await self._public(method, path)
         if method not in methods:
             return problem(405, f"use {' or '.join(methods)}", (b"allow", ", ".join(methods).encode()))
-        if not self._members.has_keys and _is_proxied(headers):
+        if not self._members.has_keys and proxies.is_proxied(headers):
             return problem(403, "a gateway without a key serves no requests that come through a proxy: give it --key")
         if not self._members.has_keys and not self._is_local(scope, headers):
             return problem(403, "a gateway without a key serves only its own machine and origin: give it --key or --origin")
         rights = self._members.rights_of(headers, time.time())
         streams.check_not_reserved(name)
         request = Request(method, name, scope["query_string"], headers)
-        return await self._admit(methods[method], request, rights, scope, receive, send)
+        connection = DisconnectWatch(receive)
+        try:
+            return await self._admit(methods[method], request, rights, scope, connection, send)
+        finally:
+            connection.stop()
 
     async def _admit(
-        self, route: Route, request: Request, rights: Rights, scope: Scope, receive: Receive, send: Send
+        self, route: Route, request: Request, rights: Rights, scope: Scope, connection: DisconnectWatch, send: Send
     ) -> HttpResponse | None:
         """Wait until the member's limits admit the request, then read the body and call the route."""
         headers, bytes_max = request.headers, self._limits.body_bytes_max
@@ -341,16 +334,24 @@ class Gateway:
             declared = 0
         is_live = is_read and "live" in dict(parse_qsl(request.query.decode("latin-1")))
         reserved = bytes_max if declared is None or encoding else declared
-        ticket = await self._admission.enter(rights, is_live=is_live, body_bytes=reserved)
+        if declared is not None and declared <= EARLY_BODY_BYTES_MAX:
+            connection.start()
+        async with connection.cancelling():
+            ticket = await self._admission.enter(rights, is_live=is_live, body_bytes=reserved)
         try:
-            body = await _read_body(headers, receive, declared, bytes_max)
+            body = await _read_body(headers, connection.receive, declared, bytes_max)
+            connection.start()
             try:
                 body = responses.decoded(body, encoding, bytes_max)
             except BadRequest:
                 self._admission.received(ticket, rights, bytes_max)  # Charge the maximum size for an undecodable body.
                 raise
             self._admission.received(ticket, rights, len(body))
-            response = await route(AdmittedRequest(request._replace(body=body), rights, ticket.account, scope, receive, send))
+            admitted = AdmittedRequest(request._replace(body=body), rights, ticket.account, scope, connection, send)
+            with connection.calling(partial(self._admission.disconnected, ticket)):
+                # A live read may have begun its response, so it ends by itself (`_live_reader`).
+                async with connection.cancelling() if is_read and not is_live else contextlib.nullcontext():
+                    response = await route(admitted)
             if response is not None and response.body:
                 ticket.account.budget.spend(rights, self._loop.time(), size_bytes=len(response.body))
             return response
@@ -378,16 +379,17 @@ class Gateway:
     # ------------------------------------------------------------------ writing
 
     async def _change(self, call: AdmittedRequest) -> HttpResponse:
-        response = await self._mutate(call.rights, *streams.change_of(call.request, is_traced=tracing.spans is not None))
+        mutation, producer = streams.change_of(call.request)
+        response = await self._mutate(call.rights, traces.with_trace(mutation, call.request, self._limits), producer)
         if response.status != 201:
             return response
-        scheme, path = call.scope.get("scheme", "http").encode(), quote(call.scope["path"]).encode()
-        location = b"%b://%b%b" % (scheme, call.request.headers.get(b"host", b""), path)
-        return HttpResponse(201, [*response.headers, (b"location", location)])
+        # The protocol's conformance suite demands an absolute URL.
+        location = f"{proxies.origin_of(call.scope)}{proxies.root_path_of(call.scope)}/v1/stream/{quote(mutation.session)}"
+        return HttpResponse(201, [*response.headers, (b"location", location.encode())])
 
     async def _batch(self, call: AdmittedRequest) -> HttpResponse:
-        batch = batches.batch_of(call.request, self._limits, is_traced=tracing.spans is not None)
-        return await self._mutate(call.rights, *batch)
+        mutation, producer = batches.batch_of(call.request, self._limits)
+        return await self._mutate(call.rights, traces.with_trace(mutation, call.request, self._limits), producer)
 
     async def _edit(self, call: AdmittedRequest) -> HttpResponse:
         mutation = streams.edit_of(call.request)
@@ -419,7 +421,7 @@ class Gateway:
             await self._delay_repeated_gap(hash((rights.name, mutation.session, producer, mutation.n, result.last_n)))
         if mutation.batch:
             return batches.stored(mutation, result)
-        return streams.MISSING if result.outcome == MutationOutcome.OTHER_LIFE else streams.changed(mutation, result)
+        return streams.MISSING if result.outcome == MutationOutcome.OTHER_LIFE else streams.changed(mutation, result, producer)
 
     async def _submit(self, mutation: Mutation, sender: str, producer: str) -> MutationResult:
         mutations = self._parts.mutations
@@ -527,14 +529,11 @@ class Gateway:
     def _live_reader(self, call: AdmittedRequest, seconds: float) -> Iterator[LiveReader]:
         """Register a live reader that ends after `seconds`, when its token expires, or when its connection closes."""
         reader = LiveReader()
-        disconnect = asyncio.ensure_future(call.receive())  # After the body, the only ASGI event is a disconnect.
-        disconnect.add_done_callback(reader.end)
         timer = self._loop.call_later(min(seconds, call.rights.expires_s - time.time()), reader.end)
         try:
-            with self._live.registered(reader):
+            with self._live.registered(reader), call.connection.calling(reader.end):
                 yield reader
         finally:
-            disconnect.cancel()
             timer.cancel()
 
     async def _poll(self, call: AdmittedRequest, query: StreamReadQuery, page: StreamPage) -> StreamPage:
@@ -599,10 +598,6 @@ def _listed(values: Sequence[str]) -> list[str]:
     return [values] if isinstance(values, str) else [*values]
 
 
-def _is_proxied(headers: dict[bytes, bytes]) -> bool:
-    return any(name in PROXY_HEADERS or name.startswith(b"x-forwarded") for name in headers)
-
-
 async def _read_body(headers: dict[bytes, bytes], receive: Receive, declared: int | None, bytes_max: int) -> bytes:
     body, is_more = bytearray(), True
     while is_more:
@@ -625,12 +620,17 @@ def _error_response(error: TrilogueError) -> HttpResponse:
     if isinstance(error, MessageTooLarge):
         return problem(413, str(error))
     if isinstance(error, VersionMismatch) and str(error) in (HEADERS_NEED_UPGRADE, BATCHES_NEED_UPGRADE):
-        return problem(501, str(error))
-    if isinstance(error, UsageError | SessionClosed):
+        return problem(501, str(error), kind=ProblemType.UPGRADE_NEEDED)
+    if isinstance(error, InvalidArguments):
+        return problem(400, str(error), kind=ProblemType.INVALID_ARGUMENTS)
+    if isinstance(error, SessionClosed):
+        return problem(400, str(error), kind=ProblemType.SESSION_CLOSED)
+    if isinstance(error, UsageError):
         return problem(400, str(error))
     if isinstance(error, VersionMismatch):
         logger.warning("a request is refused: %s", error)
-        return problem(501, "a part of the system is too old for this request: finish its upgrade first")
+        detail = "a part of the system is too old for this request: finish its upgrade first"
+        return problem(501, detail, kind=ProblemType.UPGRADE_NEEDED)
     logger.warning("a request has failed: %s", error)  # The error may contain internal addresses, so it is only logged.
     return problem(503, "the system does not answer. A message may be stored: send it again, with the same number", RETRY_SOON)
 

@@ -12,6 +12,8 @@
 7. A content type is stored without its parameters, except for the charset. For JSON, which is always UTF-8, the charset is
    dropped too.
 8. A message's headers arrive as a JSON object in Message-Headers. They are returned only inside JSON, never as HTTP headers.
+9. A POST's Idempotency-Key names a producer that sends one message, so a key belongs to its member and its session. Producer
+   numbers take precedence over a key. The other methods are idempotent without one.
 """
 
 from __future__ import annotations
@@ -51,7 +53,9 @@ from trilogue.cluster.gateway.responses import (
     BadRequest,
     Header,
     HttpResponse,
+    ProblemType,
     Request,
+    idempotency_key_of,
     json_of,
     problem,
     value_of,
@@ -74,6 +78,7 @@ NOT_BUILT: Final = {
     b"stream-expires-at": (400, "sessions do not expire individually: use `trilogue up --keep-for`"),
     b"stream-forked-from": (501, "forks are not supported: copy the messages into a new session"),
 }
+_KEY_PRODUCER: Final = "\N{OLD KEY} "  # Outside Latin-1, so no Producer-Id header can name it. Never change it.
 # These headers stop a browser from running a session's content as a page of this origin.
 _NO_PAGE: Final = (b"content-security-policy", b"sandbox"), (b"cross-origin-resource-policy", b"same-origin")
 _NUMBER: Final = re.compile(rb"0|[1-9][0-9]{0,15}")
@@ -86,14 +91,15 @@ _PYTHON_ONLY_CODECS: Final = ("idna", "punycode", "unicode-escape", "raw-unicode
 def check_not_reserved(session: str) -> None:
     """Raise `BadRequest` for the paths that the protocol reserves for its control API."""
     if session.partition("/")[0] == "__ds":
-        raise BadRequest(400, "__ds is reserved for the protocol's subscriptions and webhooks, which are not supported")
+        detail = "__ds is reserved for the protocol's subscriptions and webhooks, which are not supported"
+        raise BadRequest(400, detail, kind=ProblemType.NOT_SUPPORTED)
 
 
 def for_producer(response: HttpResponse) -> HttpResponse:
     """Turn a permission error (403) into a 400 for a request with a Producer-Id (rule 6)."""
     if response.status != 403 or b"producer-epoch" in dict(response.headers):
         return response
-    return problem(400, f"forbidden: {value_of(response.body)['detail']}")
+    return problem(400, f"forbidden: {value_of(response.body)['detail']}", kind=ProblemType.FORBIDDEN)
 
 
 def offset_of(seq: int) -> bytes:
@@ -110,11 +116,11 @@ def _number(name: str, text: bytes, most: int) -> int:
 # ---------------------------------------------------------------------- writing
 
 
-def change_of(request: Request, *, is_traced: bool = False) -> tuple[Mutation, str]:
+def change_of(request: Request) -> tuple[Mutation, str]:
     """Parse a PUT, POST or DELETE of a session into (mutation, producer id or ""). Raises `BadRequest`."""
     method, session, _, headers, raw = request
     for name in NOT_BUILT.keys() & headers.keys():
-        raise BadRequest(*NOT_BUILT[name])
+        raise BadRequest(*NOT_BUILT[name], kind=ProblemType.NOT_SUPPORTED)
     closes = headers.get(b"stream-closed", b"").lower() == b"true"
     if_head = if_head_of(headers)
     if method == "DELETE":
@@ -122,16 +128,18 @@ def change_of(request: Request, *, is_traced: bool = False) -> tuple[Mutation, s
     if method == "PUT":
         kind = content_type_of(headers[b"content-type"]) if b"content-type" in headers else BYTES
         body = (raw and _stored(kind, raw)) or None
-        packed = message_headers(headers, has_message=body is not None, is_traced=is_traced)
+        packed = message_headers(headers, has_message=body is not None)
         return Mutation(session, CREATE, body=body, content_type=kind, closes=closes, headers=packed), ""
     kind, body = _message(request) if raw or not closes else ("", None)
     producer, n = _producer(headers)
-    packed = message_headers(headers, has_message=body is not None, is_traced=is_traced)
+    if not producer and body is not None and (key := idempotency_key_of(request)) is not None:
+        producer, n = _KEY_PRODUCER + key, 1
+    packed = message_headers(headers, has_message=body is not None)
     return Mutation(session, APPEND, "", n, 0, body, kind, closes, ANY, if_head, headers=packed), producer
 
 
-def message_headers(headers: dict[bytes, bytes], *, has_message: bool = True, is_traced: bool = False) -> bytes:
-    """Pack the headers of a request's message. If `is_traced`, add the request's trace context. Raises `BadRequest`."""
+def message_headers(headers: dict[bytes, bytes], *, has_message: bool = True) -> bytes:
+    """Pack the headers of a request's message. Raises `BadRequest`."""
     text = headers.get(b"message-headers")
     if text is not None and not has_message:
         raise BadRequest(400, "Message-Headers needs a new message: leave it out")
@@ -141,8 +149,6 @@ def message_headers(headers: dict[bytes, bytes], *, has_message: bool = True, is
         own = None
     if type(own) is not dict:
         raise BadRequest(400, 'Message-Headers must be one JSON object of strings, such as {"tenant": "acme"}')
-    if is_traced and has_message and "traceparent" not in own:
-        own |= {name.decode(): headers[name].decode("latin-1") for name in (b"traceparent", b"tracestate") if name in headers}
     try:
         return pack_headers(own) if own else b""
     except InvalidHeaders as error:
@@ -232,9 +238,14 @@ def if_head_of(headers: dict[bytes, bytes]) -> int:
     return int(text)
 
 
-def changed(mutation: Mutation, result: MutationResult) -> HttpResponse:
+def changed(mutation: Mutation, result: MutationResult, producer: str = "") -> HttpResponse:
     """Return the HTTP response to a mutation. If the mutation wrote a message, the response's offset points just after it."""
     outcome, properties = result.outcome, result.properties
+    if producer.startswith(_KEY_PRODUCER):
+        adds_closing = outcome == MutationOutcome.DUPLICATE and mutation.closes and not properties.closed
+        if outcome == MutationOutcome.OTHER_BODY or adds_closing:
+            return problem(409, "this Idempotency-Key was used for another message: use a new key", kind=ProblemType.KEY_REUSED)
+        mutation = mutation._replace(n=0)  # The client has sent no producer number, so the response shows none.
     headers = [(b"stream-next-offset", offset_of(result.seq or result.head))]
     if properties.closed:
         headers.append(CLOSED)
@@ -264,17 +275,20 @@ def _refused(mutation: Mutation, result: MutationResult, headers: list[Header]) 
         case MutationOutcome.NOT_OWN:
             return problem(403, "this message is from another sender: that needs a token with the right to trim")
         case MutationOutcome.STALE:
-            return problem(403, f"epoch {last_epoch} has taken over: stop", (b"producer-epoch", b"%d" % last_epoch))
+            current = b"producer-epoch", b"%d" % last_epoch
+            return problem(403, f"epoch {last_epoch} has taken over: stop", current, kind=ProblemType.STALE_EPOCH)
         case MutationOutcome.GAP if result.last_n and epoch != last_epoch:
             return problem(400, "a new epoch begins with Producer-Seq 0")
         case MutationOutcome.GAP:
             expected = last_count + 1 if result.last_n else 0
             numbers = (b"producer-expected-seq", b"%d" % expected), (b"producer-received-seq", b"%d" % count)
-            return problem(409, f"this would leave a gap: send Producer-Seq {expected} first", *numbers)
+            detail = f"this would leave a gap: send Producer-Seq {expected} first"
+            return problem(409, detail, *numbers, kind=ProblemType.PRODUCER_GAP)
         case MutationOutcome.OTHER_BODY:
-            return problem(409, "this Producer-Seq was used for another message: send it again in a new epoch", *headers)
+            detail = "this Producer-Seq was used for another message: send it again in a new epoch"
+            return problem(409, detail, *headers, kind=ProblemType.PRODUCER_SEQ_REUSED)
         case MutationOutcome.CLOSED:
-            return problem(409, "the session is closed: write to another one", *headers)
+            return problem(409, "the session is closed: write to another one", *headers, kind=ProblemType.SESSION_CLOSED)
         case MutationOutcome.OVERTAKEN:
             return problem(412, "another write came first: read the new messages, then decide again", *headers)
     state = "closed" if result.properties.closed else "open"

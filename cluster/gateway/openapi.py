@@ -10,6 +10,7 @@ from urllib.parse import quote
 
 from trilogue.actors.protocol.rights import Rights
 from trilogue.client.catalogue.entries import DEFINITIONS, SCALAR, Catalogue, ClassDescription, Schema
+from trilogue.cluster.gateway import client_generators
 from trilogue.cluster.gateway.responses import JSON
 
 _SCHEMAS: Final = "#/components/schemas/"
@@ -22,6 +23,7 @@ _SHARED_SCHEMAS: Final = {
         "type": "object",
         "required": ["status", "title", "detail"],
         "properties": {
+            "type": {**_TEXT, "description": "A URI that names the kind of error."},
             "status": {"type": "integer"},
             "title": _TEXT,
             "detail": _TEXT,
@@ -83,7 +85,7 @@ def document(catalogue: Catalogue, rights: Rights, root: str, has_keys: bool) ->
             if found := builder.paths(may_read, may_write):
                 paths |= found
                 tags.append({"name": name, "description": catalogue.described(name).doc})
-    components: dict[str, Any] = {"schemas": schemas, "responses": _RESPONSES}
+    components: dict[str, Any] = {"schemas": client_generators.adapt(paths, schemas), "responses": _RESPONSES}
     if has_keys:
         components["securitySchemes"] = {"token": {"type": "http", "scheme": "bearer", "bearerFormat": "JWT"}}
     return {
@@ -130,7 +132,9 @@ class _ClassPaths:
     def _writing(self, name: str, may_read: bool) -> dict[str, Any]:
         method = self._class.methods[name]
         parameters = (
-            [_KEY, _PREFER, _ONE_WAY] if may_read else [_KEY, {**_ONE_WAY, "required": True, "schema": {"const": True}}]
+            [_KEY, _PREFER, _ONE_WAY]
+            if may_read
+            else [_KEY, {**_ONE_WAY, "required": True, "schema": {"type": "boolean", "const": True}}]
         )
         operation = self._operation(name, method.doc, parameters, method.result if may_read else None)
         return {"post": {**operation, "requestBody": self._body(name)}}

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Put redis-server, valkey-server (7.2 and newer: WAITAOF), prometheus, promtool, chromium, and the conformance suite of Durable
-# Streams into the environment given ($1, default .venv).
+# Put redis-server, valkey-server (7.2 and newer: WAITAOF), prometheus, promtool, chromium, openapi-python-client and the
+# conformance suite of Durable Streams into the environment given ($1, default .venv).
 #
 # The set-up calls it. The packages are the distribution's own, fetched and checked by apt-get with lists of its own, and unpacked into
 # $1/servers: no root is needed, nothing is installed or started, nothing outside $1 is changed. Programs already on the PATH are
@@ -15,6 +15,14 @@ suite=$venv/durable_streams
 mkdir -p "$suite" && cp "$(dirname "$0")"/durable_streams/package*.json "$suite"
 (cd "$suite" && PATH=$venv/bin:$PATH timeout 600 npm ci --ignore-scripts --no-audit --no-fund >npm.log 2>&1) ||
     echo "no conformance suite: see $suite/npm.log. Tests that need it will be skipped; \`make servers\` tries again" >&2
+
+# The generator has an environment of its own, because it needs older versions of httpx and typer than the tests use.
+generator=$venv/openapi_generator
+[ -x "$generator/bin/openapi-python-client" ] || {
+    "$venv/bin/python" -m venv --without-pip "$generator" &&
+        timeout 600 "$venv/bin/python" -m pip --python "$generator/bin/python" install --quiet --disable-pip-version-check \
+            --no-compile "openapi-python-client>=0.29.1,<0.30"
+} || echo "no openapi-python-client. Tests that need it will be skipped; \`make servers\` tries again" >&2
 
 wanted=()
 for server in redis-server valkey-server prometheus promtool chromium; do have "$server" || wanted+=("$server"); done

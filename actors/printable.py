@@ -1,4 +1,8 @@
-"""Makes users' text safe to print on one line of a terminal, and leaves emoji sequences and all scripts intact."""
+"""Makes users' text safe to print on a terminal, and leaves emoji sequences and all scripts intact.
+
+`printable_text` alone decides what is escaped. Commands reach it through ``cluster.terminal`` and ``cluster.console``, and log
+lines through ``log_records``.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +20,7 @@ _VISIBLE_SIGNS: Final = "\u0600\u0601\u0602\u0603\u0604\u0605\u06dd\u070f\u0890\
 # A regional flag, such as Scotland's, is a black flag emoji followed by tag characters. Elsewhere, tags can hide text.
 _REGION_FLAG: Final = "\U0001f3f4[\U000e0030-\U000e0039\U000e0061-\U000e007a]{3,7}\U000e007f"
 _CANDIDATE: Final = re.compile(f"{_REGION_FLAG}|[^ -~]")
+_CONTINUATION: Final = "\n  | "
 
 
 def _python_escape(character: str) -> str:
@@ -33,6 +38,11 @@ def printable_text(text: str, escape: Callable[[str], str] = _python_escape) -> 
         return found if found in _JOINERS and start and _takes_joiner(text[start - 1]) else escape(found)
 
     return text if text.isprintable() else _CANDIDATE.sub(shown, text)
+
+
+def printable_block(text: str) -> str:
+    """Escape text of several lines, such as a traceback. Later lines are marked, so that none can pass for other output."""
+    return _CONTINUATION.join(map(printable_text, text.split("\n")))
 
 
 def _takes_joiner(character: str) -> bool:

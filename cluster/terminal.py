@@ -14,12 +14,11 @@ import contextlib
 import io
 import json
 import os
-import re
 import shlex
 import signal
 import sys
 import time
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import IO, Any, Final, Protocol, TypeVar
 
@@ -58,12 +57,24 @@ def silence(stream: IO[str]) -> None:
         os.close(null)
 
 
+def write_lines(*lines: str, stderr: bool = False, flush: bool = True) -> None:
+    """Print each string as exactly one line, with control characters escaped. Raises `BrokenPipeError`."""
+    stream = sys.stderr if stderr else sys.stdout
+    stream.write("".join(f"{printable_text(line)}\n" for line in lines))
+    if flush:
+        stream.flush()
+
+
 def json_text(value: Any, indent: int | None = None) -> str:
     """Format `value` as JSON for standard output, escaping non-ASCII characters unless the stream is UTF-8."""
     is_utf8 = (sys.stdout.encoding or "").lower().replace("-", "") == "utf8"
     text = json.dumps(value, indent=indent, ensure_ascii=not is_utf8)
-    # JSON allows these characters in strings, but they control terminals or end lines.
-    return re.sub("[\x7f-\x9f\u2028\u2029]", lambda found: f"\\u{ord(found[0]):04x}", text)
+    # JSON allows characters in strings that control terminals, end lines or hide text.
+    return "\n".join(printable_text(line, _json_escape) for line in text.split("\n"))
+
+
+def _json_escape(character: str) -> str:
+    return json.dumps(character)[1:-1]
 
 
 def size(count: int | None) -> str:
@@ -82,13 +93,20 @@ def one_line(error: BaseException) -> str:
     return " ".join(str(error).split())[:300] or type(error).__name__
 
 
-def shell_command_line(*words: object) -> str:
-    """Return a shell-quoted `trilogue` command line, for messages that suggest what to run next."""
-    return " ".join(("trilogue", *map(_shell_word, words)))
+def shell_command_line(*words: object, names: Sequence[object] = ()) -> str:
+    """Return a shell-quoted `trilogue` command line, for messages that suggest what to run next.
+
+    `names` are the last arguments. They are never read as options, even if they begin with a dash.
+    """
+    end_of_options = ["--"] if any(str(name).startswith("-") for name in names) else []
+    return " ".join(("trilogue", *map(shell_word, (*words, *end_of_options, *names))))
 
 
-def _shell_word(word: object) -> str:
+def shell_word(word: object) -> str:
+    """Quote one word for a shell, on one printable line."""
     text = str(word)
+    if "\0" in text:  # A shell would end the word there, and so pass another name.
+        return "'<a name with a NUL character, which a shell cannot pass>'"
     if printable_text(text) == text:
         return shlex.quote(text)
     escaped = printable_text(text.replace("\\", r"\\").replace("'", r"\'"), _shell_escape)

@@ -21,8 +21,10 @@ from pathlib import Path
 from time import monotonic
 from typing import Any, Final
 
+from trilogue.actors.log_records import original_message
 from trilogue.actors.printable import printable_text
-from trilogue.actors.protocol.limits import LOG_EVENTS_MAX, LOG_FILE_BYTES, LOG_REPEATS_MAX, LOG_TEXT_MAX
+from trilogue.actors.protocol.limits import LOG_EVENTS_MAX, LOG_FILE_BYTES, LOG_TEXT_MAX
+from trilogue.actors.runtime.log_repeats import LogRepeats
 
 Event = dict[str, Any]
 LEVELS: Final = {"INFO": logging.INFO, "WARNING": logging.WARNING, "ERROR": logging.ERROR}
@@ -37,25 +39,12 @@ class EventLog(RotatingFileHandler):
     def __init__(self, directory: Path, actor: str) -> None:
         super().__init__(directory / f"{actor}.jsonl", maxBytes=LOG_FILE_BYTES, backupCount=1, delay=True)
         self.directory = directory
-        self._kinds: dict[tuple[str, int], tuple[float, int]] = {}  # by call site: start of the current minute, event count
+        self._repeats = LogRepeats()
 
     def emit(self, record: logging.LogRecord) -> None:
-        kind = (record.pathname, record.lineno)
-        now_s = monotonic()
-        left_out = 0
-        began_s, count = self._kinds.get(kind, (now_s, 0))
-        if now_s - began_s >= 60:
-            left_out = count - LOG_REPEATS_MAX
-            began_s = now_s
-            count = 0
-        self._kinds[kind] = began_s, count + 1
-        if count >= LOG_REPEATS_MAX:
+        if (suffix := self._repeats.suffix_of((record.pathname, record.lineno), monotonic())) is None:
             return
-        text = record.getMessage()[:LOG_TEXT_MAX]
-        if left_out > 0:
-            text += f" ({left_out:,} similar events were suppressed)"
-        elif count == LOG_REPEATS_MAX - 1:
-            text += " (similar events are suppressed for a minute)"
+        text = original_message(record)[:LOG_TEXT_MAX] + suffix
         time = datetime.fromtimestamp(record.created, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
         event = {"time": time, "level": record.levelname, **about, "text": text}
         with contextlib.suppress(OSError):

@@ -19,6 +19,7 @@ import traceback
 from collections.abc import Callable
 from typing import NoReturn, TypeVarTuple
 
+from trilogue.actors.printable import printable_block
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.runtime.tasks import Tasks
 
@@ -72,14 +73,18 @@ def guarded(function: Callable[[*Arguments], None]) -> Callable[[*Arguments], No
         except ProtocolError:
             raise
         except Exception as error:
-            traceback.print_exc()
+            _print_traceback(error)
             end_process(f"{type(error).__name__}: {error}")
 
     return run
 
 
+def _print_traceback(error: BaseException) -> None:
+    print(printable_block("".join(traceback.format_exception(error)).rstrip()), file=sys.stderr)  # noqa: T201
+
+
 def _died(name: str, error: BaseException) -> None:
-    traceback.print_exception(error)
+    _print_traceback(error)
     end_process(f"the task {name} died: {type(error).__name__}: {error}")
 
 

@@ -53,7 +53,7 @@ def hold(outer_namespace: int) -> None:
         sys.exit("unshare has not left the current namespace")
     with socket.socket() as handle:
         fcntl.ioctl(handle, SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", IFF_UP))
-    print(READY, end="", flush=True)
+    print(READY, end="", flush=True)  # noqa: T201
     sys.stdin.read()
 
 

@@ -4,3 +4,7 @@
 ``worker`` follows the feed and executes the effects. ``handler_call`` runs a handler on its events, and ``call_tasks``
 supervises the calls that can suspend.
 """
+
+from trilogue.client.workers.failure_log import bound_failure_logs
+
+bound_failure_logs()

@@ -110,7 +110,7 @@ def advice_without_ack(system: LocatedSystem, session: str, outbox: Path | None)
     if outbox is not None:
         command = shell_command_line("send", *data, "--outbox", outbox)
         return f"it is kept in {outbox}: the next `{command} …` delivers it exactly once"
-    return f"check with `{shell_command_line('tail', *data, session)}` before you send it again"
+    return f"check with `{shell_command_line('tail', *data, names=[session])}` before you send it again"
 
 
 async def _explain_timeout(system: LocatedSystem, session: str) -> str:

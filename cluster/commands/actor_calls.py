@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import sys
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from trilogue.actors.printable import printable_text
+from trilogue.actors.printable import printable_block
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.cluster.commands.options import Address, Data, Json, flag, named_by, option, read_standard_input, seconds_option
-from trilogue.cluster.commands.output import FAILURE, end_with
+from trilogue.cluster.commands.output import FAILURE, end_with, json_lines
 from trilogue.cluster.locate import locate
-from trilogue.cluster.terminal import json_text, reporting_interruption, run, shell_command_line
+from trilogue.cluster.terminal import json_text, reporting_interruption, run, shell_command_line, write_lines
 
 if TYPE_CHECKING:
     from trilogue.client.catalogue.entries import ClassDescription, Schema
@@ -52,8 +52,11 @@ def call(
     wanted = actor_calls.CommandLineCall(class_name, actor_id, method, given, mode, key)
     with reporting_interruption("waiting for the call", "it may still run, so repeat it only with the same --key"):
         report = run(actor_calls.call(system, wanted, timeout))
-    end_of_options = ["--"] if actor_id.startswith("-") else []
-    _end_call(report, json, None if one_way else (*named_by(address, data), *end_of_options, class_name, actor_id))
+
+    def fetch_command(seq: int) -> str:
+        return shell_command_line("result", *named_by(address, data), names=(class_name, actor_id, seq))
+
+    _end_call(report, json, None if one_way else fetch_command)
 
 
 @app.command(help="Wait for the result of a stored call, and print it. Exit code 1: the call failed, or has no result yet.")
@@ -86,7 +89,7 @@ def state(
 
     with reporting_interruption("reading the state"):
         report = run(actor_calls.state(locate(address, data), name, actor_id, group))
-    end_with(report, json, json_text(report["state"], indent=1))
+    end_with(report, json, json_lines(report["state"]))
 
 
 @app.command(help="List the actor classes and their methods. --json includes the JSON Schemas.")
@@ -101,26 +104,24 @@ def classes(
     with reporting_interruption("reading the catalogue"):
         found = run(actor_calls.classes(locate(address, data), class_name))
     listed = [{**one._asdict(), "methods": {name: it._asdict() for name, it in one.methods.items()}} for one in found]
-    lines = [printable_text(line) for one in found for line in _lines_of(one)]
-    end_with({"classes": listed}, json, "\n".join(lines) or "there are no actor classes: start an app that has one")
+    lines = [line for one in found for line in _lines_of(one)]
+    end_with({"classes": listed}, json, lines or "there are no actor classes: start an app that has one")
 
 
-def _end_call(report: dict[str, Any], json: bool, fetched_with: tuple[object, ...] | None) -> None:
-    """Print a call's report.
-
-    The output may suggest a `trilogue result` command. `fetched_with` holds that command's arguments, except the seq.
-    """
+def _end_call(report: dict[str, Any], json: bool, fetch_command: Callable[[int], str] | None) -> None:
+    """Print a call's report. `fetch_command` returns the command to suggest for fetching the result of a seq."""
     is_ok = not report.keys() & {"error", "timeout"}
     if json or "result" in report:
-        end_with(report, json, json_text(report.get("result"), indent=1), is_ok)
+        end_with(report, json, json_lines(report.get("result")), is_ok)
     if error := report.get("error"):
-        text = f"{error['traceback']}\ntrilogue: the call has failed: {error['type']}: {error['message']}".lstrip("\n")
+        lines = printable_block(error["traceback"]).split("\n") if error["traceback"] else []
+        lines.append(f"trilogue: the call has failed: {error['type']}: {error['message']}")
     else:
-        fetch = f"; `{shell_command_line('result', *fetched_with, report['seq'])}` fetches its result" if fetched_with else ""
+        fetch = f"; `{fetch_command(report['seq'])}` fetches its result" if fetch_command else ""
         if is_ok:
-            end_with(report, False, printable_text(f"call {report['seq']} to {report['session']} is stored{fetch}"))
-        text = f"trilogue: {report['timeout']}{fetch}"
-    print(*map(printable_text, text.split("\n")), sep="\n", file=sys.stderr)
+            end_with(report, False, f"call {report['seq']} to {report['session']} is stored{fetch}")
+        lines = [f"trilogue: {report['timeout']}{fetch}"]
+    write_lines(*lines, stderr=True)
     raise typer.Exit(FAILURE)
 
 

@@ -10,19 +10,20 @@ from __future__ import annotations
 import contextlib
 import logging
 import sys
+import traceback
 import warnings
 from collections.abc import Callable, Iterator
 from typing import Annotated, Any, Final
 
 import typer
 
-from trilogue.actors.printable import printable_text
+from trilogue.actors.printable import printable_block, printable_text
 from trilogue.actors.protocol.errors import TrilogueError, UsageError
 from trilogue.cluster.commands import actor_calls, data, deployment, importing, lifecycle, monitoring, sessions
 from trilogue.cluster.commands.options import flag
 from trilogue.cluster.commands.output import FAILURE, SUCCESS, USAGE_ERROR
 from trilogue.cluster.config.quantities import SettingsWarning
-from trilogue.cluster.terminal import INTERRUPTED, Interrupted, prepare_streams, silence, stop_once
+from trilogue.cluster.terminal import INTERRUPTED, Interrupted, prepare_streams, silence, stop_once, write_lines
 from trilogue.cluster.urls import without_secrets
 
 PLUGINS: Final = "trilogue.commands"
@@ -43,10 +44,10 @@ def root(context: typer.Context, version: Annotated[bool, flag("Show the version
     if version:
         from importlib.metadata import version as version_of
 
-        typer.echo(f"trilogue {version_of('trilogue')}")
+        write_lines(f"trilogue {version_of('trilogue')}")
         raise typer.Exit(SUCCESS)
     if context.invoked_subcommand is None:
-        typer.echo(context.get_help())
+        write_lines(*context.get_help().split("\n"))
         raise typer.Exit(USAGE_ERROR)
 
 
@@ -54,7 +55,11 @@ def main() -> None:
     """Entry point of the `trilogue` script."""
     prepare_streams()
     stop_once()
-    sys.exit(run(sys.argv[1:]))
+    try:
+        sys.exit(run(sys.argv[1:]))
+    except Exception:  # Python would print the traceback without escapes.
+        write_lines(*printable_block(traceback.format_exc().rstrip()).split("\n"), stderr=True)
+        sys.exit(FAILURE)
 
 
 def run(arguments: list[str]) -> int:
@@ -91,9 +96,9 @@ def _settings_warnings_as_lines() -> Iterator[None]:
 
     def show(message: Warning | str, category: type[Warning], *details: Any, **named: Any) -> None:
         if issubclass(category, SettingsWarning):
-            print(f"warning: {message}", file=sys.stderr)
+            write_lines(f"warning: {message}", stderr=True)
         else:
-            show_other(message, category, *details, **named)
+            show_other(printable_text(str(message)), category, *details, **named)
 
     with warnings.catch_warnings():
         warnings.simplefilter("always", SettingsWarning)
@@ -120,7 +125,7 @@ def _add_plugins(arguments: list[str]) -> None:
 
 def _print_error(what: object, code: int) -> int:
     line = " ".join(filter(None, map(str.strip, str(what).splitlines()))) or type(what).__name__
-    print(f"trilogue: {printable_text(without_secrets(line))}", file=sys.stderr)
+    write_lines(f"trilogue: {without_secrets(line)}", stderr=True)
     return code
 
 
@@ -132,7 +137,7 @@ def _print_usage_error(error: Exception) -> int:
         sys.excepthook = sys.__excepthook__
         raise error
     if type(error).__name__ == "NoArgsIsHelpError":
-        print(message())
+        write_lines(*message().split("\n"))
         return USAGE_ERROR
     context: Any = getattr(error, "ctx", None)
     hint = f"; see `{context.command_path} --help`" if context is not None else ""

@@ -24,7 +24,7 @@ from trilogue.cluster.commands.options import (
 from trilogue.cluster.commands.output import end_with, print_table, step_progress
 from trilogue.cluster.locate import locate
 from trilogue.cluster.status import gather
-from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line
+from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, shell_word
 
 app = typer.Typer()
 
@@ -40,7 +40,7 @@ def certs(
 
     made = issue(directory.absolute(), client, days)
     up = shell_command_line("up", "--tls", made)
-    use = f"TRILOGUE_TLS_DIR={made}" if client else f"copy it to each machine, then start with `{up}`"
+    use = f"TRILOGUE_TLS_DIR={shell_word(made)}" if client else f"copy it to each machine, then start with `{up}`"
     summary = f"{made} is valid for {counted(days, 'day')}: {use}"
     end_with({"directory": str(made), "days": days}, json, summary)
 

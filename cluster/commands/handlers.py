@@ -5,13 +5,11 @@ from __future__ import annotations
 import logging
 import os
 import sys
-import textwrap
 from collections.abc import Sequence
 from typing import Annotated, Final
 
 import typer
 
-from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.client.management import operator_commands
 from trilogue.client.management.group_status import Backlog, GroupStatus, ParkedSession
@@ -22,7 +20,7 @@ from trilogue.cluster.commands.output import PROBLEMS_SHOWN, end_with
 from trilogue.cluster.console import OutputConsole
 from trilogue.cluster.locate import check_system_responds, locate
 from trilogue.cluster.on_ray.launcher import join_system
-from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line
+from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, write_lines
 
 app = typer.Typer(help="Run a group of handlers, show its status, and manage its sessions.", no_args_is_help=True)
 
@@ -58,9 +56,9 @@ def run_group(
         start_workers(group, system, workers, {}, waits=True) as running,
     ):
         where = f"in {counted(workers, 'Ray actor')}" if workers else "in this process"
-        typer.echo(f"{group.name} handles {', '.join(group.patterns)} {where}; Ctrl-C stops it")
+        write_lines(f"{group.name} handles {', '.join(group.patterns)} {where}; Ctrl-C stops it")
         running.wait()
-    typer.echo(f"{group.name} was stopped, or other workers have replaced these")
+    write_lines(f"{group.name} was stopped, or other workers have replaced these")
 
 
 @app.command(
@@ -99,7 +97,7 @@ def _add_order(what: operator_commands.Order) -> None:
             "changing the sessions", "see `trilogue handlers status`, and repeat the command for any session that is behind"
         ):
             done = run(handler_groups.order(locate(address, data), group, sessions or (), what))
-        summary = "\n".join(f"{session} {changed if is_changed else same}" for session, is_changed in done.items())
+        summary = [f"{session} {changed if is_changed else same}" for session, is_changed in done.items()]
         end_with({"group": group, "changed": done}, json, summary or "no session is eligible")
 
 
@@ -143,10 +141,10 @@ def rebuild(
     with reporting_interruption("rebuilding the states", "some states may be rebuilt, and the command is safe to repeat"):
         changed, unchanged, refused = report = run(handler_groups.rebuild(system, group, what or group.patterns))
     lines = [f"{group.name}: {counted(changed, 'state')} changed, {unchanged:,} unchanged, {len(refused):,} refused"]
-    lines += [f"  {session!r}: {printable_text(reason)}" for session, reason in [*refused.items()][:PROBLEMS_SHOWN]]
+    lines += [f"  {session!r}: {reason}" for session, reason in [*refused.items()][:PROBLEMS_SHOWN]]
     if len(refused) > PROBLEMS_SHOWN:
         lines.append(f"  {len(refused) - PROBLEMS_SHOWN:,} more: --json lists them")
-    end_with({"group": group.name, **report._asdict()}, json, "\n".join(lines), not refused)
+    end_with({"group": group.name, **report._asdict()}, json, lines, not refused)
 
 
 def _print_groups(groups: Sequence[GroupStatus], named: Sequence[object]) -> None:
@@ -181,20 +179,20 @@ def _behind_in_words(behind: Backlog) -> str:
 
 
 def _parked_in_words(group: str, parked: ParkedSession, named: Sequence[object]) -> list[tuple[str, str | None]]:
-    session = parked["session"] if printable_text(parked["session"]) == parked["session"] else repr(parked["session"])
+    session = parked["session"]
     since = f"for {_duration(parked['for_s'])}, with {counted(parked['waiting'], 'message')} waiting"
     retry, skip, resume = (
-        shell_command_line("handlers", what, *named, group, parked["session"]) for what in ("retry", "skip", "resume")
+        shell_command_line("handlers", what, *named, names=(group, session)) for what in ("retry", "skip", "resume")
     )
-    reason = textwrap.indent(parked["reason"], " " * 12), "dim"
+    reason = [(f"          | {line}", "dim") for line in parked["reason"].split("\n")]
     if parked["paused"]:
-        return [(f"  paused  {session} {since}: `{resume}`", "yellow"), reason]
+        return [(f"  paused  {session} {since}: `{resume}`", "yellow"), *reason]
     at = f" at timer {parked['timer']!r}" if parked["timer"] else f" at message {parked['seq']}" if parked["seq"] else ""
     if parked["retry_in_s"] is None:
-        return [(f"  parked  {session}{at}, {since}", "red"), reason, (f"          fix it, then `{retry}`; or `{skip}`", None)]
+        return [(f"  parked  {session}{at}, {since}", "red"), *reason, (f"          fix it, then `{retry}`; or `{skip}`", None)]
     when = f"is in {_duration(parked['retry_in_s'])}" if parked["retry_in_s"] else "is due or running"
     heading = f"  retrying {session}{at}, {since}; attempt {parked['attempts'] + 1} {when}"
-    return [(heading, "yellow"), reason, (f"          to try now, `{retry}`; or `{skip}`", None)]
+    return [(heading, "yellow"), *reason, (f"          to try now, `{retry}`; or `{skip}`", None)]
 
 
 def _duration(seconds: float) -> str:

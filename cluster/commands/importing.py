@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from base64 import b64decode
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
@@ -12,7 +11,6 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.commands.options import Address, Data, Json, option
@@ -67,7 +65,7 @@ def import_(
     system = locate(address, data)
     token = Path(system.token_file) if system.token_file else system.token
     with reporting_interruption("importing", "repeat the command to import the rest"), progress_bars() as bars:
-        meter = Meter(_print_above_bars, bars) if console(stderr=True).is_terminal else Meter(_print_line)
+        meter = Meter(_print_line, bars) if console(stderr=True).is_terminal else Meter(_print_line)
         job = ImportJob(options, DEFAULT_LIMITS, meter)
         run(check_system_responds(system))
         report = job.run(partial(Client, address=",".join(system.addresses), token=token, tls=system.tls))
@@ -84,12 +82,8 @@ def _by_field(flag: str, texts: list[str] | None, form: str, example: str) -> di
     return values
 
 
-def _print_above_bars(line: str) -> None:
-    print(printable_text(line), file=sys.stderr)  # Rich replaces this stream while it draws.
-
-
 def _print_line(line: str) -> None:
-    print_lines(printable_text(line), stderr=True)
+    print_lines(line, stderr=True)  # Rich replaces this stream while it draws, and prints the line above its bars.
 
 
 def _print_imported(report: dict[str, Any]) -> None:
@@ -103,7 +97,7 @@ def _print_imported(report: dict[str, Any]) -> None:
         *map(_previewed, report["preview"]),
         f"{counted(report['messages'], 'message')} of {counted(report['sessions'], 'session')}: {outcome}, "
         f"{report['seconds']:.1f} s",
-        *(f"  note: {printable_text(note)}" for note in report["notes"]),
+        *(f"  note: {note}" for note in report["notes"]),
     )
 
 

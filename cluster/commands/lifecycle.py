@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from trilogue.actors.log_records import escape_record
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.cluster.commands.options import Address, Data, Json, flag, named_path, option, seconds_option, warn_deprecated
 from trilogue.cluster.commands.output import end_with, print_lines, step_progress
@@ -17,7 +18,7 @@ from trilogue.cluster.config.settings import option_text, settings_of
 from trilogue.cluster.config.spread import spread_advice
 from trilogue.cluster.files import data_run_file
 from trilogue.cluster.locate import locate
-from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line
+from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, write_lines
 
 if TYPE_CHECKING:
     from trilogue.cluster.admin.up_down import UpResult
@@ -233,9 +234,11 @@ def gateway(
     options, system = parse_gateway_options(f"{listen}:{port}", key, origin, audience, issuer, leeway), locate(address, data)
     from trilogue.cluster.gateway.standalone import serve  # The `http` extra was checked during option parsing.
 
-    logging.basicConfig(format="%(asctime)s %(message)s")
+    handler = logging.StreamHandler()
+    handler.addFilter(escape_record)  # The errors of uvicorn and asyncio may quote a request too.
+    logging.basicConfig(format="%(asctime)s %(message)s", handlers=[handler])
     with contextlib.suppress(KeyboardInterrupt):
-        run(serve(system, options, lambda url: typer.echo(f"the gateway and its chat page are at {url}")), uvloop.run)
+        run(serve(system, options, lambda url: write_lines(f"the gateway and its chat page are at {url}")), uvloop.run)
 
 
 @app.command(help="Stop the system that `up` started. The data is kept. Exit code 0: nothing is running any more.")

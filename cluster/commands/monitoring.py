@@ -10,6 +10,7 @@ from typing import Annotated, Any
 
 import typer
 
+from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import LOG_EVENTS_MAX
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule
@@ -23,7 +24,7 @@ from trilogue.cluster.config.settings import split_listen
 from trilogue.cluster.locate import locate
 from trilogue.cluster.status import gather, healthy
 from trilogue.cluster.status_types import GatewayStatus, PartitionSummary, RetentionStatus, StoreSummary, SystemStatus
-from trilogue.cluster.terminal import json_text, reporting_interruption, run, size
+from trilogue.cluster.terminal import json_text, reporting_interruption, run, size, write_lines
 
 app = typer.Typer()
 
@@ -72,9 +73,9 @@ def _print_status(found: SystemStatus, named: Sequence[object]) -> None:
             ("gateway", "state", "readers", "sessions", "requests", "delayed", "refused", "failed", "url"),
             map(_gateway_row, gateways),
         )
-    console().print(f"\nspare SessionActors: {', '.join(found['spare_sessions']) or 'none'}", markup=False)
+    print_lines("", f"spare SessionActors: {', '.join(found['spare_sessions']) or 'none'}")
     for text in warnings_in_words(found):
-        console().print(f"\n{text}", style="yellow", markup=False)
+        console().print("\n" + printable_text(text), style="yellow")
 
 
 def _retention_lines(retention: RetentionStatus) -> list[str]:
@@ -142,11 +143,13 @@ def _print_findings(report: dict[str, Any]) -> None:
     from rich.table import Table
     from rich.text import Text
 
+    from trilogue.cluster.console import plain
+
     table = Table(box=None, pad_edge=False, show_header=False)
     for one in report["findings"]:
         mark = Text("fix", "bold yellow") if one["advice"] else Text("ok", "green")
-        found = Text.assemble(one["found"], (f"\n-> {one['advice']}" if one["advice"] else "", "yellow"))
-        table.add_row(mark, one["topic"], Text(one["where"]), found)
+        advice = ("\n", plain(f"-> {one['advice']}", "yellow")) if one["advice"] else ()
+        table.add_row(mark, one["topic"], plain(one["where"]), Text.assemble(plain(one["found"]), *advice))
     console().print(table)
 
 
@@ -165,7 +168,7 @@ def logs(
 
     async def print_all() -> None:
         async for event in recent_events(address, data, LEVELS[level.upper()], last, follow=follow):
-            typer.echo(text_of(event))
+            write_lines(text_of(event))
 
     with reporting_interruption("waiting for events"):
         run(print_all())
@@ -183,11 +186,11 @@ def metrics(
 
     if grafana is not None:
         files = write_files(grafana)
-        typer.echo(f"import {files['dashboard']} into Grafana, and add {files['alerts']} to the rule_files of Prometheus")
+        write_lines(f"import {files['dashboard']} into Grafana, and add {files['alerts']} to the rule_files of Prometheus")
     if listen is not None:
         host, port = split_listen(listen)
-        typer.echo(f"the metrics are at http://{SystemCollector(locate(address, data)).serve(host, port)}/metrics")
+        write_lines(f"the metrics are at http://{SystemCollector(locate(address, data)).serve(host, port)}/metrics")
         with contextlib.suppress(KeyboardInterrupt):
             threading.Event().wait()
     elif grafana is None:
-        typer.echo(SystemCollector(locate(address, data)).text(), nl=False)
+        write_lines(*SystemCollector(locate(address, data)).text().removesuffix("\n").split("\n"))

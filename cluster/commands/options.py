@@ -15,6 +15,7 @@ import typer
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.config.quantities import SECONDS, parse_duration, parse_size, parse_time
+from trilogue.cluster.terminal import write_lines
 
 
 def named_path(text: str) -> Path:
@@ -33,7 +34,7 @@ def read_standard_input() -> bytes:
     """Return all of standard input, unchanged. Raises `UsageError` if it is empty or too large for one message."""
     most = DEFAULT_LIMITS.body_bytes_max
     if sys.stdin is not None and sys.stdin.isatty():
-        print("trilogue: type the message, then press Ctrl-D", file=sys.stderr)
+        write_lines("trilogue: type the message, then press Ctrl-D", stderr=True)
     body = sys.stdin.buffer.read(most + 1) if sys.stdin is not None else b""
     if not body:  # Empty input probably means that the previous command in the pipeline failed.
         raise UsageError("- reads the message from standard input, which is empty: nothing was sent")
@@ -44,7 +45,7 @@ def read_standard_input() -> bytes:
 
 def warn_deprecated(option: str, advice: str) -> None:
     """Print a deprecation notice on standard error, so that the output of `--json` stays valid."""
-    print(f"warning: {option} is deprecated: {advice}", file=sys.stderr)
+    write_lines(f"warning: {option} is deprecated: {advice}", stderr=True)
 
 
 def option(metavar: str, help: str, *names: str, **more: Any) -> Any:

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 import typer
 
-from trilogue.cluster.terminal import Bars, Progress, json_text, silence
+from trilogue.actors.printable import printable_text
+from trilogue.cluster.terminal import Bars, Progress, json_text, silence, write_lines
 
 if TYPE_CHECKING:
     from trilogue.cluster.console import OutputConsole
@@ -26,21 +27,28 @@ PROBLEMS_SHOWN: Final = 20
 Report = TypeVar("Report", bound=Mapping[str, object])
 
 
-def end_with(report: Report, json: bool, show: str | Callable[[Report], None], ok: bool = True) -> NoReturn:
+def end_with(report: Report, json: bool, show: str | list[str] | Callable[[Report], None], ok: bool = True) -> NoReturn:
     """Print the report, then exit with 0 if `ok` is true, and with 1 if not.
 
-    With `json`, print the report as JSON. Without it, `show` is either the text to print or a function to call with the report.
+    With `json`, print the report as JSON. Without it, `show` is a line, a list of lines, or a function to call with the report.
     """
     try:
         if json:
-            typer.echo(json_text(report, indent=1))
+            write_lines(*json_lines(report))
         elif isinstance(show, str):
-            typer.echo(show)
+            write_lines(show)
+        elif isinstance(show, list):
+            write_lines(*show)
         else:
             show(report)
     except BrokenPipeError:
         silence(sys.stdout)
     raise typer.Exit(SUCCESS if ok else FAILURE)
+
+
+def json_lines(value: object) -> list[str]:
+    """Format `value` as lines of indented JSON."""
+    return json_text(value, indent=1).split("\n")
 
 
 def console(*, stderr: bool = False) -> OutputConsole:
@@ -50,18 +58,22 @@ def console(*, stderr: bool = False) -> OutputConsole:
 
 
 def print_lines(*lines: str, stderr: bool = False) -> None:
-    """Print plain text without wrapping it."""
-    console(stderr=stderr).write_line("\n".join(lines))
+    """Like `write_lines`, but discard the output if its pipe is closed."""
+    try:
+        write_lines(*lines, stderr=stderr)
+    except BrokenPipeError:
+        silence(sys.stderr if stderr else sys.stdout)
 
 
 def print_table(headers: Sequence[str], rows: Iterable[tuple[bool, Sequence[object]]]) -> None:
     """Print rows of (is_healthy, cells) as plain text. Unhealthy rows are yellow, and an empty cell is a dash."""
     from rich.table import Table
-    from rich.text import Text
+
+    from trilogue.cluster.console import plain
 
     table = Table(*headers, box=None, pad_edge=False)
     for is_healthy, cells in rows:
-        texts = (Text("-" if cell in (None, "") else str(cell)) for cell in cells)
+        texts = (plain("-" if cell in (None, "") else cell) for cell in cells)
         table.add_row(*texts, style=None if is_healthy else "yellow")
     console().print(table)
 
@@ -69,6 +81,8 @@ def print_table(headers: Sequence[str], rows: Iterable[tuple[bool, Sequence[obje
 @contextmanager
 def step_progress() -> Iterator[Progress]:
     """Yield a function that displays the command's current step."""
+    from trilogue.cluster.console import plain
+
     errors, previous = console(stderr=True), ""
 
     def print_if_new(step: str) -> None:
@@ -79,7 +93,7 @@ def step_progress() -> Iterator[Progress]:
 
     if errors.is_terminal:
         with errors.status("…") as status:
-            yield status.update
+            yield lambda step: status.update(plain(step))
     else:
         yield print_if_new
 
@@ -93,7 +107,10 @@ def steps_with_bar() -> Iterator[tuple[Progress, Callable[[float], None]]]:
         return
     with _RichBars().progress as bars:
         task = bars.add_task("…", total=1)
-        yield (lambda step: bars.update(task, description=step)), (lambda done: bars.update(task, completed=done))
+        yield (
+            (lambda step: bars.update(task, description=printable_text(step))),
+            (lambda done: bars.update(task, completed=done)),
+        )
 
 
 class _RichBars:
@@ -101,12 +118,14 @@ class _RichBars:
         import rich.progress
 
         errors = console(stderr=True)
-        self.progress = rich.progress.Progress(console=errors, transient=True, disable=not errors.is_terminal)
+        _, *others = rich.progress.Progress.get_default_columns()
+        columns = rich.progress.TextColumn("{task.description}", "progress.description", markup=False), *others
+        self.progress = rich.progress.Progress(*columns, console=errors, transient=True, disable=not errors.is_terminal)
         self._tasks: dict[str, Any] = {}
 
     def advance(self, part: str, done: int, total: int) -> None:
         if part not in self._tasks:
-            self._tasks[part] = self.progress.add_task(part, total=total)
+            self._tasks[part] = self.progress.add_task(printable_text(part), total=total)
         self.progress.update(self._tasks[part], completed=done, total=total)
 
 

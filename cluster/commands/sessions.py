@@ -32,7 +32,7 @@ from trilogue.cluster.commands.options import (
 )
 from trilogue.cluster.commands.output import end_with
 from trilogue.cluster.locate import locate
-from trilogue.cluster.terminal import json_text, reporting_interruption, run
+from trilogue.cluster.terminal import json_text, reporting_interruption, run, write_lines
 
 app = typer.Typer()
 
@@ -92,7 +92,7 @@ def send_batch(
     seqs = f"{first.seq} to {acks[-1].seq}" if len(acks) > 1 else first.seq
     outcome = "already stored" if first.duplicate else f"stored on {counted(first.copies, 'store')}"
     report = {"session": session, "first_seq": first.seq, "last_seq": acks[-1].seq, "duplicate": first.duplicate}
-    end_with({**report, "copies": first.copies}, json, f"{printable(session.encode())} {seqs}: {outcome}")
+    end_with({**report, "copies": first.copies}, json, f"{session} {seqs}: {outcome}")
 
 
 @app.command(help="List sessions in name order: first seq, last seq, time of the last message, name.")
@@ -109,14 +109,14 @@ def sessions(
     def print_page(page: list[SessionInfo]) -> None:
         for one in page:
             when = "-" if one.last_stored_at_us is None else local_time(one.last_stored_at_us)
-            line = f"{one.first_seq:>6}  {one.last_seq:>6}  {when:<19}  {printable_text(one.session)}"
-            print(json_text(one._asdict()) if json else line)
+            line = f"{one.first_seq:>6}  {one.last_seq:>6}  {when:<19}  {one.session}"
+            write_lines(json_text(one._asdict()) if json else line, flush=False)
         sys.stdout.flush()
 
     with reporting_interruption("listing sessions"):
         count = run(messages.sessions(locate(address, data), pattern, prefix, after, limit, print_page))
     if not count:
-        print("trilogue: no session matches", file=sys.stderr)
+        write_lines("trilogue: no session matches", stderr=True)
 
 
 @app.command(help="Print a session's messages: seq, time, sender, text. For a pattern, each line begins with the session.")
@@ -147,9 +147,9 @@ def tail(
         sys.stdout.flush()
 
     def print_trim(first: int) -> None:
-        print(f"trilogue: {describe_trim(session, first)}", file=sys.stderr)
+        write_lines(f"trilogue: {describe_trim(session, first)}", stderr=True)
 
-    with reporting_interruption(f"waiting for messages of {printable(session.encode('utf-8', 'surrogateescape'))}"):
+    with reporting_interruption(f"waiting for messages of {session}"):
         system = locate(address, data)
         if pattern is None:
             pattern = cursor is not None or (after is None and run(messages.is_pattern(system, session)))
@@ -161,24 +161,23 @@ def tail(
     def advice() -> str:
         return reader.cursor and f"continue with --cursor {reader.cursor}"
 
-    with reporting_interruption(f"waiting for messages of {printable_text(session)}", advice):
+    with reporting_interruption(f"waiting for messages of {session}", advice):
         run(reader.run(system, session, cursor, limit, follow=follow, since=since))
     if cursor is not None or since is not None:
-        print(f"trilogue: {advice()}", file=sys.stderr)
+        write_lines(f"trilogue: {advice()}", stderr=True)
 
 
 def _print_match(message: Message, cursor: str | None, *, json: bool) -> None:
     if json:
         print_json(message, cursor=cursor)
     else:
-        print(printable_text(message.session), end="  ")
-        print_line(message)
+        print_line(message, f"{message.session}  ")
     sys.stdout.flush()
 
 
 def _print_gap(error: HistoryTrimmed) -> None:
     for session, first in error.gone.items():
-        print(f"trilogue: {describe_trim(session, first)}", file=sys.stderr)
+        write_lines(f"trilogue: {describe_trim(session, first)}", stderr=True)
 
 
 @app.command(help="Permanently delete a session's old messages; seqs are not reused. Exit code 1: the outcome may be unknown.")
@@ -254,11 +253,10 @@ def _lines_of(text: bytes) -> list[bytes]:
 
 def describe_trim(session: str, first: int) -> str:
     """Describe which messages were deleted, given that the session now begins at seq `first`."""
-    name = printable(session.encode())
     if first == 1:
-        return f"{name} begins with message 1: nothing is gone"
+        return f"{session} begins with message 1: nothing is gone"
     gone = "message 1 is" if first == 2 else f"messages 1 to {first - 1} are"
-    return f"{name} begins with message {first} now: {gone} gone"
+    return f"{session} begins with message {first} now: {gone} gone"
 
 
 def local_time(time_us: int) -> str:
@@ -266,13 +264,13 @@ def local_time(time_us: int) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(time_us / 1_000_000))
 
 
-def print_line(message: Message) -> None:
+def print_line(message: Message, prefix: str = "") -> None:
     """Print seq, time, sender and text on one line."""
     when = local_time(message.stored_at_us)
     mark = f"({message.edit}) " if message.edit else ""
     if headers := message.headers:
-        mark += f"{printable_text(repr(headers))} "
-    print(f"{message.seq:>6}  {when}  {printable(message.sender.encode())}  {mark}{_text_of(message)}")
+        mark += f"{headers!r} "
+    write_lines(f"{prefix}{message.seq:>6}  {when}  {message.sender}  {mark}{_text_of(message)}", flush=False)
 
 
 def _text_of(message: Message) -> str:
@@ -280,7 +278,7 @@ def _text_of(message: Message) -> str:
         from trilogue.client.catalogue.readable import call_text
 
         if (text := call_text(message.body)) is not None:
-            return printable_text(text)
+            return text
     return printable(message.body)
 
 
@@ -294,7 +292,7 @@ def print_json(message: Message, **more: object) -> None:
         value["text"] = body.decode()
     except UnicodeDecodeError:
         value["body_base64"] = base64.b64encode(body).decode()
-    print(json_text(value | more))
+    write_lines(json_text(value | more), flush=False)
 
 
 def printable(body: bytes) -> str:

@@ -18,7 +18,7 @@ from trilogue.cluster.commands.options import Address, Data, Json, named_by, nam
 from trilogue.cluster.commands.output import end_with
 from trilogue.cluster.config.quantities import FOREVER, bytes_text, seconds_of, size_of
 from trilogue.cluster.locate import locate
-from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line
+from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, shell_word
 
 app = typer.Typer(help="Create tokens with limited rights, and rotate the system token.", no_args_is_help=True)
 DEFAULTS: Final = Rights("")
@@ -69,7 +69,7 @@ def new(
         valid_s and round(time.time()) + valid_s,
     )
     write_limited_token(address, data, rights, to)
-    summary = f"the token of {name} is in {to}: programs and commands use it with TRILOGUE_TOKEN_FILE={to}"
+    summary = f"the token of {name} is in {to}: programs and commands use it with TRILOGUE_TOKEN_FILE={shell_word(to)}"
     end_with({"to": str(to), **asdict(rights)}, json, summary)
 
 

@@ -17,7 +17,7 @@ from trilogue.actors.protocol.errors import Unavailable, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.admin.nodes import machines_of
 from trilogue.cluster.admin.problems import problems_in_words
-from trilogue.cluster.console import OutputConsole
+from trilogue.cluster.console import OutputConsole, plain
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.metrics.activity import ActorActivity, activity_between
 from trilogue.cluster.status import StatusPoller, writer_of
@@ -65,7 +65,7 @@ class Top:
             "\n",
         )
         problems = [self.error] if self.error else problems_in_words(status)
-        yield from (Text(f" ▲ {text}", "bold yellow") for text in problems)
+        yield from (plain(f" ▲ {text}", "bold yellow") for text in problems)
         if not problems:
             yield Text(" ● every partition takes messages, and has all its copies", "green")
         width = max(1, min(POLLS_KEPT_MAX, (options.max_width - WIDTH_WITHOUT_GRAPHS - 4) // 2))
@@ -80,7 +80,7 @@ class Top:
             history, writer = self._history[one["partition"]], writer_of(one, self._status["actors"])
             lag = writer.get("readers_lag", 0) if writer else 0
             table.add_row(
-                f"{one['partition']} [dim]{one['actor'] or 'none'}",
+                Text.assemble(f"{one['partition']} ", plain(one["actor"] or "none", "dim")),
                 " ".join(name.removeprefix("store-") for name in one["stores"]),
                 f"{history[-1].in_per_s:,.0f}",
                 *_graphs(history, width),
@@ -109,7 +109,7 @@ class Top:
         for one in machines_of(self._status):
             connections = sum(self._status["actors"][name].get("connections", 0) for name in one["actors"])
             numbers = len(one["actors"]), len(one["partitions"]), one["copies"], one["votes"], connections
-            table.add_row(Text(one["machine"]), one["state"], *map(str, numbers), style="yellow" if one["missing"] else None)
+            table.add_row(plain(one["machine"]), one["state"], *map(str, numbers), style="yellow" if one["missing"] else None)
         return table
 
 

@@ -14,6 +14,7 @@ from datetime import datetime, timedelta
 from fractions import Fraction
 from typing import Final
 
+from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.errors import InvalidSettings
 
 # The ClusterRecord stores 0 for "keep everything". Users may not pass 0, because it could also mean "keep nothing".
@@ -185,8 +186,7 @@ def size_of(
 
 
 def _shown(value: object) -> str:
-    text = str(value)
-    return text if text.isprintable() and text else repr(text)
+    return printable_text(str(value)) or "''"
 
 
 def warn(message: str, category: type[SettingsWarning] = UnitWarning) -> None:

@@ -48,6 +48,7 @@ from trilogue.cluster.config.quantities import (
 )
 from trilogue.cluster.config.spread import apply_spread
 from trilogue.cluster.files import ClusterRecord, data_home, make_directory, read_record, store_name, write_record, write_whole
+from trilogue.cluster.terminal import shell_word
 
 PARTITIONS_DEFAULT: Final = 4
 PARTITIONS_PER_MACHINE: Final = 2
@@ -452,11 +453,11 @@ def option_text(name: str, value: Any) -> str:
         "keep_s": lambda: f"--keep-for {time_text(value)}",
         "keep_bytes": lambda: f"--keep-bytes {bytes_text(value)}",
         "keep_rules": lambda: options_text(value),
-        "tls": lambda: f"--tls {value or OFF}",
+        "tls": lambda: f"--tls {shell_word(value or OFF)}",
         "mutual": lambda: "--mutual" if value else "--no-mutual",
         "cpus": lambda: f"--cpus {value:g}",
         "memory": lambda: f"--memory {bytes_text(value)}",
-        "on": lambda: " ".join(f"--on {one}" for one in value or [ANY]),
+        "on": lambda: " ".join(f"--on {shell_word(one)}" for one in value or [ANY]),
     }
     return texts[name]() if name in texts else f"--{name.replace('_', '-')} {value}"
 

@@ -22,7 +22,7 @@ from trilogue.cluster.config.placement import own_directory
 from trilogue.cluster.config.settings import redis_credentials
 from trilogue.cluster.files import ClusterRecord, read_record, store_names, write_record
 from trilogue.cluster.machines import living_nodes, on_each
-from trilogue.cluster.terminal import shell_command_line
+from trilogue.cluster.terminal import shell_command_line, write_lines
 
 PROGRESS_INTERVAL_S: Final = 2.0
 MACHINE_TIMEOUT_MS: Final = 7 * 24 * 3600 * 1000
@@ -106,4 +106,4 @@ class _ProgressLines:
 
 
 def _report(line: str) -> None:
-    print(f"trilogue: {line}", file=sys.stderr, flush=True)
+    write_lines(f"trilogue: {line}", stderr=True)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import shutil
-import sys
 import time
 from collections.abc import Iterator
 from dataclasses import replace
@@ -42,7 +41,7 @@ from trilogue.cluster.locate import LocatedSystem, first_responding_address, sto
 from trilogue.cluster.machines import System, check_tls, find_stores, keep, living_nodes, note, on_each, others
 from trilogue.cluster.on_ray.head import AUTO, alive, boot_mark, end_head, keep_logs, members, name_of, wait_for_actors
 from trilogue.cluster.status_types import RegisterStatus, SupervisorStatus
-from trilogue.cluster.terminal import Progress, one_line, run, shell_command_line
+from trilogue.cluster.terminal import Progress, one_line, run, shell_command_line, write_lines
 
 
 class NeedsRescue(LaunchError):
@@ -365,7 +364,7 @@ def _report_unopened(stores: dict[str, Any]) -> list[str]:
         status: StoreStatus = results[0]
         if status["journal"] is None:
             lines.append(f"{name}: {status['state']}")
-            print(f"trilogue: {lines[-1]}", file=sys.stderr, flush=True)
+            write_lines(f"trilogue: {lines[-1]}", stderr=True)
     return lines
 
 

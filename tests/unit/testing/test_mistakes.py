@@ -132,7 +132,7 @@ def test_only_unexpected_errors_of_answered_calls_are_logged(seat, caplog):
     for call in (lambda: seat.fails(True), lambda: seat.fails(False), seat.misreads):
         with pytest.raises(CallFailed):
             call()
-    assert [record.getMessage().splitlines()[-1] for record in caplog.records] == [
+    assert [record.getMessage().splitlines()[-1].removeprefix("  | ") for record in caplog.records] == [
         "ZeroDivisionError: a bug",
         "KeyError: 'another bug'",
     ]

@@ -1,0 +1,35 @@
+"""Bounds how many log lines of one kind are written per minute."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import Final
+
+from trilogue.actors.protocol.limits import LOG_REPEATS_MAX
+
+KINDS_MAX: Final = 256
+"""Further kinds count as one."""
+
+
+class LogRepeats:
+    """Counts the lines of each kind."""
+
+    def __init__(self) -> None:
+        self._kinds: dict[Hashable, tuple[float, int]] = {}  # The start of the kind's current minute, and its count.
+
+    def suffix_of(self, kind: Hashable, now_s: float) -> str | None:
+        """Count a line. Return None to suppress it, or else what to append to it about the suppressed lines."""
+        if kind not in self._kinds and len(self._kinds) >= KINDS_MAX:
+            kind = None
+        began_s, count = self._kinds.get(kind, (now_s, 0))
+        left_out = 0
+        if now_s - began_s >= 60:
+            left_out = count - LOG_REPEATS_MAX
+            began_s = now_s
+            count = 0
+        self._kinds[kind] = began_s, count + 1
+        if count >= LOG_REPEATS_MAX:
+            return None
+        if left_out > 0:
+            return f" ({left_out:,} similar events were suppressed)"
+        return " (similar events are suppressed for a minute)" if count == LOG_REPEATS_MAX - 1 else ""

@@ -1,0 +1,39 @@
+"""Users' text in the records of trilogue's loggers."""
+
+import json
+import logging
+
+from trilogue.actors.runtime.event_log import EventLog
+from trilogue.actors.runtime.log_repeats import LogRepeats
+
+TEXT = "a\x1b[2J\x85\r\u202e\nERROR forged"
+SHOWN = "a\\x1b[2J\\x85\\r\\u202e\n  | ERROR forged"
+
+
+def test_a_new_logger_escapes_its_message_its_arguments_and_its_traceback(caplog):
+    logging.getLogger("trilogue.new.part").error(f"{TEXT} %s", TEXT, exc_info=ValueError(TEXT))
+    assert logging.Formatter().format(*caplog.records) == f"{SHOWN} {SHOWN}\nValueError: {SHOWN}"
+
+
+def test_a_record_without_such_text_keeps_its_template_and_arguments(caplog):
+    logging.getLogger("trilogue.new.part").error("%s has %d", "Grüße 👋", 3)
+    assert [(record.msg, record.args) for record in caplog.records] == [("%s has %d", ("Grüße 👋", 3))]
+
+
+def test_the_records_of_a_programs_own_loggers_are_left_alone(caplog):
+    logging.getLogger("trilogue_shop").error("%s", TEXT)
+    assert caplog.messages == [TEXT]
+
+
+def test_an_actors_event_has_the_original_text_in_its_json_and_is_one_line_on_stderr(tmp_path, capfd):
+    log = EventLog(tmp_path, "store-1")
+    log.emit(logging.getLogger("trilogue.new").makeRecord("trilogue.new", logging.ERROR, "", 1, "%s", (TEXT,), None))
+    log.close()
+    assert json.loads((tmp_path / "store-1.jsonl").read_text())["text"] == TEXT
+    assert capfd.readouterr().err.endswith(r": a\x1b[2J\x85\r\u202e\nERROR forged" "\n")
+
+
+def test_lines_of_ever_new_kinds_are_bounded_too():
+    repeats = LogRepeats()
+    assert sum(repeats.suffix_of(kind, 0) is not None for kind in range(10_000)) == 256 + 20
+    assert repeats.suffix_of("another", 60) == " (9,724 similar events were suppressed)"

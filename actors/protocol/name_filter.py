@@ -10,13 +10,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable
-from fnmatch import translate
-from functools import lru_cache
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import InvalidSession
+from trilogue.actors.protocol.globs import matcher as matcher
 from trilogue.actors.protocol.ids import HIDDEN, SESSION_BYTES_MAX
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
 ABOVE_ALL_NAMES: Final = chr(0x10FFFF) * 64
 PATTERN_BYTES_MAX: Final = 4 * SESSION_BYTES_MAX
@@ -55,12 +53,6 @@ class NameFilter(NamedTuple):
                 found += _without_hidden(low, end)
                 low = end
         return found
-
-
-@lru_cache(maxsize=DEFAULT_LIMITS.http_tokens_kept_max)
-def matcher(patterns: tuple[str, ...]) -> Callable[[str], object]:
-    """Return a function that tests whether a name matches any of the patterns."""
-    return re.compile("|".join(map(translate, patterns)) or "(?!)").match
 
 
 def just_after(name: str) -> str:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import re
-from fnmatch import fnmatchcase
+from bisect import bisect_right
 from functools import lru_cache
 from typing import Final
 
+from trilogue.actors.protocol.globs import codes_of, matches, tokens_of
+
 COMPARISONS_CACHED_MAX: Final = 4096
-_TOKEN: Final = re.compile(r"\[!?+\]?+[^\]]*\]|.", re.DOTALL)  # a character class, or any single character
 
 
 @lru_cache(COMPARISONS_CACHED_MAX)
@@ -17,24 +17,27 @@ def covers(wide: str, narrow: str) -> bool:
 
     In rare cases, such as nested character ranges, it returns False although `wide` does match them all.
     """
-    tokens = _TOKEN.findall(narrow)
-    reached = {0}  # the lengths of the prefixes of `tokens` that `wide` covers so far
-    for token in _TOKEN.findall(wide):
+    tokens = tokens_of(narrow)
+    places: dict[str, int] = {}  # Bit k is set if `tokens[k]` is this token.
+    for k, token in enumerate(tokens):
+        places[token] = places.get(token, 0) | 1 << k
+    reached = 1  # Bit k is set if `wide` so far covers the first k tokens.
+    for token in tokens_of(wide):
         if token == "*":
-            reached = {*range(min(reached), len(tokens) + 1)}
-        elif not (reached := {k + 1 for k in reached if k < len(tokens) and _covers_token(token, tokens[k])}):
+            reached = (2 << len(tokens)) - (reached & -reached)
+        elif not (reached := (reached & _covered(token, places)) << 1):
             return False
-    return len(tokens) in reached
+    return bool(reached >> len(tokens))
 
 
 @lru_cache(COMPARISONS_CACHED_MAX)
 def may_overlap(one: str, other: str) -> bool:
     """Return False only if no name matches both patterns."""
-    first, second = _TOKEN.findall(one), _TOKEN.findall(other)
+    first, second = tokens_of(one), tokens_of(other)
     if all(map(_is_literal, first)):
-        return fnmatchcase(one, other)
+        return matches(one, other)
     if all(map(_is_literal, second)):
-        return fnmatchcase(other, one)
+        return matches(other, one)
     return _may_begin_alike(first, second) and _may_begin_alike(first[::-1], second[::-1])
 
 
@@ -42,13 +45,23 @@ def _may_begin_alike(first: list[str], second: list[str]) -> bool:
     for one, other in zip(first, second, strict=False):
         if "*" in (one, other):
             break
-        if (_is_literal(one) and not fnmatchcase(one, other)) or (_is_literal(other) and not fnmatchcase(other, one)):
+        if _excludes(other, one) or _excludes(one, other):
             return False
     return True
 
 
-def _covers_token(wide: str, narrow: str) -> bool:
-    return narrow != "*" and (wide in ("?", narrow) or (_is_literal(narrow) and fnmatchcase(narrow, wide)))
+def _excludes(token: str, other: str) -> bool:
+    return _is_literal(other) and not bisect_right(codes_of(token), ord(other)) % 2
+
+
+def _covered(wide: str, places: dict[str, int]) -> int:
+    """Return the places of the tokens that the token `wide` covers."""
+    if wide == "?":
+        return sum(places.values()) - places.get("*", 0)
+    if _is_literal(wide):
+        return places.get(wide, 0)
+    codes = codes_of(wide)
+    return sum(bits for one, bits in places.items() if one == wide or (_is_literal(one) and bisect_right(codes, ord(one)) % 2))
 
 
 def _is_literal(token: str) -> bool:

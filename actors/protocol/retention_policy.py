@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from fnmatch import fnmatchcase
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.ids import HIDDEN
 
 RULES_MAX: Final = 32
@@ -53,7 +53,7 @@ class RetentionPolicy(NamedTuple):
         internal sessions of handlers and read positions."""
         if session.startswith(HIDDEN):
             return None
-        return next((rule for rule in self.rules if fnmatchcase(session, rule.pattern)), None)
+        return next((rule for rule in self.rules if matches(session, rule.pattern)), None)
 
 
 class OmittedRule(NamedTuple):

@@ -8,6 +8,9 @@
 4. A restricted token gets only the sessions that it may read, and is charged for the time that its pages take to build.
 5. A request may carry the reader's mark, and is refused if the log does not have it (``log_marks``). Readers that use the
    stores get their marks with MARK.
+6. One commit may wake thousands of requests. They take turns, and pause for acks after each `TURN_S` of work. Requests with
+   costly patterns have their own queue, which gets only a principal's share of the time, because a gateway's connection is not
+   charged for its members.
 """
 
 from __future__ import annotations
@@ -32,6 +35,26 @@ from trilogue.actors.session.router import UnknownShape
 
 SLICE_S = 0.02
 """The most CPU time that is spent on building one page of messages. It is limited because acks must wait meanwhile."""
+TURN_S = 0.005
+PAUSE_S = 0.001
+
+
+class _Turns:
+    """A queue of requests that need the event loop. It pauses for `pause_ratio` times its work, or at least `PAUSE_S`."""
+
+    def __init__(self, pause_ratio: float) -> None:
+        self.worked_s = 0.0
+        self._pause_ratio = pause_ratio
+        self._lock = asyncio.Lock()
+
+    async def wait(self) -> None:
+        """Return when the caller may work until its next `await`. It must then add its time to `worked_s`."""
+        if self.worked_s < TURN_S and not self._lock.locked():
+            return
+        async with self._lock:
+            if self.worked_s >= TURN_S:
+                await asyncio.sleep(max(PAUSE_S, self.worked_s * self._pause_ratio))
+                self.worked_s = 0.0
 
 
 class Followers:
@@ -44,6 +67,8 @@ class Followers:
         self._marks = LogMarks(partition.log)
         self._loop = asyncio.get_running_loop()
         self._commit = asyncio.Event()
+        self._turns = _Turns(0)
+        self._costly_turns = _Turns(100 / self._limits.principal_time_percent - 1)
         self._requests = Counter[object]()  # by the token's name, or by connection for the system's own token
 
     def follow(self, connection: Connection, request: int, arguments: list[Any]) -> None:
@@ -101,7 +126,8 @@ class Followers:
     async def _next_page(self, connection: Connection, query: PageQuery) -> list[Any] | None:
         """Wait for a page with entries, for at most `feed_wait_ms`. Return None if the reader must ask a store."""
         partition = self._partition
-        may_serve = await self._await_turn(connection, query.position.frame)
+        turns = self._turns if query.is_cheap else self._costly_turns
+        may_serve = await self._await_turn(connection, query.position.frame, turns)
         deadline = self._loop.time() + self._limits.feed_wait_ms / 1000
         began_s = thread_time()
         builder = PageBuilder(query, lambda: thread_time() < began_s + SLICE_S)
@@ -109,7 +135,8 @@ class Followers:
             if builder.position.frame >= partition.sequencer.last_cut:
                 builder.pass_over(self._log.committed)
             is_served = partition.feeds.fill(builder, self._log.committed, partition.now_ms(), may_serve=may_serve)
-            connection.spend(0, thread_time() - began_s)
+            connection.spend(0, worked_s := thread_time() - began_s)
+            turns.worked_s += worked_s
             if not is_served:
                 return builder.page if builder.position != query.position else None
             is_behind = builder.position.frame < self._log.committed
@@ -118,12 +145,19 @@ class Followers:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(deadline):
                     await self._commit.wait()
-            may_serve = await self._await_turn(connection, builder.position.frame)
+            may_serve = await self._await_turn(connection, builder.position.frame, turns)
             began_s = thread_time()
 
-    async def _await_turn(self, connection: Connection, frame: int) -> bool:
-        """Wait until the connection is writable, and return whether the runs after `frame` may be served (rule 3)."""
+    async def _await_turn(self, connection: Connection, frame: int, turns: _Turns) -> bool:
+        """Wait until the request may build a page, and return whether the runs after `frame` may be served (rule 3)."""
         await connection.drained()
+        if wait_s := connection.rate_limit_wait_s():
+            await asyncio.sleep(wait_s)
+        is_confirmed = await self._may_serve(frame)
+        await turns.wait()
+        return is_confirmed or self._partition.tails.has_lease(self._partition.time.now_us())
+
+    async def _may_serve(self, frame: int) -> bool:
         partition = self._partition
         has_lease = partition.tails.has_lease(partition.time.now_us())
         if has_lease or frame >= partition.last_frame_with_records:

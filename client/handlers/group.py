@@ -5,10 +5,10 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Awaitable, Callable
-from fnmatch import fnmatchcase
 from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.pattern_relations import covers
 from trilogue.client.durable.commits import check_group
 from trilogue.client.durable.states import check_state_class
@@ -115,7 +115,7 @@ class Group:
     def handler_of(self, session: str) -> Handler | None:
         """Return the first handler whose pattern matches the session, or None."""
         for one in self.handlers:
-            if fnmatchcase(session, one.pattern):
+            if matches(session, one.pattern):
                 return one
         return None
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from fnmatch import fnmatchcase
 from typing import NamedTuple, TypedDict
 
+from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.client import Client, parts_of
@@ -150,6 +150,6 @@ async def unfinished(access: PartitionAccess, names: GroupSessionNames) -> tuple
         frame, runs = await access.frames(frame, upto)
         for _, session, _, _, first_seq, *_ in runs:
             is_new = found.get(session) is None and not session.startswith(HIDDEN)
-            if is_new and any(fnmatchcase(session, pattern) for pattern in checkpoint.patterns):
+            if is_new and any(matches(session, pattern) for pattern in checkpoint.patterns):
                 found[session] = first_seq - 1
     return found, frame >= upto and body is not None

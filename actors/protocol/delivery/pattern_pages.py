@@ -12,9 +12,7 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable, Sequence
-from fnmatch import translate
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
@@ -31,6 +29,7 @@ from trilogue.actors.protocol.format.records import (
     size_of,
     unpack_items,
 )
+from trilogue.actors.protocol.globs import Globs, are_cheap, compile_globs
 from trilogue.actors.protocol.ids import HIDDEN
 
 FILTERS_MAX: Final = 2
@@ -45,6 +44,8 @@ RUNS_MIN: Final = 1024
 
 The number is large because ending a page inside a frame is costly: the next page must decode that frame again.
 """
+COSTLY_RUNS_MIN: Final = 2
+"""Replaces `RUNS_MIN` if the filters are costly to match."""
 CHUNK_RUNS_MAX: Final = 256
 NUMBER_END: Final = 1 << 62
 
@@ -111,6 +112,11 @@ class PageQuery(NamedTuple):
                     return cls(LogPosition(frame, passed), filters, size)
         raise ProtocolError("a request to follow a pattern has an unknown shape")
 
+    @property
+    def is_cheap(self) -> bool:
+        """Whether the filters take only microseconds to match. This does not compile them."""
+        return all("*" in patterns or are_cheap(patterns) for patterns in self.filters)
+
     def bounded(self, bytes_max: int, readable: Sequence[str] | None) -> PageQuery:
         """Return a copy that requests at most `bytes_max` bytes.
 
@@ -133,9 +139,17 @@ def _is_filter(item: Any) -> bool:
 
 
 @lru_cache(maxsize=256)
-def _matcher(filters: tuple[tuple[str, ...], ...]) -> Callable[[str], object]:
-    passes = "".join(f"(?={'|'.join(map(translate, patterns)) or '(?!)'})" for patterns in filters)
-    return re.compile(f"(?!{'|'.join(map(re.escape, HIDDEN))}){passes}").match
+def _compiled(filters: tuple[tuple[str, ...], ...]) -> Globs:
+    parts = [compile_globs(patterns) for patterns in filters if "*" not in patterns]
+    tests = [part.matches for part in parts]
+
+    def passes(session: str) -> bool:
+        for test in tests:
+            if not test(session):
+                return False
+        return not session.startswith(HIDDEN)
+
+    return Globs(passes, any(part.is_costly for part in parts))
 
 
 def gap_of(session: str, first_seq: int, messages: int, first_available: int) -> Gap:
@@ -162,7 +176,8 @@ class PageBuilder:
         self.entries: list[tuple[int, int, Run | Gap | bytes]] = []
         self.size_bytes = 0
         self._bytes_max = query.size_bytes
-        self._matches = _matcher((*map(tuple, query.filters),))
+        self._matches, self._is_costly = _compiled((*map(tuple, query.filters),))
+        self._runs_min = COSTLY_RUNS_MIN if self._is_costly else RUNS_MIN
 
     def add(self, upto: int, runs: Iterable[Run | TrimmedRun], current: Current = _unchanged) -> bool:
         """Add `runs`, which come from the frames `position.frame` + 1 to `upto`. Return False if the page has ended."""
@@ -185,11 +200,12 @@ class PageBuilder:
                 self.position = LogPosition(frame, start)
                 return False
             is_first = False
-            matches = [*map(self._matches, unpack_items(chunk.sessions))]
-            if not any(matches):
+            # Costly filters are applied run by run, so that the page can end inside the chunk.
+            matches = [] if self._is_costly else [*map(self._matches, unpack_items(chunk.sessions))]
+            if not self._is_costly and not any(matches):
                 continue
             size_bytes = len(chunk.runs) + MESSAGE_OVERHEAD_BYTES * chunk.messages
-            if start < skip or self.size_bytes + size_bytes >= self._bytes_max:
+            if self._is_costly or start < skip or self.size_bytes + size_bytes >= self._bytes_max:
                 if self._add_runs(map(run_of, unpack_items(chunk.runs)), start, _unchanged) is None:
                     return False
             elif all(matches):
@@ -241,7 +257,7 @@ class PageBuilder:
                 else:
                     at += len(part.bodies)
                     self.size_bytes += size_of(part) + MESSAGE_OVERHEAD_BYTES * len(part.bodies)
-            is_late = not taken % RUNS_MIN and not self.has_time()
+            is_late = not taken % self._runs_min and not self.has_time()
             if at < counted or (entries and self.size_bytes >= self._bytes_max) or is_late:
                 self.position = LogPosition(frame, at)
                 return None

@@ -13,10 +13,10 @@ has a list of rules, each with a session pattern and its own watermark (``record
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from fnmatch import fnmatchcase
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.format.records import ExpiryRule
+from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.pattern_relations import covers, may_overlap
 
 Rules = tuple[ExpiryRule, ...]
@@ -45,7 +45,7 @@ class Watermarks(NamedTuple):
 
     def rules_of(self, session: str) -> list[ExpiryRule]:
         """Return the EXPIRY rules that remove messages of this session."""
-        found = (next((one for one in rules if fnmatchcase(session, one.pattern)), None) for rules in self.expiries)
+        found = (next((one for one in rules if matches(session, one.pattern)), None) for rules in self.expiries)
         return [rule for rule in found if rule is not None and rule.upto > self.floor]
 
     def floor_of(self, session: str) -> int:

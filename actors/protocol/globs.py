@@ -1,0 +1,172 @@
+"""Matches names against shell globs, in time that is linear in the name's length. Pure. Rules:
+
+1. A glob means what it means to `fnmatch.fnmatchcase`, and no glob is refused.
+2. `re` is fastest for short globs. But it takes milliseconds to compile one wide character range, and it tries a glob at each
+   position of a name. So it gets only globs for which both costs are small.
+3. Many plain names and prefixes need a set and `startswith`. All other globs share one `Automaton`.
+"""
+
+from __future__ import annotations
+
+import re
+from array import array
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Sequence
+from fnmatch import translate
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+
+REGEX_CHARACTERS_MAX: Final = 256
+"""The maximum total length of the globs in one regular expression."""
+REGEX_SEARCHED_CHARACTERS_MAX: Final = 24
+"""How many of those characters may follow a `*`."""
+AUTOMATA_CACHED_MAX: Final = 256
+MASKS_CACHED_MAX: Final = 128
+_CHANGES_PER_MASK: Final = 64
+_CODE_END: Final = 0x110000
+_BIT_BITS: Final = 32
+_TOKEN: Final = re.compile(r"\[!?+\]?+[^\]]*+\]|.", re.DOTALL)
+_CLASS_ITEM: Final = re.compile(r"(.)(?:-(.))?", re.DOTALL)
+_PLAIN: Final = re.compile(r"[^*?\[]*+\*?")
+
+Predicate = Callable[[str], object]
+
+
+class Globs(NamedTuple):
+    """`matches` tests whether a name matches any of some globs. If `is_costly`, that may take a millisecond."""
+
+    matches: Predicate
+    is_costly: bool
+
+
+def matcher(patterns: tuple[str, ...]) -> Predicate:
+    """Return a function that tests whether a name matches any of the patterns. It is cached."""
+    return _cached_if_cheap(patterns) or _cached_automaton(patterns).matches
+
+
+def matches(name: str, pattern: str) -> bool:
+    """Return whether the name matches the pattern."""
+    return bool(matcher((pattern,))(name))
+
+
+def compile_globs(patterns: Sequence[str]) -> Globs:
+    """Like `matcher`, for a caller that has its own cache."""
+    cheap = _if_cheap(patterns)
+    return Globs(cheap or Automaton(patterns).matches, is_costly=cheap is None)
+
+
+def are_cheap(patterns: Sequence[str]) -> bool:
+    """Return whether the patterns need no `Automaton`."""
+    return _suit_regex([one for one in patterns if not _PLAIN.fullmatch(one)])
+
+
+def tokens_of(pattern: str) -> list[str]:
+    """Split a glob into character classes and single characters."""
+    end = pattern.rfind("]") + 1  # Each `[` after it would search the rest of the pattern in vain.
+    return [*_TOKEN.findall(pattern, 0, end), *pattern[end:]]
+
+
+def codes_of(token: str) -> list[int]:
+    """Return the ascending code points at which a token other than `*` begins, and ceases, to match a character."""
+    if len(token) == 1:
+        return [0, _CODE_END] if token == "?" else [ord(token), ord(token) + 1]
+    is_negated = token[1] == "!"
+    items = [(low, high) for low, high in _CLASS_ITEM.findall(token[1 + is_negated : -1]) if not high or low <= high]
+    if not is_negated and items and items[0][0] == "!":  # fnmatch drops empty ranges before it looks for the `!`.
+        is_negated, (_, high) = True, items.pop(0)
+        items += [("-", ""), (high, "")] if high else []
+    codes: list[int] = []
+    for low, high in sorted(items):
+        end = ord(high or low) + 1
+        if codes and ord(low) <= codes[-1]:
+            codes[-1] = max(codes[-1], end)
+        else:
+            codes += ord(low), end
+    return [0, *codes, _CODE_END] if is_negated else codes
+
+
+def _if_cheap(patterns: Sequence[str]) -> Predicate | None:
+    if _suit_regex(patterns):
+        return _regex(patterns)
+    if not _suit_regex(others := [one for one in patterns if not _PLAIN.fullmatch(one)]):
+        return None
+    plain = {*patterns}.difference(others)
+    names = {one for one in plain if not one.endswith("*")}
+    prefixes = tuple(one[:-1] for one in plain - names)
+    matches_other = _regex(others)
+    return lambda name: name in names or name.startswith(prefixes) or matches_other(name)
+
+
+def _suit_regex(patterns: Sequence[str]) -> bool:
+    return (
+        sum(map(len, patterns)) <= REGEX_CHARACTERS_MAX
+        and sum(len(one.partition("*")[2]) for one in patterns) <= REGEX_SEARCHED_CHARACTERS_MAX
+        and all(one.isascii() or "[" not in one for one in patterns)
+    )
+
+
+def _regex(patterns: Iterable[str]) -> Predicate:
+    return re.compile("|".join(map(translate, patterns)) or "(?!)").match
+
+
+class Automaton:
+    """Follows all positions in all globs at once, as the bits of one integer (the Shift-And algorithm).
+
+    A glob has one bit for its start, and one for each token other than `*`. A bit is set if the glob matches the characters so
+    far up to that token. A character's *mask* has the bits of the tokens that match it.
+    """
+
+    def __init__(self, patterns: Iterable[str]) -> None:
+        self._starts = self._ends = self._stars = 0
+        changes: list[int] = []  # Each is a code point and a bit: from that code point on, the masks differ in that bit.
+        known: dict[str, list[int]] = {}
+        bit = 0
+        for pattern in patterns:
+            self._starts |= 1 << bit
+            for token in tokens_of(pattern):
+                if token == "*":
+                    self._stars |= 1 << bit
+                    continue
+                bit += 1
+                if token not in known:
+                    known[token] = codes_of(token)
+                changes += [code << _BIT_BITS | bit for code in known[token]]
+            self._ends |= 1 << bit
+            bit += 1
+        self._changes = array("Q", sorted(changes))
+        self._masks: dict[str, int] = {}
+        self._checkpoints = [0]  # A mask for every code point would take quadratic memory.
+        for first in range(0, len(changes), _CHANGES_PER_MASK):
+            self._checkpoints.append(self._mask_after(first, first + _CHANGES_PER_MASK))
+
+    def matches(self, name: str) -> bool:
+        """Return whether any glob matches the name."""
+        return bool(self._state_after(name) & self._ends)
+
+    def may_continue(self, prefix: str) -> bool:
+        """Return whether any glob matches the prefix, and has a token or a `*` left for more characters."""
+        return bool(self._state_after(prefix) & (~self._ends | self._stars))
+
+    def _state_after(self, text: str) -> int:
+        state, stars, masks = self._starts, self._stars, self._masks
+        for character in text:
+            if (mask := masks.get(character)) is None:
+                if len(masks) >= MASKS_CACHED_MAX:
+                    masks.clear()
+                end = bisect_left(self._changes, (ord(character) + 1) << _BIT_BITS)
+                mask = masks[character] = self._mask_after(end - end % _CHANGES_PER_MASK, end)
+            if not (state := (state << 1) & mask | state & stars):
+                break
+        return state
+
+    def _mask_after(self, checkpoint: int, end: int) -> int:
+        mask = self._checkpoints[checkpoint // _CHANGES_PER_MASK]
+        for change in self._changes[checkpoint:end]:
+            mask ^= 1 << (change & (1 << _BIT_BITS) - 1)
+        return mask
+
+
+_cached_if_cheap: Final = lru_cache(DEFAULT_LIMITS.http_tokens_kept_max)(_if_cheap)
+_cached_automaton: Final = lru_cache(AUTOMATA_CACHED_MAX)(Automaton)

@@ -1,28 +1,49 @@
-"""A strict JSON parser that keeps the digits of numbers, and a canonical form in which equal values have equal text."""
+"""A strict JSON parser that keeps the digits of numbers, and a canonical form in which equal values have equal text.
+
+Values are processed in *columns*: lists of values of one kind, such as all items of some arrays. Python's built-in functions
+then do the work for each value, which is many times faster than a recursive function.
+"""
 
 from __future__ import annotations
 
 import json
 import math
-from collections import Counter
-from typing import Any, Final
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain, islice
+from json.encoder import encode_basestring
+from typing import Any, Final, TypeVar
 
 from trilogue.actors.protocol.errors import InvalidArguments
-from trilogue.client.values.json_marks import MARK, DeclaredKey
+
+K = TypeVar("K")
+Column = list[Any]
 
 DEPTH_MAX: Final = 48
 """The maximum nesting of arrays and objects. Validation recurses several times for each level."""
+_EXPONENT_CHARACTERS_MAX: Final = 9
+_FINITE_CHARACTERS_MAX: Final = 200  # A number of this length with a two-digit exponent is finite.
+_LONG_ARRAY_ITEMS: Final = 32
 _TOO_DEEP: Final = f"it is nested more than {DEPTH_MAX} levels deep"
-_encode: Final = json.JSONEncoder(ensure_ascii=False).encode
+_LONG_EXPONENT: Final = re.compile(r"e[+-]?[0-9]{3}")
+_SURROGATE: Final = re.compile(r"\\u[dD][89a-fA-F]")
+_encode: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
+_SCALAR_TEXT: Final[dict[type, Callable[[Any], str]]] = {
+    str: encode_basestring,
+    int: repr,
+    bool: {True: "true", False: "false"}.__getitem__,
+    type(None): {None: "null"}.__getitem__,
+}
 
 
-class Number(float):
-    """A JSON number with a fraction or an exponent. `text` has its original digits."""
+class Number(str):
+    """The original text of a JSON number with a fraction or an exponent."""
 
-    __slots__ = ("text",)
+    __slots__ = ()
 
-    def __init__(self, text: str) -> None:
-        self.text = text
+    def __repr__(self) -> str:
+        return repr(float(self))
 
 
 def parse(text: str | bytes) -> Any:
@@ -31,8 +52,10 @@ def parse(text: str | bytes) -> Any:
     Raises `InvalidArguments`, also for duplicate keys, NaN, infinite numbers and invalid Unicode.
     """
     try:
-        value = _decode(text if isinstance(text, str) else text.decode(json.detect_encoding(text)))
-        canonical(value).encode()
+        text = text.encode().decode() if isinstance(text, str) else text.decode(json.detect_encoding(text))
+        _check_ranges(value := _decode(text))
+        if _SURROGATE.search(text):
+            _encode(value).encode()
     except UnicodeError:
         raise InvalidArguments("the arguments are not valid JSON: their text is not valid UTF-8") from None
     except (ValueError, RecursionError) as error:
@@ -41,26 +64,98 @@ def parse(text: str | bytes) -> Any:
     return value
 
 
-def canonical(value: Any, depth: int = 0) -> str:
-    """Return the JSON text of a parsed value, with sorted keys. Its only white space is that of ``json_marks``."""
-    kind = type(value)
-    if kind is not dict and kind is not list:
-        return value.text if kind is Number else str(value) if kind is int else _encode(value)
-    if depth >= DEPTH_MAX:
-        raise ValueError(_TOO_DEEP)
+def canonical(value: Any) -> str:
+    """Return the JSON text of a parsed value, with sorted keys and no white space."""
+    return canonical_texts([value])[0]
+
+
+def canonical_texts(values: Column) -> list[str]:
+    """Return the `canonical` text of each value."""
+    return texts_by_kind(values, column_texts)
+
+
+def column_texts(kind: type, column: Column) -> list[str]:
+    """Like `canonical_texts`, for values of one kind."""
     if kind is list:
-        return f"[{','.join([canonical(item, depth + 1) for item in value])}]"
-    return "{" + ",".join([f"{_key(key)}:{canonical(value[key], depth + 1)}" for key in sorted(value)]) + "}"
+        return array_texts(column, canonical_texts)
+    if kind is dict:
+        return object_texts(column, canonical_texts)
+    return column if kind is Number else [*map(_SCALAR_TEXT[kind], column)]
 
 
-def _key(key: str) -> str:
-    return MARK + _encode(key) if type(key) is DeclaredKey else _encode(key)
+def array_texts(arrays: Column, texts_of: Callable[[Column], list[str]]) -> list[str]:
+    """Return the text of each array. `texts_of` encodes all their items."""
+    items = items_of(arrays)
+    if len(items) >= _LONG_ARRAY_ITEMS * len(arrays) and {*map(type, items)} <= _SCALAR_TEXT.keys():
+        return [*map(_encode, arrays)]
+    return _joined(texts_of(items), arrays, "[]")
 
 
-def _number(text: str) -> Number:
-    if math.isinf(number := Number(text)) or len(text.lower().partition("e")[2]) > 9:
-        raise ValueError(f"the number {text:.50} is out of range")
-    return number
+def object_texts(objects: Column, texts_of: Callable[[Column], list[str]]) -> list[str]:
+    """Return the text of each object. `texts_of` encodes all their values."""
+    keys = [*map(sorted, objects)]
+    texts = texts_of([one[key] for one, own in zip(objects, keys, strict=True) for key in own])
+    members = map(":".join, zip(map(encode_basestring, chain.from_iterable(keys)), texts, strict=True))
+    return _joined(members, objects, "{}")
+
+
+def _joined(texts: Iterable[str], containers: Column, brackets: str) -> list[str]:
+    rest, (left, right) = iter(texts), (brackets[0], brackets[1])
+    return [f"{left}{','.join(islice(rest, size))}{right}" if size else brackets for size in map(len, containers)]
+
+
+def items_of(arrays: Column) -> Column:
+    """Return the items of all arrays. The result must not be changed."""
+    return arrays[0] if len(arrays) == 1 and type(arrays[0]) is list else [*chain.from_iterable(arrays)]
+
+
+def by_kind(values: Column) -> dict[type, Column]:
+    """Split values into columns."""
+    kinds = {*map(type, values)}
+    return {kinds.pop(): values} if len(kinds) == 1 else grouped(map(type, values), values)
+
+
+def grouped(keys: Iterable[K], values: Column) -> dict[K, Column]:
+    """Group the values by their keys."""
+    groups = defaultdict[K, Column](list)
+    for key, value in zip(keys, values, strict=True):
+        groups[key].append(value)
+    return groups
+
+
+def texts_by_kind(values: Column, texts_of: Callable[[type, Column], list[str]]) -> list[str]:
+    """Encode each column of the values, and return the texts in the order of the values."""
+    if len({*map(type, values)}) == 1:
+        return texts_of(type(values[0]), values)
+    return texts_by_key([*map(type, values)], values, texts_of)
+
+
+def texts_by_key(keys: Sequence[K], values: Column, texts_of: Callable[[K, Column], list[str]]) -> list[str]:
+    """Encode the values with equal keys together, and return the texts in the order of the values."""
+    texts = {key: iter(texts_of(key, group)) for key, group in grouped(keys, values).items()}
+    return [*map(next, map(texts.__getitem__, keys))]
+
+
+def _check_ranges(value: Any) -> None:
+    """Raise `ValueError` if the value is nested too deeply, or has a number that is out of range."""
+    level = [value]
+    for _ in range(DEPTH_MAX + 1):
+        if {*map(type, level)} <= _SCALAR_TEXT.keys():
+            return
+        columns = by_kind(level)
+        if numbers := columns.get(Number):
+            _check_numbers(numbers)
+        if list not in columns and dict not in columns:
+            return
+        level = items_of([*columns.get(list, ()), *map(dict.values, columns.get(dict, ()))])
+    raise ValueError(_TOO_DEEP)
+
+
+def _check_numbers(numbers: list[Number]) -> None:
+    if max(map(len, numbers)) > _FINITE_CHARACTERS_MAX or _LONG_EXPONENT.search(",".join(numbers).lower()):
+        for text in numbers:
+            if math.isinf(float(text)) or len(text.lower().partition("e")[2]) > _EXPONENT_CHARACTERS_MAX:
+                raise ValueError(f"the number {text:.50} is out of range")
 
 
 def _constant(name: str) -> None:
@@ -73,4 +168,4 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return found
 
 
-_decode: Final = json.JSONDecoder(parse_float=_number, parse_constant=_constant, object_pairs_hook=_object).decode
+_decode: Final = json.JSONDecoder(parse_float=Number, parse_constant=_constant, object_pairs_hook=_object).decode

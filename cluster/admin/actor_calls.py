@@ -136,7 +136,7 @@ def _arguments(described: ClassDescription, wanted: CommandLineCall) -> dict[str
             form = " ".join(f"{one}=…" for one in parameters) or "no arguments"
             raise InvalidArguments(f"{word!r:.100} is neither NAME=VALUE nor a JSON object: {wanted.method} takes {form}")
         pairs.append((name, text))
-    return encode_texts(described, wanted.method, pairs)
+    return encode_texts(described, wanted.method, pairs, is_query=False)
 
 
 async def _report(session: str, waiting: Awaitable[bytes]) -> dict[str, Any]:

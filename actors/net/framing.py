@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import struct
+from bisect import bisect_left
 from collections.abc import Callable
+from functools import cache
 from typing import Any, Final
 
 import msgpack
@@ -16,6 +18,11 @@ MAGIC: Final = 0x4C54  # b"TL"
 FRAMING: Final = 2  # version of the wire frame header, independent of the message protocol version
 MARK: Final = MAGIC | FRAMING << 16  # magic, framing and the zero byte as one integer
 PREFIX_BYTES: Final = 12
+UNCOUNTED_BYTES_MAX: Final = 16_384
+ITEMS_MAX: Final = 400_000
+"""The most items in a larger message from a restricted token. The largest valid messages have far fewer."""
+CONTAINER_ITEMS: Final = 4
+DEPTH_MAX: Final = 16
 NO_MESSAGE_TYPE: Final = "a frame is not an array that starts with a message type"
 pack_prefix = struct.Struct("<III").pack
 unpack_prefix = struct.Struct("<III").unpack_from
@@ -59,11 +66,42 @@ def _unpack_untrusted(payload: memoryview) -> Any:
     """Unpack untrusted data with limits on arrays and map keys.
 
     msgpack allocates an array's declared length in advance, and a peer could choose map keys whose hashes collide.
+    Items are counted when their array ends, so the nesting is limited too.
     """
-    whole = msgpack.Unpacker(read_size=len(payload) + 1, max_buffer_size=len(payload) + 1)
+    is_large = len(payload) > UNCOUNTED_BYTES_MAX
+    padding = _depth_padding() if is_large else b""
+    whole = msgpack.Unpacker(read_size=(size := len(padding) + len(payload) + 1), max_buffer_size=size)
+    whole.feed(padding)
     whole.feed(payload)
     whole.skip()
-    return _unpack(payload, max_array_len=DEFAULT_LIMITS.heads_sessions_max, max_ext_len=0)
+    most = DEFAULT_LIMITS.heads_sessions_max
+    if not is_large:
+        return _unpack(payload, max_array_len=most, max_ext_len=0)
+    items = 0
+
+    def counted(container: Any) -> Any:
+        nonlocal items
+        if (items := items + len(container) + CONTAINER_ITEMS) > ITEMS_MAX:
+            raise ValueError(f"it has more than {ITEMS_MAX} items, where an array or a map counts as {CONTAINER_ITEMS} more")
+        return container
+
+    return _unpack(payload, max_array_len=most, max_map_len=most, max_ext_len=0, list_hook=counted, object_hook=counted)
+
+
+@cache
+def _depth_padding() -> bytes:
+    """Return array headers that use up all but `DEPTH_MAX` levels of msgpack's nesting limit, which is not configurable."""
+
+    def is_too_deep(depth: int) -> bool:
+        unpacker = msgpack.Unpacker()
+        unpacker.feed(_ARRAYS[1] * depth + pack_item(None))
+        try:
+            unpacker.skip()
+        except msgpack.StackError:
+            return True
+        return False
+
+    return _ARRAYS[1] * (bisect_left(range(1 << 12), True, key=is_too_deep) - 1 - DEPTH_MAX)
 
 
 def wrong_mark(mark: int, peer: str) -> ProtocolError | VersionMismatch:

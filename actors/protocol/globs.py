@@ -3,14 +3,14 @@
 1. A glob means what it means to `fnmatch.fnmatchcase`, and no glob is refused.
 2. `re` is fastest for short globs. But it takes milliseconds to compile one wide character range, and it tries a glob at each
    position of a name. So it gets only globs for which both costs are small.
-3. Many plain names and prefixes need a set and `startswith`. All other globs share one `Automaton`.
+3. Many plain names and prefixes need only a set and a binary search. All other globs share one `Automaton`.
 """
 
 from __future__ import annotations
 
 import re
 from array import array
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from fnmatch import translate
 from functools import lru_cache
@@ -94,9 +94,17 @@ def _if_cheap(patterns: Sequence[str]) -> Predicate | None:
         return None
     plain = {*patterns}.difference(others)
     names = {one for one in plain if not one.endswith("*")}
-    prefixes = tuple(one[:-1] for one in plain - names)
+    prefixes: list[str] = []  # None begins with another, so only the last one up to a name can match it.
+    for prefix in sorted(one[:-1] for one in plain - names):
+        if not (prefixes and prefix.startswith(prefixes[-1])):
+            prefixes.append(prefix)
     matches_other = _regex(others)
-    return lambda name: name in names or name.startswith(prefixes) or matches_other(name)
+
+    def matches_any(name: str) -> object:
+        end = bisect_right(prefixes, name)
+        return name in names or (end > 0 and name.startswith(prefixes[end - 1])) or matches_other(name)
+
+    return matches_any
 
 
 def _suit_regex(patterns: Sequence[str]) -> bool:

@@ -13,6 +13,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from decimal import Decimal
@@ -34,10 +35,12 @@ from trilogue.client.catalogue.exact_json import (
     texts_by_key,
     texts_by_kind,
 )
+from trilogue.client.catalogue.scalar_checks import check_of_rules
 from trilogue.client.catalogue.schema_errors import Explainer
 from trilogue.client.values.json_marks import MARK
 
 ERROR_CHARACTERS_MAX: Final = 400
+EQUAL_HASHES_MAX: Final = 256
 
 
 def encode_json(described: ClassDescription, method: str, text: str | bytes, must_be_quick: bool = False) -> dict[str, str]:
@@ -163,9 +166,33 @@ class _Check:
         if union := schema.get("anyOf") or schema.get("oneOf"):
             branches = self._check.branches(column, union)
             return texts_by_key(branches, column, lambda k, some: self._column_texts(k is not None and union[k], kind, some))
+        if kind is list and schema.get("uniqueItems"):
+            self._check_hashes(column, schema.get("items"))
+        if kind is dict and "propertyNames" in schema:
+            self._check_hashes(column, schema["propertyNames"])
         if kind is list:
             return self._array_texts(schema, column)
         return self._object_texts(schema, column) if kind is dict else column
+
+    def _check_hashes(self, containers: Column, schema: Any) -> None:
+        """Refuse numbers and UUIDs with equal hashes, because the worker's set or dict would take quadratic time."""
+        if not (large := [one for one in containers if len(one) > EQUAL_HASHES_MAX]):
+            return
+        rules = self._check.resolved(schema).get(SCALAR, {})
+        check = check_of_rules(rules) if rules.get("type") in ("int", "decimal", "uuid") else None
+        for one in large:
+            items = [*one]
+            if check is not None:
+                values = check.validate(self._texts({"items": schema}, [items])[0])
+            elif int in map(type, items):
+                values = [item for item in items if type(item) is int]
+            else:
+                continue
+            hashes = []
+            with contextlib.suppress(TypeError):  # A signalling NaN has no hash, so the worker refuses it.
+                hashes = [*map(hash, values)]
+            if len(hashes) - len({*hashes}) > EQUAL_HASHES_MAX:
+                raise InvalidArguments(f"{self._label}: over {EQUAL_HASHES_MAX} items of a set or dict have equal hashes")
 
     def _integer_text(self, number: Number) -> str:
         self._digits += len(text := str(int(Decimal(number))))

@@ -35,7 +35,7 @@ _FORMATS: Final[dict[str, Any]] = {
 class ScalarCheck(NamedTuple):
     """`validate` takes a JSON array. If `may_backtrack`, a short string can take it exponential time."""
 
-    validate: Callable[[str], object]
+    validate: Callable[[str], Any]
     may_backtrack: bool = False
     takes_digits: bool = False
 

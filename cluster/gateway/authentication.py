@@ -215,6 +215,7 @@ class Account:
     requests: Capacity = field(default_factory=Capacity)
     live_reads: Capacity = field(default_factory=Capacity)
     bodies: Capacity = field(default_factory=Capacity)
+    work: Capacity = field(default_factory=Capacity)  # held by the one computation that is running (``heavy_work``)
 
 
 class AdmittedRequest(NamedTuple):

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
-from fnmatch import fnmatchcase
 from typing import Any, Final
 from urllib.parse import quote
 
+from trilogue.actors.protocol.globs import Automaton
 from trilogue.actors.protocol.rights import Rights
 from trilogue.client.catalogue.entries import DEFINITIONS, SCALAR, Catalogue, ClassDescription, Schema
 from trilogue.cluster.gateway import client_generators
-from trilogue.cluster.gateway.responses import JSON
+from trilogue.cluster.gateway.responses import JSON, HttpResponse, json_response
 
 _SCHEMAS: Final = "#/components/schemas/"
-_GLOB_PART: Final = re.compile(r"\[!?+\]?+[^\]]*\]|.", re.DOTALL)
+_DESCRIPTION_BYTE_S: Final = 30e-6  # Descriptions are compressed, and similar methods take few bytes.
+_PATTERN_CHARACTER_S: Final = 2e-6
 _TEXT: Final = {"type": "string"}
 _SEQ: Final = {"type": "integer", "minimum": 1}
 _SHARED_SCHEMAS: Final = {
@@ -78,8 +78,9 @@ def document(catalogue: Catalogue, rights: Rights, root: str, has_keys: bool) ->
     """
     paths: dict[str, Any] = {}
     schemas, tags = dict[str, Any](_SHARED_SCHEMAS), []
+    readable, writable = Automaton(rights.read), Automaton(rights.write)
     for name in catalogue.names:
-        may_read, may_write = _matches_some_id(rights.read, name), _matches_some_id(rights.write, name)
+        may_read, may_write = readable.may_continue(f"{name}/"), writable.may_continue(f"{name}/")
         if may_read or may_write:
             builder = _ClassPaths(catalogue.described(name), schemas)
             if found := builder.paths(may_read, may_write):
@@ -99,16 +100,15 @@ def document(catalogue: Catalogue, rights: Rights, root: str, has_keys: bool) ->
     }
 
 
-def _matches_some_id(patterns: Sequence[str], class_name: str) -> bool:
-    """Return whether any of the globs can match an actor of this class.
+def document_response(catalogue: Catalogue, rights: Rights, root: str, has_keys: bool) -> HttpResponse:
+    """Return the `document` as a response."""
+    return json_response(document(catalogue, rights, root, has_keys))
 
-    The start of the glob must match `CLASS/`, and the rest of the glob must match at least one actor id.
-    """
-    for parts in map(_GLOB_PART.findall, patterns):
-        for end in range(1, len(parts) + 1):
-            if (end < len(parts) or parts[-1] == "*") and fnmatchcase(f"{class_name}/", "".join(parts[:end])):
-                return True
-    return False
+
+def document_s(catalogue: Catalogue, rights: Rights) -> float:
+    """Estimate the longest time that `document_response` takes (``heavy_work``)."""
+    size_bytes = sum(len(description) for _, description, *_ in catalogue.entries.values())
+    return size_bytes * _DESCRIPTION_BYTE_S + sum(map(len, (*rights.read, *rights.write))) * _PATTERN_CHARACTER_S
 
 
 class _ClassPaths:

@@ -20,6 +20,7 @@ Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
 Header = tuple[bytes, bytes]
 JSON: Final = "application/json"
 NO_STORE: Final = b"cache-control", b"no-store"
+QUERY_PARAMETERS_MAX: Final = 1_024
 RETRY_SOON: Final = b"retry-after", b"1"
 
 
@@ -103,6 +104,9 @@ class BadRequest(Exception):
         super().__init__(detail)
         self.response = problem(status, detail, *headers, kind=kind)
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return BadRequest, (self.response.status, str(self)), {"response": self.response}
+
 
 def problem(status: int, detail: str, *headers: Header, kind: ProblemType | None = None, **more: Any) -> HttpResponse:
     """Return an RFC 9457 error response. `detail` tells the client what to do next, and `more` adds JSON fields.
@@ -182,6 +186,11 @@ def _no_constant(name: str) -> None:
     raise ValueError(f"{name} is not valid JSON")
 
 
+_SHORT_BODY_BYTES: Final = 256
+_BYTE_S: Final = 25e-9
+_ITEM_S: Final = 250e-9
+_COMPRESSED_BYTE_S: Final = 200e-9
+_EXPANSION_S: Final = 0.005
 _BYTE_ORDER_MARKS: Final = codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE
 _encode: Final = json.JSONEncoder(separators=(",", ":")).encode
 _decode: Final = json.JSONDecoder(parse_constant=_no_constant).decode
@@ -190,6 +199,18 @@ _decode: Final = json.JSONDecoder(parse_constant=_no_constant).decode
 def json_of(value: Any) -> bytes:
     """Encode the value as compact, single-line JSON."""
     return _encode(value).encode()
+
+
+def parsing_s(body: bytes) -> float:
+    """Estimate the longest time that `value_of` takes for this body (``heavy_work``)."""
+    if len(body) <= _SHORT_BODY_BYTES:
+        return len(body) * _ITEM_S
+    return len(body) * _BYTE_S + sum(map(body.count, b",[{")) * _ITEM_S
+
+
+def decoding_s(body: bytes, encoding: bytes) -> float:
+    """Estimate the longest time that `decoded` takes for this body."""
+    return len(body) * _COMPRESSED_BYTE_S + _EXPANSION_S if encoding and body else 0.0
 
 
 def value_of(body: bytes) -> Any:

@@ -21,7 +21,7 @@ from __future__ import annotations
 import base64
 import codecs
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -57,6 +57,7 @@ from trilogue.cluster.gateway.responses import (
     Request,
     idempotency_key_of,
     json_of,
+    parsing_s,
     problem,
     value_of,
 )
@@ -85,6 +86,9 @@ _NUMBER: Final = re.compile(rb"0|[1-9][0-9]{0,15}")
 _OFFSET: Final = re.compile(r"[0-9]{16}")
 _TYPE: Final = re.compile(rb"[a-z0-9!#$&^_.+-]{1,31}/[a-z0-9!#$&^_.+-]{1,95}")
 _CHARSET: Final = re.compile(rb';\s*charset\s*=\s*"?([a-z0-9_.:+-]{1,40})"?\s*(?:;|$)')
+_MESSAGE_S: Final = 2e-6
+_COPIED_BYTE_S: Final = 20e-9
+_RECODED_BYTE_S: Final = 500e-9  # Each invalid byte calls the codec's error handler.
 _PYTHON_ONLY_CODECS: Final = ("idna", "punycode", "unicode-escape", "raw-unicode-escape", "undefined")
 
 
@@ -408,6 +412,22 @@ def body_of(page: StreamPage, view: str) -> bytes:
     return b"".join(one.body for one in messages)
 
 
+def encoding_s(state: MutationResult, bodies: Iterable[bytes], view: str, *, is_event: bool = False) -> float:
+    """Estimate the longest time to encode these bodies for a response or an event (``heavy_work``)."""
+    kind = state.properties.content_type
+    if kind == JSON or (view and not kind):
+        return sum(parsing_s(body) + _MESSAGE_S for body in bodies)
+    if not (view or is_event):
+        return 0.0
+    byte_s = _RECODED_BYTE_S if _is_text(kind) and _codec_of(kind) not in ("utf-8", "") else _COPIED_BYTE_S
+    return sum(len(body) * byte_s + _MESSAGE_S for body in bodies)
+
+
+def change_s(request: Request) -> float:
+    """Estimate the longest time that `change_of` or `edit_of` takes."""
+    return parsing_s(request.body) if JSON.encode() in request.headers.get(b"content-type", b"").lower() else 0.0
+
+
 def _offset_headers(page: StreamPage) -> list[Header]:
     headers = [(b"stream-next-offset", offset_of(page.upto)), (b"stream-revision", b"%d" % page.state.properties.revision)]
     if page.upto >= page.state.head:
@@ -457,10 +477,10 @@ def data_event(page: StreamPage, view: str) -> bytes:
     data, kind = body_of(page, view), _kind(page.state, view)
     if _is_text(kind) and _codec_of(kind) not in ("utf-8", ""):  # An event stream is always UTF-8.
         data = "".join(_text_of(one.body, kind) for one in page.messages).encode(errors="replace")
-    lines = re.split(rb"\r\n|\r|\n", data) if _is_text(kind) else [base64.b64encode(data)]
+    data = data.replace(b"\r\n", b"\n").replace(b"\r", b"\n") if _is_text(kind) else base64.b64encode(data)
     # Double a leading space, because SSE strips one.
-    fields = b"".join(b"data:%b%b\n" % (b" " if line.startswith(b" ") else b"", line) for line in lines)
-    return b"event: data\n%bid:%b\n\n" % (fields, offset_of(page.upto))
+    fields = (b"\n" + data).replace(b"\n ", b"\n  ").replace(b"\n", b"\ndata:")
+    return b"event: data%b\nid:%b\n\n" % (fields, offset_of(page.upto))
 
 
 def control_event(page: StreamPage, cursor: int) -> bytes:

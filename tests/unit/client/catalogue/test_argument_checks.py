@@ -6,6 +6,7 @@ import json
 import sys
 from decimal import Decimal
 from typing import Annotated, Any, Literal
+from uuid import UUID
 
 import pydantic
 import pytest
@@ -87,6 +88,17 @@ def test_the_error_names_the_first_invalid_item() -> None:
     wrong = {"kind": "cat", "friend": {"kind": "dog", "price": "x"}}
     with pytest.raises(InvalidArguments, match=r"value.b\[2\].friend.price: 'x' is not of type 'number'"):
         encoded(dict[str, list[Cat]], json.dumps({"a": [], "b": [{"kind": "cat"}] * 2 + [wrong, 1]}))
+
+
+@pytest.mark.parametrize("hint", [set[int], set[UUID], frozenset[Decimal], dict[int, bool], dict[UUID, bool]])
+def test_items_that_would_make_the_workers_set_quadratic_are_refused(hint: Any) -> None:
+    def text(step: int) -> str:
+        items = [str(UUID(int=k * step)) if UUID in hint.__args__ else k * step for k in range(1_000)]
+        return json.dumps(dict.fromkeys(items, True) if bool in hint.__args__ else items, separators=(",", ":"))
+
+    assert json.loads(encoded(hint, text(1 << 61))) == json.loads(text(1 << 61))
+    with pytest.raises(InvalidArguments, match="equal hashes"):
+        encoded(hint, text(sys.hash_info.modulus))
 
 
 def test_exponents_cannot_expand_to_more_digits_than_a_message_holds() -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+from collections import Counter
 from collections.abc import AsyncIterable
 from typing import Any
 from unittest import mock
@@ -10,12 +12,13 @@ from unittest import mock
 import pytest
 
 from in_process_system import TOKEN, System, in_system
+from trilogue.actors.protocol.delivery.feeds import Feeds
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition
 from trilogue.actors.protocol.format.records import EXPIRY, Expiry
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import RELAYED, sender_id_of
 from trilogue.actors.replication.replicated_log import ReplicatedLog
-from trilogue.actors.session import retention
+from trilogue.actors.session import followers, retention
 from trilogue.client import (
     Client,
     ClientClosed,
@@ -284,3 +287,26 @@ def test_the_sync_client_also_resumes_exactly_at_its_cursor() -> None:
         with pytest.raises(HistoryTrimmed):
             next(rest)
         assert [one.body for one in rest] == [b"2", b"3"]
+
+
+@pytest.mark.parametrize("pattern", ["chat-*", "chat-[0-\uffee]"])
+@in_system
+async def test_readers_that_one_commit_wakes_take_turns(system: System, pattern: str) -> None:
+    """Each page counts as 3 ms of work. The virtual clock changes with each loop iteration."""
+    built_at, fill_page = list[float](), Feeds.fill
+
+    def noted(*arguments: Any, **options: Any) -> bool:
+        built_at.append(asyncio.get_running_loop().time())
+        return fill_page(*arguments, **options)
+
+    async with contextlib.AsyncExitStack() as stack:
+        readers = [await stack.enter_async_context(system.client.follow(pattern, "now")) for _ in range(30)]
+        waiting = asyncio.gather(*map(anext, readers))
+        await asyncio.sleep(0.1)
+        with (
+            mock.patch.object(Feeds, "fill", noted),
+            mock.patch.object(followers, "thread_time", side_effect=lambda: 0.003 * len(built_at)),
+        ):
+            await system.client.send("chat-1", b"hello")
+            assert [one.body for one in await waiting] == [b"hello"] * 30
+    assert max(Counter(built_at).values()) <= 4

@@ -1,0 +1,40 @@
+"""A restricted token cannot make an actor build millions of objects for one message."""
+
+from typing import Any
+
+import msgpack
+import pytest
+
+from trilogue.actors.net.framing import unpack_message
+from trilogue.actors.protocol.errors import ProtocolError
+
+
+def chain_of_arrays() -> list[Any]:
+    """Return arrays of which none ends before the last item."""
+    inner: list[Any] = []
+    for _ in range(20):
+        inner = [*[1] * 9_999, inner]
+    return inner
+
+
+@pytest.mark.parametrize(
+    "item",
+    [
+        [[[]] * 4_000] * 100,
+        [[{}] * 4_000] * 100,
+        [[1] * 4_000] * 200,
+        dict.fromkeys(map(str, range(20_000))),
+        chain_of_arrays(),
+    ],
+    ids=["arrays", "maps", "numbers", "keys", "nesting"],
+)
+def test_a_message_with_too_many_items_is_refused_unless_the_peer_has_all_rights(item: Any) -> None:
+    payload = memoryview(msgpack.packb([1, item]))
+    with pytest.raises(ProtocolError):
+        unpack_message(payload, False)
+    assert unpack_message(payload, True) == [1, item]
+
+
+def test_the_most_runs_and_messages_that_a_submission_may_have_are_accepted() -> None:
+    message = [1, [["session", "ann", 1, [0, 0], [b"", b""], ["k", "l"], [b"", b""]]] * 10_000]
+    assert unpack_message(memoryview(msgpack.packb(message)), False) == message

@@ -62,6 +62,10 @@ from trilogue.actors.runtime.process import aligned_delay_s, end_process, guarde
 logger = logging.getLogger(__name__)
 
 
+class StoresBehind(Unavailable):
+    """The stores respond, but cannot serve a read yet, usually because their indexes lag."""
+
+
 class LogOwner(Protocol):
     """The callbacks from a `ReplicatedLog` to its SessionActor."""
 
@@ -257,7 +261,7 @@ class ReplicatedLog:
     async def ask(self, message_type: MessageType, *items: Any) -> Any:
         """Send a read-only request to a store that has every frame. Try another store after a failure or after `hedge_ms`.
 
-        Raises `Unavailable` if no store responds.
+        Raises `Unavailable` if no store responds, or `StoresBehind` if the last one asks for a retry.
         """
         links = self._links.by_key
         connected = [links[key] for key in (self._log.whole if self._log is not None else ()) if key in links]
@@ -268,7 +272,10 @@ class ReplicatedLog:
         except (Unavailable, Refused) as error:
             error.__traceback__ = None  # a reference cycle would keep `items` in memory until garbage collection
             why = error if connected else self.why_waiting()
-            raise Unavailable(f"no store of partition {self.partition} answers: {why}") from None
+            is_behind = isinstance(error, Refused) and error.code == Code.UNAVAILABLE
+            raise (StoresBehind if is_behind else Unavailable)(
+                f"no store of partition {self.partition} answers: {why}"
+            ) from None
 
     async def confirm_epoch(self) -> None:
         """Ask the stores to confirm that this writer is still current, and raise `Unavailable` if they do not. Success means

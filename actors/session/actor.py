@@ -21,6 +21,7 @@ from trilogue.actors.config import AddressBook, SessionConfig, trust_of
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.server import Server, listen_preferring, respond_later, respond_with_logs
+from trilogue.actors.protocol.delivery.light_users import LightUsers
 from trilogue.actors.protocol.delivery.permits import PermitTable, declaration_of
 from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
 from trilogue.actors.protocol.errors import ProtocolError
@@ -46,7 +47,8 @@ class SessionActor:
         self._config = config
         self._limits = config.limits
         self._loop = asyncio.get_running_loop()
-        self._router = MessageRouter(self._unserved)
+        self._users = LightUsers()
+        self._router = MessageRouter(self._unserved, self._users)
         self._router.add(
             one_way={
                 MessageType.PLAN: self._plan,
@@ -59,6 +61,7 @@ class SessionActor:
                 MessageType.STATUS: self._report_status,
                 MessageType.LOGS: respond_with_logs,
                 MessageType.WHERE: self._where,
+                MessageType.BULK: self._declare_bulk,
             },
         )
         self._server = Server(
@@ -226,6 +229,7 @@ class SessionActor:
             connection.send([MessageType.WAITING, partition, self._waiting_text, self._services is not None])
 
     def _on_closed(self, connection: Connection, _reason: str) -> None:
+        self._users.lost(connection)
         self._waiters.lost(connection)
         if self._services is not None:
             self._services.lost(connection)
@@ -235,6 +239,9 @@ class SessionActor:
 
     def _ping(self, connection: Connection, request: int, _arguments: list[Any]) -> None:
         connection.reply(request, ["session", self._config.name, self._log.partition, self._log.epoch, self._state()])
+
+    def _declare_bulk(self, connection: Connection, request: int, _arguments: list[Any]) -> None:
+        connection.reply(request, self._users.declares_bulk(connection, self._loop.time()))
 
     def _report_status(self, connection: Connection, request: int, _arguments: list[Any]) -> None:
         respond_later(connection, request, self.status)

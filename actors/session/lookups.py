@@ -5,7 +5,9 @@ Rules:
    to that frame.
 2. If a store's index has frames that this writer has not committed, another writer has taken over, and this process exits.
 3. The query for the last record's time is retried until a store responds. A session lookup fails if no store responds for a
-   second. Its waiting submissions then get a temporary refusal, so that they do not accumulate.
+   second. Its waiting submissions then get a temporary refusal, so that they do not accumulate. Stores whose indexes lag get
+   `BEHIND_WAIT_S` instead. A refused submission would need newer frames when it returns, and under overload it would never
+   catch up with them.
 4. Sessions are queried in name order. That halves the time that a store needs to look up thousands of sessions among a million.
 5. Results are applied in request order, so that acks stay in order. A client would resend a message whose ack is overtaken by
    later acks.
@@ -37,11 +39,15 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
 )
 from trilogue.actors.protocol.sequencing.uncached_names import UncachedNames
 from trilogue.actors.protocol.timing.log_clock import Times
-from trilogue.actors.replication.replicated_log import ReplicatedLog
+from trilogue.actors.replication.replicated_log import ReplicatedLog, StoresBehind
 from trilogue.actors.runtime.process import end_process, spawn
 
 PAGE_NAMES_MAX: Final = 1_024
+BEHIND_WAIT_S: Final = 20.0
 _STATE_TYPES: Final = [int, dict, bool, dict, bool]
+
+_States = tuple[int, int, list[StoredSessionState], Times]
+"""A response to STATES: the last record's time, the last indexed frame, the states, and the log's clock jumps."""
 
 
 class Lookups:
@@ -89,16 +95,26 @@ class Lookups:
     async def _ask_for_all(self, upto: int, asked: list[SessionStateQuery]) -> dict[str, StoredSessionState]:
         """Return the states of these sessions. The result is partial if the stores stop responding."""
         found: dict[str, StoredSessionState] = {}
-        clock = asyncio.get_running_loop().time
         with contextlib.suppress(Unavailable):
             while asked:
-                _, covered, states, _ = await retry_until(clock() + self._wait_s, partial(_ask, self._log, upto, asked))
+                _, covered, states, _ = await self._ask_until_indexed(upto, asked)
                 if covered > self._log.committed:
                     _end(covered)
                 require(covered >= upto and 0 < len(states) <= len(asked), "a store returns the requested states")
                 found.update(zip((one.session for one in asked), states, strict=False))
                 asked = asked[len(states) :]
         return found
+
+    async def _ask_until_indexed(self, upto: int, asked: list[SessionStateQuery]) -> _States:
+        """Repeat a request for as long as rule 3 allows. Raises `Unavailable` after that."""
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        while True:
+            try:
+                return await retry_until(clock() + self._wait_s, partial(_ask, self._log, upto, asked))
+            except StoresBehind:
+                if clock() - began >= BEHIND_WAIT_S:
+                    raise
 
 
 async def time_at_end(log: ReplicatedLog, upto: int, waits: Callable[[str], None]) -> tuple[int, Times]:
@@ -111,9 +127,7 @@ async def time_at_end(log: ReplicatedLog, upto: int, waits: Callable[[str], None
     return last_stored_at_us, jumps
 
 
-async def _ask(
-    log: ReplicatedLog, upto: int, asked: list[SessionStateQuery]
-) -> tuple[int, int, list[StoredSessionState], Times]:
+async def _ask(log: ReplicatedLog, upto: int, asked: list[SessionStateQuery]) -> _States:
     match await log.ask(MessageType.STATES, log.partition, upto, asked):
         case [int(last_stored_at_us), int(covered), list(states), list(jumps)]:
             return last_stored_at_us, covered, list(map(_parse_session_state, states)), jumps

@@ -6,14 +6,20 @@ respond exactly once. Before it has changed anything, it may instead raise `Usag
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, Final
 
 from trilogue.actors.net.connection import Connection, OnMessage
+from trilogue.actors.protocol.delivery.light_users import LightUsers
 from trilogue.actors.protocol.errors import InvalidSession, UsageError
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue.actors.protocol.format.wire_messages import SINCE, Code, MessageType
 
 OnRequest = Callable[[Connection, int, list[Any]], None]
+
+_USES: Final = frozenset(int(MessageType[name]) for name in ("SUBMIT", "WRITE", "RELAY", "HISTORY", "NEWEST", "QUERY"))
+"""The messages that can make a connection a light user."""
+_BULK_SINCE: Final = SINCE[MessageType.BULK]
 
 
 class UnknownShape(Exception):
@@ -27,8 +33,10 @@ class NotHere(Exception):
 class MessageRouter:
     """The handlers of one SessionActor. `unserved` gets each message that has no handler, or an `UnknownShape`."""
 
-    def __init__(self, unserved: OnMessage) -> None:
+    def __init__(self, unserved: OnMessage, users: LightUsers) -> None:
         self._unserved = unserved
+        self._users = users
+        self._now_s = asyncio.get_running_loop().time
         self._one_way: dict[int, OnMessage] = {}
         self._requests: dict[int, OnRequest] = {}
 
@@ -40,6 +48,11 @@ class MessageRouter:
     def route(self, connection: Connection, message: list[Any]) -> None:
         """Handle one message. Raises `ProtocolError` if it is malformed."""
         message_type = message[0]
+        if message_type in _USES:
+            if connection.version >= _BULK_SINCE:  # An older client cannot declare bulk work, so it may be a heavy one.
+                self._users.used_at[connection] = self._now_s()
+        elif message_type == MessageType.FEED:
+            self._users.is_worker(connection)
         try:
             if (on_message := self._one_way.get(message_type)) is not None:
                 on_message(connection, message)

@@ -23,6 +23,7 @@ import logging
 import math
 import random
 from collections.abc import Awaitable, Callable, Iterable
+from operator import attrgetter
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from trilogue.actors.net.connection import Connection, Refused
@@ -33,12 +34,13 @@ from trilogue.actors.protocol.format.headers import HEADERS_SINCE
 from trilogue.actors.protocol.format.records import EDITS, Run, messages_of, run_of
 from trilogue.actors.protocol.format.wire_messages import ACKED, RETURNED, SUBMIT, MessageType, error_of, has_moved, is_final
 from trilogue.actors.protocol.ids import partition_of
-from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.actors.runtime.tasks import Tasks, Timer
+from trilogue.client.connection.bulk_work import BULK_BYTES, BULK_MESSAGES, BulkWork
 from trilogue.client.connection.routes import Route, Routes
 from trilogue.client.connection.state import ClientStateTracker
+from trilogue.client.outbox.bulk_window import SHARES
 from trilogue.client.outbox.outbox import Outbox
 from trilogue.client.outbox.partition_flow import PartitionFlow
 from trilogue.client.outbox.sender_queue import SenderQueue
@@ -115,11 +117,10 @@ class ResultListener(Protocol):
 
 
 class PartitionLink:
-    """The connection to one partition's SessionActor. It calls `on_trouble` when its current error may have changed."""
+    """The connection to one partition's SessionActor."""
 
-    def __init__(
-        self, flow: PartitionFlow, routes: Routes, limits: Limits, tasks: Tasks, on_trouble: Callable[[], None]
-    ) -> None:
+    def __init__(self, flow: PartitionFlow, links: Links, tasks: Tasks) -> None:
+        limits = links.limits
         self.flow = flow
         self.callers: ResultListener | None = None
         self.on_asked: Callable[[Connection, int, str, int, bytes], None] | None = None  # Runs a read-only call on a worker.
@@ -130,10 +131,11 @@ class PartitionLink:
         self.trouble = "not connected yet"
         self.tried = False  # True once the link has been open, or its first connection attempt has failed.
         self._route: Route | None = None  # The route of the current or the last connection.
-        self._routes = routes
+        self._links = links
+        self._window = links.window
+        self._routes = links.routes
         self._limits = limits
         self._tasks = tasks
-        self._on_trouble = on_trouble
         self._loop = asyncio.get_running_loop()
         self._requests = 0  # Number of requests in flight.
         self._polls = 0  # Number of long polls in flight.
@@ -179,6 +181,8 @@ class PartitionLink:
                 connection.send([SUBMIT, runs])
             if given_up:
                 connection.send([MessageType.GIVE_UP, given_up])
+            if self._window.is_on:  # The other partitions get their turns first.
+                break
         if not self._is_watched:
             self._watch()
 
@@ -315,7 +319,7 @@ class PartitionLink:
     def _set_trouble(self, trouble: str) -> None:
         self.trouble = trouble
         self.tried = True
-        self._on_trouble()
+        self._links.note()
 
     # ------------------------------------------------------------------ connecting
 
@@ -430,7 +434,9 @@ class PartitionLink:
                 _, epoch, copies, runs, machines = message
                 self.flow.acked(now, epoch, copies, runs, machines)
                 self._proven = True
-                if self.flow.waiting:
+                if self._window.is_on:
+                    self._links.pump()
+                elif self.flow.waiting:
                     self.pump()
             elif message_type == RETURNED and self.callers is not None:
                 results = message[1]  # Indexed, because unpacking is slower on this hot path.
@@ -599,6 +605,8 @@ class Links:
         self.routes = routes
         self.heads = outbox.heads
         self.limits = outbox.limits
+        self.window = outbox.window
+        self.bulk = BulkWork(routes, outbox, tasks, self._connection_of, self.pump)
         self._outbox = outbox
         self._tasks = tasks
         self._tracker = tracker
@@ -620,16 +628,28 @@ class Links:
 
     def pump(self) -> None:
         """Submit the waiting messages of all partitions."""
-        for partition, flow in self._outbox.flows.items():
-            if flow.waiting and self._end is None:
-                self.link(partition).pump()
+        if self._end is not None:
+            return
+        outbox = self._outbox
+        if outbox.messages >= BULK_MESSAGES or outbox.bytes >= BULK_BYTES:
+            self.bulk.watch()
+        flows: Iterable[PartitionFlow] = outbox.flows.values()
+        if self.window.is_on:
+            flows = SHARES * sorted(flows, key=attrgetter("turn_at"))
+        for flow in flows:
+            if flow.waiting:
+                self.link(flow.partition).pump()
+
+    def _connection_of(self, partition: int) -> Connection | None:
+        link = self._links.get(partition)
+        return link.connection if link is not None else None
 
     def link(self, partition: int) -> PartitionLink:
         """Return the partition's link, creating it on first use."""
         link = self._links.get(partition)
         if link is None:
             flow = self._outbox.flow(partition)
-            link = self._links[partition] = PartitionLink(flow, self.routes, self.limits, self._tasks, self.note)
+            link = self._links[partition] = PartitionLink(flow, self, self._tasks)
             link.callers = self._callers
         return link
 

@@ -10,6 +10,7 @@
    trimmed, so that a caller who reads page by page misses nothing.
 5. A read without a position (`START`) begins after the session's deleted messages, so that a deleted session reads like a new
    one. Trimmed messages still raise `HistoryTrimmed`.
+6. While the client yields to light users (``bulk_work``), it reads small pages, and few at a time.
 """
 
 from __future__ import annotations
@@ -19,16 +20,17 @@ import contextlib
 from collections.abc import Awaitable, Callable, Iterable
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from itertools import compress
+from itertools import chain, compress
 from operator import ne
 from typing import Any, Final, NamedTuple, TypeVar
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, Unavailable, UsageError, VersionMismatch
-from trilogue.actors.protocol.format.records import Run, messages_in
+from trilogue.actors.protocol.format.records import BODIES, Run, messages_in
 from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.messages import Message
+from trilogue.client.connection.bulk_work import BULK_MESSAGES
 from trilogue.client.connection.links import Links, runs_of
 
 LIMIT_MAX = 1_000_000
@@ -138,8 +140,12 @@ class History:
             position = (await self.seek([session], since))[session]
             return await self.left(session, max(position.start(0), position.last_seq - last), position.last_seq)
         read = partial(_read_newest, session, self.links.heads.of(session))
-        newest, head = await self.links.ask(session, read, MessageType.NEWEST, session, min(last, self._messages_max))
+        bulk = self.links.bulk
+        count = 1 if bulk.pages.is_on and last >= BULK_MESSAGES else min(last, self._messages_max)
+        newest, head = await self.links.ask(session, read, MessageType.NEWEST, session, count)
         self.links.heads.note(session, head)
+        if count >= BULK_MESSAGES:
+            bulk.has_read(len(newest), 0)
         after = max(head - last, 0)
         if len(newest) == head - after and (not newest or newest[-1].seq == head):
             return newest
@@ -199,6 +205,16 @@ class History:
         return await self._page(_runs_after, session, after, limit, *size)
 
     async def _page(self, decode: Decode[Item], session: str, after: int, limit: int, *size: int) -> tuple[list[Item], int]:
+        bulk = self.links.bulk
+        if not bulk.pages.is_on:
+            return await self._ask_page(decode, session, after, limit, *size)
+        async with bulk.page_turn():
+            window = bulk.pages
+            return await self._ask_page(
+                decode, session, after, min(limit, window.share_messages), min((window.share_bytes, *size))
+            )
+
+    async def _ask_page(self, decode: Decode[Item], session: str, after: int, limit: int, *size: int) -> tuple[list[Item], int]:
         seen = self.links.heads.of(session)
         page_limit = min(limit, self._messages_max)
 
@@ -213,6 +229,8 @@ class History:
                 raise Unavailable(f"the history of session {session!r} after {after} has a gap")
             if not items and head > after:
                 raise Unavailable(f"the history of session {session!r} after {after} is empty, although its head is {head}")
+            bodies = [run[BODIES] for run in raw]
+            self.links.bulk.has_read(sum(map(len, bodies)), sum(map(len, chain.from_iterable(bodies))))
             return items, head
 
         items, head = await self.links.ask(session, read, MessageType.HISTORY, session, after, page_limit, *size)

@@ -21,6 +21,7 @@ from trilogue.actors.protocol.format.headers import Content, HeadedBody, Headers
 from trilogue.actors.protocol.ids import KEY_BYTES_MAX, check_sender, check_session, check_writable, partition_of
 from trilogue.actors.protocol.limits import CONFLICTS_KEPT_MAX, Limits
 from trilogue.actors.protocol.rights import Rights
+from trilogue.client.outbox.bulk_window import BulkWindow
 from trilogue.client.outbox.heads import Heads
 from trilogue.client.outbox.partition_flow import PartitionFlow
 from trilogue.client.outbox.sender_queue import MESSAGE_OVERHEAD_BYTES, Flush, SenderQueue, Waiter
@@ -59,6 +60,7 @@ class Outbox:
         self.rights: Callable[[], Rights | None] = lambda: None  # Returns the rights of the client's token.
         self.on_trouble: Callable[[], object] = lambda: None  # Called when `trouble` changes.
         self.new_pacer: Callable[[], Pacer] = Pacer  # Creates each partition's `Pacer`; the default never delays.
+        self.window = BulkWindow()
         self.conflicts: deque[str] = deque(maxlen=CONFLICTS_KEPT_MAX)
         self.drainers: list[Waiter] = []  # `drain` calls that wait until the outbox is half empty.
         self._named: dict[tuple[str, str | None], SenderQueue] = {}  # Queues by a call's (session, sender) arguments.

@@ -13,6 +13,8 @@ Pure: events are method calls that receive `now`, and `PartitionFlow.take` retur
    first, because the SessionActor handles cached sessions ahead of sessions that it must look up.
 4. A submission has at most one run per queue, and queues are served round-robin, so each queue is submitted in order. A flow
    with a `Pacer` lets new messages accumulate while its last submission has no response (``submit_pacing``).
+   While the client yields to light users, a window that all flows share takes the pacer's place (``bulk_window``). A flow that
+   has had no ack for `STALLED_S` stops using up the window of the others.
 
 *Responses*
 5. Each number has one outcome (G5). Outcomes are reported in the order of n, so an outcome that arrives out of order is
@@ -46,6 +48,7 @@ from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code, er
 from trilogue.actors.protocol.limits import ANSWERS_KEPT_MAX, Limits
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.timing.backoff import retry_after_s
+from trilogue.client.outbox.bulk_window import BulkWindow, cost_bytes
 from trilogue.client.outbox.heads import Heads
 from trilogue.client.outbox.sender_queue import GIVEN_UP_BEFORE, MESSAGE_OVERHEAD_BYTES, SenderQueue, SubmitOutcome, Waiter
 from trilogue.client.outbox.submit_pacing import Pacer
@@ -55,6 +58,8 @@ Submission = tuple[list[list[Any]], list[list[Any]]]
 
 KEYS_AT = 5
 """The index of the optional keys in a submitted run: [session, sender_id, first_n, times, bodies, keys, headers]."""
+
+STALLED_S = 0.25
 
 _new = tuple.__new__  # Builds an `Ack` without the Python-level call of its constructor.
 
@@ -68,6 +73,8 @@ class FlowOwner(Protocol):
     bytes: int
     drainers: list[Waiter]
     new_pacer: Callable[[], Pacer]
+    window: BulkWindow
+    flows: dict[int, PartitionFlow]
 
     def settled(self, queue: SenderQueue) -> None: ...
 
@@ -92,6 +99,7 @@ class PartitionFlow:
         self.waiting: deque[SenderQueue] = deque()
         self.in_flight_messages = 0
         self.in_flight_bytes = 0
+        self.turn_at = -inf  # When the flow last submitted its share of the window.
         self.jitter = 0.0  # A random factor for retry delays.
         self.submit_now: Callable[[SenderQueue], bool] = lambda _: False  # Set by the link; submits a lone message directly.
         self._outbox = outbox
@@ -157,11 +165,28 @@ class PartitionFlow:
         limits = self._limits
         messages_left = limits.in_flight_messages_max - self.in_flight_messages
         bytes_left = min(limits.submit_bytes_max, limits.in_flight_bytes_max - self.in_flight_bytes)
-        if not self.is_open or not self.waiting or messages_left <= 0 or bytes_left <= 0 or self.pacer.delays(now):
+        if not self.is_open or not self.waiting or messages_left <= 0 or bytes_left <= 0:
+            return None
+        if self._outbox.window.is_on:
+            return self._take_share(messages_left, bytes_left, now)
+        if self.pacer.delays(now):
             return None
         runs, given_up = self._serve_waiting(messages_left, bytes_left, now)
         if runs:
             self.pacer.submitted(now, len(runs), has_waiting=bool(self.waiting))
+        return (runs, given_up) if runs or given_up else None
+
+    def _take_share(self, messages_left: int, bytes_left: int, now: float) -> Submission | None:
+        """Like `take`, within the window."""
+        window = self._outbox.window
+        flows = [flow for flow in self._outbox.flows.values() if flow is self or now - flow.turn_at < STALLED_S]
+        if not window.has_room(sum(cost_bytes(flow.in_flight_messages, flow.in_flight_bytes) for flow in flows)):
+            return None
+        self.pacer.release()
+        self.turn_at = now
+        runs, given_up = self._serve_waiting(
+            min(messages_left, window.share_messages), min(bytes_left, window.share_bytes), now
+        )
         return (runs, given_up) if runs or given_up else None
 
     def _serve_waiting(self, messages_left: int, bytes_left: int, now: float) -> Submission:
@@ -365,6 +390,8 @@ class PartitionFlow:
                     break
                 acks.pop()
             acks.append((oldest, now))
+            if outbox.window.is_on:
+                outbox.window.responded(now, now - oldest, is_limiting=any(flow.waiting for flow in outbox.flows.values()))
         self.pacer.responded(len(runs), has_waiting=bool(self.waiting))
         if len(heads) > outbox.heads.half:
             outbox.heads.bound()

@@ -150,6 +150,7 @@ class FakeSessionActor:
         self.silent = False  # If true, the actor never responds.
         self.refuse: Callable[[str, str, int], tuple[int, str, int] | None] = lambda session, sender_id, n: None
         self.refuse_requests: list[tuple[int, str]] = []  # The refusals to return for the next requests.
+        self.has_light_user = False  # The response to BULK.
         self.page_messages = 1000
         self.answer_head: Callable[[str, int], int] = lambda session, head: head
         self.heard: list[list[Any]] = []
@@ -258,7 +259,7 @@ class FakeSessionActor:
             case [MessageType.TRIM, int(request), session, before] if not 0 < before <= self._head(session) + 1:
                 connection.refuse(request, Code.INVALID_RANGE, f"before={before}: 1 to {self._head(session) + 1}")
             case [_, int(request), *items]:
-                if message[0] not in (MessageType.WHERE, MessageType.PING) and self.refuse_requests:
+                if message[0] not in (MessageType.WHERE, MessageType.PING, MessageType.BULK) and self.refuse_requests:
                     code, text = self.refuse_requests.pop(0)
                     connection.refuse(request, Code(code), text)
                 else:
@@ -275,7 +276,9 @@ class FakeSessionActor:
                 session
             ):
                 return [cluster.first(session), self._head(session)]
-            case MessageType.HISTORY, [session, after, limit]:
+            case MessageType.BULK, _:
+                return self.has_light_user
+            case MessageType.HISTORY, [session, after, limit, *_]:
                 return [self.runs(session, after, min(limit, self.page_messages)), self._head(session)]
             case MessageType.NEWEST, [session, last]:
                 head = self._head(session)

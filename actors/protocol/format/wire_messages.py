@@ -102,6 +102,8 @@ class MessageType(IntEnum):
     # [id, [session …]] -> [[last_seq, deleted_upto] …]: like HEADS, with the seq up to which each session was deleted.
     # Since version 9
     EXTENTS = 150
+    # [id] -> bool: the client does bulk work, and asks whether there is a light user (``light_users``). Since version 9
+    BULK = 180
 
     # ---------------------------------------------------------------- a worker or gateway to a SessionActor
 
@@ -344,6 +346,7 @@ SINCE: Final = {
     MessageType.ORIGIN: 7,
     MessageType.KNOWN: 8,
     MessageType.EXTENTS: 9,
+    MessageType.BULK: 9,
     MessageType.MARK: 9,
     MessageType.FRAME_CRC: 9,
     MessageType.DELETED: 9,

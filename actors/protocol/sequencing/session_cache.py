@@ -8,7 +8,7 @@ A session is *hot* while its state is cached, and *cold* otherwise. Rules:
 2. The least recently used state is evicted first. A state stays while it has uncommitted records or a request waits for it. If
    a session has too many senders, the oldest are evicted and the state is no longer whole.
 3. To serve a lookup, a store must have the log up to frame `covers_upto`. All records of evicted sessions and senders lie in
-   those frames.
+   those frames. An evicted session's records are usually old, so a lookup need not wait until the newest frames are indexed.
 4. While a session is being looked up, its submissions wait in order.
 5. A cached state is newer than a lookup's result. For a cached session, the result supplies only the missing senders and keys.
 6. Idempotency keys follow the same rules as senders, with `keys_whole` in place of `whole`. Evicting an expired key changes
@@ -19,6 +19,7 @@ A session is *hot* while its state is cached, and *cold* otherwise. Rules:
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import OrderedDict, deque
 from collections.abc import Iterable
 from itertools import islice
@@ -42,6 +43,15 @@ PINNED_AT_ONCE = 64
 HOT_PER_NEW_SESSION = 1_024
 """Sets how fast existing session names are loaded into the Bloom filter (``uncached_names``). One page of names is read each
 time lookups have found `sessions_hot_max` / HOT_PER_NEW_SESSION new sessions."""
+EVICTIONS_KEPT_MAX = 64
+"""How many eviction passes remember their `_Committed`. A session stays cached for about 16 passes after its last record."""
+
+
+class _Committed(NamedTuple):
+    """The first `records` records that this process has logged are in the frames up to `frame`."""
+
+    records: int
+    frame: int
 
 
 class SessionState:
@@ -126,6 +136,7 @@ class SessionStates:
         self._keys = 0  # the total across all states
         self._asked: dict[str, int] = {}  # {session: the number of names in its outstanding query}
         self._asked_names = 0
+        self._evictions: deque[_Committed] = deque(maxlen=EVICTIONS_KEPT_MAX)
 
     # ------------------------------------------------------------------ looking up cold sessions
 
@@ -376,6 +387,7 @@ class SessionStates:
         senders = limits.senders_hot_max - limits.senders_hot_max // 16
         keys = limits.keys_hot_max - limits.keys_hot_max // 16
         passes = min(PINNED_AT_ONCE, len(hot))
+        last_record = 0  # the newest record of any evicted state
         while passes and (len(hot) > sessions or self._senders > senders or self._keys > keys):
             session, state = hot.popitem(last=False)
             if state.last_record > committed_records or state.held or session in self.awaited:
@@ -385,5 +397,9 @@ class SessionStates:
             self.uncached.add((session,))
             self._senders -= len(state.last_n)
             self._keys -= len(state.keys or ())
-            if state.last_record:  # The state has changed since it was loaded from a store.
-                self.covers_upto = committed_upto
+            last_record = max(state.last_record, last_record)
+        evictions = self._evictions
+        evictions.append(_Committed(committed_records, committed_upto))
+        if last_record:  # A state has changed since it was loaded from a store.
+            covering = evictions[bisect_left(evictions, _Committed(last_record, 0))]
+            self.covers_upto = max(covering.frame, self.covers_upto)

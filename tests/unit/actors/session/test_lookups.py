@@ -17,7 +17,7 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
 )
 from trilogue.actors.protocol.sequencing.uncached_names import UncachedNames
 from trilogue.actors.protocol.timing.log_clock import Times
-from trilogue.actors.replication.replicated_log import ReplicatedLog
+from trilogue.actors.replication.replicated_log import ReplicatedLog, StoresBehind
 from trilogue.actors.session import lookups
 from trilogue.actors.session.lookups import Lookups
 
@@ -123,6 +123,13 @@ def test_lookup_is_retried_and_eventually_reported_as_failed() -> None:
     states = [[0, {}, True, {}, True]] * 3
     assert look_up(Stores(*[Unavailable("no store")] * 5, [1, 5, states, []]))[0].told is not None
     assert look_up(Stores(*[Unavailable("no store")] * 100)) == [LookupResultEvent(ORDER.asked, None, 7)]
+
+
+def test_lookup_waits_for_stores_whose_indexes_lag_but_not_forever() -> None:
+    """Forty attempts take about ten seconds. A refused sender would come back with a lookup that needs even newer frames."""
+    states = [[0, {}, True, {}, True]] * 3
+    assert look_up(Stores(*[StoresBehind("ask again")] * 40, [1, 5, states, []]))[0].told is not None
+    assert look_up(Stores(*[StoresBehind("ask again")] * 1000)) == [LookupResultEvent(ORDER.asked, None, 7)]
 
 
 @pytest.mark.guarantee("G9")

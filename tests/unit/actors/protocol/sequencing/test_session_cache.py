@@ -147,6 +147,21 @@ def test_invalid_names_are_not_looked_up(writer: Writer, session: str, sender: s
 # ---------------------------------------------------------------------- 2: eviction
 
 
+@pytest.mark.guarantee("G3")
+def test_lookup_in_a_flood_of_sessions_needs_the_frames_of_the_evicted_sessions_and_not_the_newest() -> None:
+    """The stores' indexes lag under a flood. A lookup that needed the newest frame could wait until the flood ends."""
+    writer = Writer(replace(FEW, sessions_hot_max=32, senders_hot_max=64))
+    frames = {}
+    for k in range(200):
+        writer.store(f"s{k}")
+        frames[f"s{k}"] = writer.frame
+    evicted = [frame for session, frame in frames.items() if writer.machine.hot_heads([session]) is None]
+    writer.submit(("s0", ALICE, 2))
+    [lookup] = writer.asked
+    assert max(evicted) <= lookup.upto <= max(evicted) + 3
+    assert lookup.upto < writer.frame - 20
+
+
 @pytest.mark.guarantee("G3", "G5")
 def test_least_recently_used_session_is_evicted_and_reloaded_unchanged(writer: Writer) -> None:
     for session in "stu":

@@ -1,0 +1,125 @@
+"""Notices that a client does bulk work, and makes it yield while light users share the system. Rules:
+
+1. A client does bulk work while its outbox holds `BULK_BYTES`, or while it reads pages of that size. Shorter bursts than
+   `FIRST_LOOK_S` do not count.
+2. It then declares that to every partition at intervals, and learns whether any has a light user
+   (``protocol.delivery.light_users``). If one has, the client's submissions and its pages of history are each limited by a
+   `BulkWindow`. Otherwise nothing is limited.
+3. A SessionActor that is too old for the request, or does not respond, counts as having no light user.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable
+from math import inf
+from typing import Final
+
+from trilogue.actors.net.connection import Connection, Refused
+from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.limits import KIB
+from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client.connection.routes import Routes
+from trilogue.client.outbox.bulk_window import MESSAGE_BYTES_MIN, SHARES, BulkWindow, cost_bytes
+from trilogue.client.outbox.outbox import Outbox
+
+BULK_BYTES: Final = 128 * KIB
+BULK_MESSAGES: Final = BULK_BYTES // MESSAGE_BYTES_MIN
+FIRST_LOOK_S: Final = 0.1
+LOOK_S: Final = 0.25
+YIELDS_S: Final = 1.0
+"""How long a client keeps yielding after a partition has last reported a light user."""
+
+
+class BulkWork:
+    """One client's bulk work. `connection_of` returns a partition's open link, and `pump` submits the waiting messages."""
+
+    def __init__(
+        self,
+        routes: Routes,
+        outbox: Outbox,
+        tasks: Tasks,
+        connection_of: Callable[[int], Connection | None],
+        pump: Callable[[], None],
+    ) -> None:
+        self.pages = BulkWindow()
+        self._routes = routes
+        self._outbox = outbox
+        self._tasks = tasks
+        self._connection_of = connection_of
+        self._pump = pump
+        self._loop = asyncio.get_running_loop()
+        self._page_turns = asyncio.Semaphore(SHARES)
+        self._is_watching = False
+        self._asking: set[int] = set()  # The partitions whose response to BULK is due.
+        self._read_at = -inf  # When the last large page arrived.
+        self._yields_until = -inf
+
+    def watch(self) -> None:
+        """Start to look at the client's work at intervals, until it has no bulk work left."""
+        if not self._is_watching:
+            self._is_watching = True
+            self._tasks.spawn(self._watch(), "trilogue-bulk-work")
+
+    def has_read(self, messages: int, size_bytes: int) -> None:
+        """Record that a page of history has arrived."""
+        if cost_bytes(messages, size_bytes) >= (min(BULK_BYTES, self.pages.share_bytes) if self.pages.is_on else BULK_BYTES):
+            self._read_at = self._loop.time()
+            self.watch()
+
+    @contextlib.asynccontextmanager
+    async def page_turn(self) -> AsyncIterator[None]:
+        """Wait for a share of the window of pages, and hold it while one page is read."""
+        try:  # A partition that does not respond must not block the reads of the others.
+            async with asyncio.timeout(YIELDS_S):
+                has_turn = await self._page_turns.acquire()
+        except TimeoutError:
+            has_turn = False
+        began = self._loop.time()
+        try:
+            yield
+        finally:
+            if has_turn:
+                self._page_turns.release()
+        now = self._loop.time()
+        self.pages.responded(now, now - began, is_limiting=self._read_at >= began)
+
+    async def _watch(self) -> None:
+        looked_at = self._loop.time()
+        await asyncio.sleep(FIRST_LOOK_S)
+        while True:
+            now = self._loop.time()
+            is_bulk = cost_bytes(self._outbox.messages, self._outbox.bytes) >= BULK_BYTES or self._read_at > looked_at
+            looked_at = now
+            if is_bulk:
+                for partition in self._routes.writers.keys() - self._asking:
+                    self._asking.add(partition)
+                    self._tasks.spawn(self._declare(partition), "trilogue-bulk")
+            is_yielding = now < self._yields_until
+            self._set_yielding(is_yielding)
+            if not is_bulk and not is_yielding and not self._asking:
+                self._is_watching = False
+                return
+            await asyncio.sleep(LOOK_S)
+
+    async def _declare(self, partition: int) -> None:
+        # The declaration must use the link if there is one, because that connection would otherwise count as a light user.
+        connection = self._connection_of(partition)
+        with contextlib.suppress(TrilogueError, Refused):
+            if connection is not None:
+                has_light_user = await connection.request(MessageType.BULK)
+            else:
+                has_light_user = await self._routes.ask(self._routes.writers[partition].address, MessageType.BULK)
+            if has_light_user is True:
+                self._yields_until = self._loop.time() + YIELDS_S
+                self._set_yielding(True)
+        self._asking.discard(partition)
+
+    def _set_yielding(self, is_yielding: bool) -> None:
+        was_yielding = self.pages.is_on
+        self.pages.is_on = is_yielding
+        self._outbox.window.is_on = is_yielding
+        if was_yielding:  # The window may be free without an ack: it has been lifted, or a partition has stalled.
+            self._pump()

@@ -146,7 +146,10 @@ class Spans:
             actor_class = session.partition("/")[0]
             name = f"{operation} {actor_class}.{method}"
             attributes |= {"messaging.destination.template": f"{actor_class}/*", "trilogue.method": method}
-        return self._tracer.start_span(name, parent, role, attributes)
+        span = self._tracer.start_span(name, parent, role, attributes)
+        if span is trace.INVALID_SPAN:  # Without an SDK, older versions of OpenTelemetry drop the parent's trace.
+            return trace.NonRecordingSpan(trace.get_current_span(parent).get_span_context())
+        return span
 
     def _start_process(
         self, handler: Handler, group: str, session: str, call: CallMessage | None, headers: Mapping[str, str]

@@ -206,7 +206,7 @@ async def _export_group(group: str, system: str) -> None:
 
 
 class Gateway:
-    """The gateway that `up --http` runs on a machine. `policy` holds the `GatewayOptions` fields for checking tokens."""
+    """The gateway that `up --http` runs on a machine. `policy` holds the further fields of `GatewayOptions`."""
 
     def __init__(self, system: str, data: str, host: str, port: int, keys: list[str], origins: list[str], *policy: Any) -> None:
         from trilogue.cluster.gateway.standalone import GatewayOptions, serve

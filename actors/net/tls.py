@@ -146,7 +146,7 @@ def check_actors_files(directory: str, mutual: bool) -> None:
 def _context(directory: str, accepts: bool, mutual: bool) -> tuple[ssl.SSLContext, str]:
     """Return the SSL context for the current certificate files, and the name that the actors' certificate must have."""
     key = (directory, accepts, mutual)
-    marks = [_mark(os.path.join(directory, name)) for name in FILES]
+    marks = [file_mark(os.path.join(directory, name)) for name in FILES]
     loaded_marks, loaded = _contexts.get(key, (None, None))
     if loaded is None or loaded_marks != marks:
         try:
@@ -159,7 +159,8 @@ def _context(directory: str, accepts: bool, mutual: bool) -> tuple[ssl.SSLContex
     return loaded
 
 
-def _mark(path: str) -> object:
+def file_mark(path: str) -> object:
+    """Return a value that changes whenever the file does."""
     try:
         found = os.stat(path)
     except (OSError, ValueError):
@@ -175,10 +176,10 @@ def _load(directory: Path, accepts: bool, mutual: bool) -> tuple[ssl.SSLContext,
         context.num_tickets = 0
         context.verify_mode = ssl.CERT_REQUIRED if mutual else ssl.CERT_NONE
     try:
-        with _for_openssl(directory / AUTHORITY) as authority:
+        with for_openssl(directory / AUTHORITY) as authority:
             context.load_verify_locations(authority)
         if accepts or (directory / CERTIFICATE).exists():
-            with _for_openssl(directory / CERTIFICATE) as certificate, _for_openssl(directory / KEY) as key:
+            with for_openssl(directory / CERTIFICATE) as certificate, for_openssl(directory / KEY) as key:
                 context.load_cert_chain(certificate, key, password="")  # never prompt for a password
         name = read_text(directory / NAME_FILE).strip() if (directory / NAME_FILE).exists() else NAME
         context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), accepts, None if accepts else name)  # raises if `name` is invalid
@@ -201,7 +202,7 @@ def read_pem(path: str | os.PathLike[str]) -> bytes:
 
 
 @contextlib.contextmanager
-def _for_openssl(path: Path) -> Iterator[Path]:
+def for_openssl(path: Path) -> Iterator[Path]:
     """Yield the path of a file that has the cleaned contents (`read_pem`). A file is needed because the `ssl` module loads keys
     only from files."""
     if (pem := read_pem(path)) == path.read_bytes():

@@ -27,11 +27,14 @@ def parse_gateway_options(
     audiences: list[str] | None = None,
     issuers: list[str] | None = None,
     leeway_s: float | None = None,
+    certificate: Path | None = None,
+    certificate_key: Path | None = None,
 ) -> GatewayOptions:
     """Validate and return a gateway's options. `listen` is PORT or HOST:PORT. Raises `UsageError`."""
     if not all(map(find_spec, ("uvicorn", "httptools", "jwt"))):
         raise UsageError(f"the gateway needs more packages: {install_advice('http')}")
     from trilogue.cluster.gateway.authentication import TokenPolicy
+    from trilogue.cluster.gateway.https import Certificate
     from trilogue.cluster.gateway.server import check_host
     from trilogue.cluster.gateway.signing_keys import read_key
     from trilogue.cluster.gateway.standalone import GatewayOptions
@@ -40,7 +43,16 @@ def parse_gateway_options(
     check_host(host, bool([*map(read_key, keys or ())]))
     policy = TokenPolicy(audiences or (), issuers or (), leeway_s)
     policy.check(bool(keys))
-    return GatewayOptions(host, port, [str(key.absolute()) for key in keys or ()], origins or [], *policy)
+    options = GatewayOptions(host, port, [str(key.absolute()) for key in keys or ()], origins or [], *policy)
+    if certificate is None:
+        if certificate_key is not None:
+            raise UsageError(
+                "a certificate's key needs its certificate: also pass --certificate, or --http-certificate to `up`"
+            )
+        return options
+    chain, chain_key = str(certificate.absolute()), str((certificate_key or certificate).absolute())
+    Certificate(chain, chain_key)
+    return options._replace(certificate=chain, certificate_key=chain_key)
 
 
 def parse_up_http_options(
@@ -50,13 +62,19 @@ def parse_up_http_options(
     audiences: list[str] | None,
     issuers: list[str] | None,
     leeway_s: float | None,
+    certificate: Path | None = None,
+    certificate_key: Path | None = None,
 ) -> GatewayOptions | None:
     """Validate the `--http` options of `trilogue up`. Return None if they request no gateway. Raises `UsageError`."""
     if not http and (keys or origins):
         raise UsageError("--http-key and --http-origin configure a gateway: also pass --http PORT")
     if not http and (audiences or issuers or leeway_s is not None):
         raise UsageError("--http-audience, --http-issuer and --http-leeway configure a gateway: also pass --http PORT")
-    return parse_gateway_options(http, keys, origins, audiences, issuers, leeway_s) if http and http != "off" else None
+    if not http and (certificate or certificate_key):
+        raise UsageError("--http-certificate and --http-certificate-key configure a gateway: also pass --http PORT")
+    if not http or http == "off":
+        return None
+    return parse_gateway_options(http, keys, origins, audiences, issuers, leeway_s, certificate, certificate_key)
 
 
 def replace_gateway_actor(run: RunFile, options: GatewayOptions | None) -> str:
@@ -80,7 +98,9 @@ def replace_gateway_actor(run: RunFile, options: GatewayOptions | None) -> str:
         wait_for(lambda: options is None or _is_free(options), DEFAULT_LIMITS.ray_restart_ms)
     if options is None:
         return ""
-    arguments = record.label, run.data, *options._replace(port=_free_port(options))
+    fields = options._replace(port=_free_port(options))
+    # Ray may run the actor with an earlier release, which lacks the certificate's fields.
+    arguments = record.label, run.data, *(fields if options.certificate else fields[: fields._fields.index("certificate")])
     actor = create_actor(Gateway, arguments, node, name=GATEWAYS + node, namespace=record.namespace)
     try:
         url: Any = ray.get(actor.ready.remote(), timeout=DEFAULT_LIMITS.ray_notice_ms / 1000)

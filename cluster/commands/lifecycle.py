@@ -99,6 +99,12 @@ Keys = Annotated[
     option("FILE", "Secret, PEM or JWKS file that verifies JWTs; repeatable. Required for remote access.", parser=named_path),
 ]
 Origins = Annotated[list[str] | None, option("URL", "Allow web pages from this origin to use the gateway (CORS); repeatable.")]
+Certificate = Annotated[
+    Path | None, option("FILE", "Serve HTTPS with this PEM certificate, followed by its intermediates.", parser=named_path)
+]
+CertificateKey = Annotated[
+    Path | None, option("FILE", "The certificate's PEM private key. Default: in the certificate's file.", parser=named_path)
+]
 Audiences = Annotated[list[str] | None, option("AUD", "Accept only tokens for this audience (`aud`); repeatable.")]
 Issuers = Annotated[list[str] | None, option("ISS", "Accept only tokens from this issuer (`iss`); repeatable.")]
 Leeway = Annotated[
@@ -139,6 +145,8 @@ def up(
     http_audience: Audiences = None,
     http_issuer: Issuers = None,
     http_leeway: Leeway = None,
+    http_certificate: Certificate = None,
+    http_certificate_key: CertificateKey = None,
     allow_tmpfs: AllowTmpfs = False,
     timeout: StartTimeout = 90.0,
     json: Json = False,
@@ -150,7 +158,9 @@ def up(
         warn_deprecated("--spread" if spread else "--no-spread", spread_advice(spread))
     if store and stores not in (None, len(store)):
         raise UsageError(f"--stores {stores} and {counted(len(store), '--store option')} disagree: omit --stores")
-    options = gateway.parse_up_http_options(http, http_key, http_origin, http_audience, http_issuer, http_leeway)
+    options = gateway.parse_up_http_options(
+        http, http_key, http_origin, http_audience, http_issuer, http_leeway, http_certificate, http_certificate_key
+    )
     settings = settings_of(
         partitions=partitions,
         copies=copies,
@@ -226,12 +236,15 @@ def gateway(
     audience: Audiences = None,
     issuer: Issuers = None,
     leeway: Leeway = None,
+    certificate: Certificate = None,
+    certificate_key: CertificateKey = None,
 ) -> None:
     import uvloop
 
     from trilogue.cluster.admin.gateway_launcher import parse_gateway_options
 
-    options, system = parse_gateway_options(f"{listen}:{port}", key, origin, audience, issuer, leeway), locate(address, data)
+    options = parse_gateway_options(f"{listen}:{port}", key, origin, audience, issuer, leeway, certificate, certificate_key)
+    system = locate(address, data)
     from trilogue.cluster.gateway.standalone import serve  # The `http` extra was checked during option parsing.
 
     handler = logging.StreamHandler()

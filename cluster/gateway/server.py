@@ -6,6 +6,7 @@
    body.
 4. A connection carries one request at a time. If a second request is pipelined, the connection closes after the first response.
 5. An `Upgrade` header is ignored. It would make the parser skip the body, so the request is parsed again without the header.
+6. With TLS, a connection in its handshake counts as one that has not sent its headers yet.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from trilogue.actors.net.addresses import join_address
 from trilogue.actors.protocol.errors import InvalidSettings, LaunchError, ProtocolError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.cluster.config.settings import LOOPBACK
+from trilogue.cluster.gateway.https import Certificate, TlsLayer
 from trilogue.cluster.gateway.responses import problem
 from trilogue.cluster.gateway.routing import Gateway
 
@@ -53,15 +55,22 @@ def bind(host: str, port: int) -> socket.socket:
 
 
 async def serve(
-    gateway: Gateway, listener: socket.socket, on_ready: Callable[[str], object], limits: Limits = DEFAULT_LIMITS
+    gateway: Gateway,
+    listener: socket.socket,
+    on_ready: Callable[[str], object],
+    limits: Limits = DEFAULT_LIMITS,
+    certificate: Certificate | None = None,
 ) -> None:
-    """Serve until cancelled, then finish the writes in flight. `on_ready` is called with the URL."""
+    """Serve until cancelled, then finish the writes in flight. `on_ready` is called with the URL.
+
+    With a `certificate`, serve HTTPS instead of HTTP.
+    """
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.suppress(ValueError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     tracker = HttpConnectionTracker(limits, min(limits.http_connections_max, max(files - FILES_SPARED, files // 2)))
-    protocol: Any = partial(HttpConnection, tracker)
+    protocol: Any = partial(_new_protocol, tracker, certificate)
     config = uvicorn.Config(
         gateway,
         http=protocol,
@@ -80,7 +89,7 @@ async def serve(
     server = uvicorn.Server(config)
     server.lifespan = config.lifespan_class(config)
     host, port, *_ = listener.getsockname()
-    url = f"http://{join_address(host, port)}"
+    url = f"{'https' if certificate else 'http'}://{join_address(host, port)}"
     await gateway.open(url)
     await server.startup([listener])
     try:
@@ -89,10 +98,17 @@ async def serve(
             await server.on_tick(0)
             await asyncio.sleep(1)
             tracker.sweep(asyncio.get_running_loop().time())
+            if certificate is not None:
+                certificate.refresh()
     finally:
         gateway.end_streams()
         await server.shutdown([listener])
         await gateway.close()
+
+
+def _new_protocol(tracker: HttpConnectionTracker, certificate: Certificate | None, **arguments: Any) -> asyncio.BaseProtocol:
+    connection = HttpConnection(tracker, **arguments)
+    return connection if certificate is None else TlsLayer(connection, certificate.context)
 
 
 class HttpConnectionTracker:
@@ -121,6 +137,7 @@ class HttpConnection(HttpToolsProtocol):
         self._head_bytes = 0  # header bytes received since the last body chunk
         self._ignores_input = self._has_head = False
         self._head_without_upgrade = b""
+        self._below_tls: asyncio.Transport | None = None
 
     @property
     def is_delayed(self) -> bool:
@@ -135,10 +152,24 @@ class HttpConnection(HttpToolsProtocol):
             _, headers, body = problem(status, detail, (b"connection", b"close"))
             lines = [f"HTTP/1.1 {status} {HTTPStatus(status).phrase}".encode(), *map(b": ".join, headers)]
             self.transport.write(b"\r\n".join([*lines, b"content-length: %d" % len(body), b"", body]))
-        self._forget()
-        self.transport.close()
+        self.forget()
+        self._close()
 
-    def _forget(self) -> None:
+    def shutdown(self) -> None:
+        if self.cycle is None or self.cycle.response_complete:
+            self._close()
+        else:
+            super().shutdown()
+
+    def _close(self) -> None:
+        if not self.transport.is_closing():
+            self.transport.close()
+        # TLS would keep the socket until the client confirms the close, which an idle client never does.
+        if self._below_tls is not None and not self._below_tls.get_write_buffer_size():
+            self._below_tls.close()
+
+    def forget(self) -> None:
+        """Stop counting this connection."""
         self.connections.discard(self)
         self._tracker.idle.pop(self, None)
         self._tracker.deadline_s.pop(self, None)
@@ -146,15 +177,25 @@ class HttpConnection(HttpToolsProtocol):
     def _expect_head(self) -> None:
         self._tracker.deadline_s.setdefault(self, self.loop.time() + self._tracker.limits.http_head_ms / 1000)
 
+    def accepted(self, socket_transport: asyncio.Transport) -> None:
+        """Count a connection whose TLS handshake begins (rule 6). Until that ends, a refusal is sent as plain text."""
+        self.transport = self._below_tls = socket_transport
+        self.connections.add(self)
+        self._count()
+
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
+        if self._below_tls is None:
+            self._count()
+
+    def _count(self) -> None:
         self._tracker.idle[self] = None
         self._expect_head()
         if len(self.connections) > self._tracker.connections_max:
             next(iter(self._tracker.idle)).refuse(429, "this gateway has too many connections: try again")
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._forget()
+        self.forget()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
@@ -209,8 +250,12 @@ class HttpConnection(HttpToolsProtocol):
         self._head_bytes = 0
         if self.cycle.response_complete and not self.flow.read_paused:
             self.flow.pause_reading()
-            self.loop.call_later(len(body) / self._tracker.limits.http_refused_bytes_per_s, self.flow.resume_reading)
+            self.loop.call_later(len(body) / self._tracker.limits.http_refused_bytes_per_s, self._resume_reading)
         super().on_body(body)
+
+    def _resume_reading(self) -> None:
+        if not self.transport.is_closing():
+            self.flow.resume_reading()
 
     def on_message_complete(self) -> None:
         if self._head_without_upgrade:

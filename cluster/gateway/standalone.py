@@ -5,12 +5,13 @@ from typing import NamedTuple
 
 from trilogue.actors.runtime.process import settle_process
 from trilogue.cluster.gateway import server
+from trilogue.cluster.gateway.https import Certificate
 from trilogue.cluster.gateway.routing import Gateway
 from trilogue.cluster.locate import LocatedSystem, check_system_responds
 
 
 class GatewayOptions(NamedTuple):
-    """A gateway's options: listen address, key files, allowed origins and token policy."""
+    """A gateway's options: listen address, key files, allowed origins, token policy and certificate files."""
 
     host: str
     port: int
@@ -19,6 +20,8 @@ class GatewayOptions(NamedTuple):
     audiences: Sequence[str] = ()
     issuers: Sequence[str] = ()
     leeway_s: float | None = None
+    certificate: str = ""
+    certificate_key: str = ""
 
 
 async def serve(known: LocatedSystem, options: GatewayOptions, on_ready: Callable[[str], object]) -> None:
@@ -33,5 +36,6 @@ async def serve(known: LocatedSystem, options: GatewayOptions, on_ready: Callabl
         issuers=options.issuers,
         leeway_s=options.leeway_s,
     )
+    certificate = Certificate(options.certificate, options.certificate_key) if options.certificate else None
     with server.bind(options.host, options.port) as listener:
-        await server.serve(gateway, listener, on_ready)
+        await server.serve(gateway, listener, on_ready, certificate=certificate)

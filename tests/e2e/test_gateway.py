@@ -26,6 +26,7 @@ from local_system.waiting import eventually
 from trilogue.client import Limits
 from trilogue.cluster.gateway import Gateway, server
 from trilogue.cluster.locate import locate
+from web_certificates import trusting, write_certificate
 
 DOCUMENT = (Path(__file__).parents[2] / "docs/http.md").read_text()
 JSON = {"content-type": "application/json"}
@@ -59,6 +60,29 @@ def test_the_documented_curl_commands_work_on_a_gateway_started_by_up(system: Lo
     assert [status_of(url + path) for path in ("/v1/stream/kitchen", "/healthz", "/")] == [401, 200, 200]
     system.up("--http", "off")
     eventually(lambda: status_of(url) == 0, COMMAND_TIMEOUT_S, "it has ended")
+
+
+def test_both_commands_serve_https_with_a_given_certificate(system: LocalSystem) -> None:
+    chain, key = write_certificate(system.root, "web")
+
+    def check(url: str, session: str) -> None:
+        assert url.startswith("https://")
+        stream = f"{url}/v1/stream/{session}"
+        with httpx.Client(verify=trusting(chain), headers={"origin": url}, trust_env=False, timeout=COMMAND_TIMEOUT_S) as http:
+            assert http.put(stream, json=1).headers["location"] == stream
+            with http.stream("GET", f"{stream}?offset=-1&live=sse") as events:
+                http.post(stream, json=2)
+                data = (line for line in events.iter_lines() if line.startswith("data:["))
+                assert [next(data), next(data)] == ["data:[1]", "data:[2]"]
+            eventually(lambda: http.get(f"{url}/healthz").json()["readers"] == 0, COMMAND_TIMEOUT_S, "the reader has left")
+
+    with LocalGateway(system, "--certificate", str(chain), "--certificate-key", str(key)) as gateway:
+        check(gateway.url, "secure-1")
+        gateway.process.terminate()
+        gateway.process.wait(COMMAND_TIMEOUT_S)
+    started = system.try_up("--http", "0", "--http-certificate", str(chain), "--http-certificate-key", str(key), "--json")
+    check(json.loads(started.stdout)["http"], "secure-2")
+    system.up("--http", "off")
 
 
 def test_ctrl_c_stops_the_gateway_and_its_streams(system: LocalSystem) -> None:

@@ -53,7 +53,7 @@ class LocalGateway:
         with self._log.open("a") as log:
             self.process = subprocess.Popen(command, env=self._environment, stdout=subprocess.PIPE, stderr=log, text=True)
         line = self.process.stdout.readline()
-        assert "http://" in line, self._log.read_text()
+        assert "://" in line, self._log.read_text()
         self.url = line.split()[-1]
         self.port = int(self.url.rpartition(":")[2])
 

@@ -5,17 +5,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import re
 import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import httpx
 import pytest
 from fastapi import FastAPI
 from opentelemetry.sdk.trace import TracerProvider
-from opentelemetry.trace import NoOpTracerProvider
+from opentelemetry.trace import INVALID_SPAN, NoOpTracer, NoOpTracerProvider
 
 from asgi import AsgiRequest, producer
 from in_process_system import System, in_system
@@ -24,6 +26,7 @@ from trilogue.client import DEFAULT_LIMITS, disable_tracing, enable_tracing
 from trilogue.client.direct.mutation_requests import MutationSender
 from trilogue.cluster import App, TerminalError, read_only
 from trilogue.cluster.gateway import Gateway
+from trilogue.cluster.gateway.responses import ProblemType
 
 app = App("shop")
 TRACE_ID = "0af7651916cd43dd8448eb211c80319c"
@@ -154,6 +157,11 @@ async def test_errors_with_one_status_differ_in_their_type(system):
         assert [problem_of(await request) for *_, request in expected] == [(status, name) for status, name, _ in expected]
 
 
+def test_the_manual_lists_every_problem_type():
+    table = (Path(__file__).parents[4] / "docs/http.md").read_text().partition("### Errors")[2].partition("\n### ")[0]
+    assert {*re.findall(r"^\| `([a-z-]+)` \|", table, re.MULTILINE)} == {*ProblemType}
+
+
 # ---------------------------------------------------------------------- traces
 
 
@@ -166,7 +174,17 @@ def traced(provider: Any) -> Iterator[None]:
         disable_tracing()
 
 
-@pytest.mark.parametrize("provider", [TracerProvider, NoOpTracerProvider])
+class OldNoOpTracer(NoOpTracer):
+    """OpenTelemetry 1.25 without an SDK, as a provider and its tracer."""
+
+    def get_tracer(self, *_: Any, **__: Any) -> NoOpTracer:
+        return self
+
+    def start_span(self, *_: Any, **__: Any) -> Any:
+        return INVALID_SPAN
+
+
+@pytest.mark.parametrize("provider", [TracerProvider, NoOpTracerProvider, OldNoOpTracer])
 @in_system
 async def test_every_stored_call_continues_the_trace_of_its_request_and_no_other(system, provider):
     async with serving(system) as http, system.working(app):

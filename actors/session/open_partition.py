@@ -24,6 +24,7 @@ from trilogue.actors.protocol.format.records import ClockJumps, Numbered, Run, U
 from trilogue.actors.protocol.format.wire_messages import LARGE_BODIES_SINCE, Code, MessageType
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.sequencing.message_cache import LEASE_WAIT_S, Tails
+from trilogue.actors.protocol.sequencing.restricted_calls import CALLERS_SINCE
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     Effect,
@@ -89,6 +90,7 @@ class OpenPartition:
             has_old_stores=self._has_old_stores,
             tails=self.tails,
             headers_refusal=self._headers_refusal,
+            may_own_keys=lambda: not log.stores_older_than(CALLERS_SINCE),
         )
         self.cutter = FrameCutter(self.sequencer, log, server, limits)
         self.lookups = Lookups(log, limits, self._looked_up, self.time.now_us)

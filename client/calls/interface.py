@@ -8,7 +8,7 @@ from collections.abc import Callable, Container, Mapping, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
-from trilogue.actors.protocol.errors import InvalidArguments, UsageError
+from trilogue.actors.protocol.errors import Forbidden, InvalidArguments, UsageError
 from trilogue.client.calls.call_messages import Arguments, CallMessage
 from trilogue.client.calls.outcomes import JSON, VALUE, error_of_failure, failure_in, unsent_call
 
@@ -24,6 +24,8 @@ _Kind = inspect.Parameter
 
 class MethodInterface:
     """One public method of an actor class. `signature` has the parameters that callers pass, without `self` and `ctx`."""
+
+    is_internal = False  # If true, restricted callers are refused.
 
     def __init__(self, cls: type, name: str, function: Callable[..., Any], takes_context: bool, is_read_only: bool) -> None:
         """Raises `UsageError` if the method has a parameter that cannot be passed by name."""
@@ -94,6 +96,10 @@ class MethodInterface:
         """The numbers of positional arguments with which a call needs no further check against the signature."""
         required = {*self.required}
         return {count for count in range(len(self._positional) + 1) if required <= {*self._positional[:count]}}
+
+    def refusal(self) -> Forbidden:
+        """Return the error that a restricted caller gets if the method is internal."""
+        return Forbidden(f"{self.label} is internal: only actors and the system's own token may call it")
 
     def encode(self, positional: Sequence[Any], named: Mapping[str, Any]) -> dict[str, bytes]:
         """Encode a call's arguments, in the order of the parameters. Raises `InvalidArguments`."""

@@ -1,8 +1,9 @@
 """The stored form of the catalogue: the newest message of the session `$trilogue/classes`.
 
 Its body is the msgpack map ``{class name: [group, description]}``. A description is compressed JSON with the keys `doc`,
-`methods` and `definitions`. If the group's newest code lacks the class, the description is empty, and the class name stays
-reserved. Later versions may append items and add keys.
+`methods` and `definitions`. Internal methods are under the key `internal` instead, where earlier releases do not see them.
+If the group's newest code lacks the class, the description is empty, and the class name stays reserved. Later versions may
+append items and add keys.
 """
 
 from __future__ import annotations
@@ -48,6 +49,7 @@ class MethodDescription(NamedTuple):
     result: Schema
     problem: str
     has_new_fields: bool = False
+    is_internal: bool = False
 
 
 class ClassDescription(NamedTuple):
@@ -62,7 +64,8 @@ class ClassDescription(NamedTuple):
     def method(self, name: str) -> MethodDescription:
         """Return a method that can be called with JSON. Raises `NotInCatalogue`."""
         if (found := self.methods.get(name)) is None:
-            raise NotInCatalogue(f"{self.name} has no public method {name!r:.100}: its methods are {', '.join(self.methods)}")
+            names = ", ".join(key for key, one in self.methods.items() if not one.is_internal)
+            raise NotInCatalogue(f"{self.name} has no public method {name!r:.100}: its methods are {names}")
         if found.problem:
             raise NotInCatalogue(f"{self.name}.{name} cannot be called with JSON, only from Python: {found.problem}")
         return found
@@ -100,8 +103,11 @@ class ClassDescription(NamedTuple):
 
     def compressed(self) -> bytes:
         """Encode the description as it is stored in the catalogue."""
-        methods = {name: method._asdict() for name, method in self.methods.items()}
-        return zlib.compress(json.dumps({"doc": self.doc, "methods": methods, "definitions": self.definitions}).encode())
+        stored: dict[str, Any] = {"doc": self.doc, "methods": {}, "definitions": self.definitions}
+        for name, method in self.methods.items():
+            fields = method._asdict()
+            stored.setdefault("internal" if fields.pop("is_internal") else "methods", {})[name] = fields
+        return zlib.compress(json.dumps(stored).encode())
 
 
 def owner_of(entry: list[Any]) -> str:
@@ -139,8 +145,9 @@ class Catalogue:
             stored = json.loads(zlib.decompress(compressed))
             fields = MethodDescription._fields
             methods = {
-                key: MethodDescription(*(one[field] for field in fields if field in one))
-                for key, one in stored["methods"].items()
+                key: MethodDescription(**{field: one[field] for field in fields if field in one}, is_internal=is_internal)
+                for part, is_internal in (("methods", False), ("internal", True))
+                for key, one in stored.get(part, {}).items()
             }
             self._decoded[name] = ClassDescription(name, group, stored["doc"], methods, stored["definitions"])
         return self._decoded[name]

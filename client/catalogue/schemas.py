@@ -77,7 +77,7 @@ def describe(interface: ActorInterface) -> ClassDescription:
 
 def without_schemas(interface: ActorInterface, problem: str) -> ClassDescription:
     """Describe only the names of a class's methods."""
-    methods = {name: MethodDescription("", one.is_read_only, {}, [], {}, problem) for name, one in interface.methods.items()}
+    methods = {name: _undescribed(one, "", problem) for name, one in interface.methods.items()}
     return ClassDescription(interface.name, interface.group, "", methods, {})
 
 
@@ -96,14 +96,18 @@ def _input_of(method: MethodInterface, key: str) -> _Input:
 def _described(method: MethodInterface, schemas: dict[tuple[str, str], Schema], problem: str) -> MethodDescription:
     doc = _doc(method.function.__doc__)
     if problem:
-        return MethodDescription(doc, method.is_read_only, {}, [], {}, problem)
+        return _undescribed(method, doc, problem)
     parameters = {name: schemas[method.name, name] for name in method.signature.parameters}
     for name, parameter in method.values.items():
         with contextlib.suppress(Exception):  # The default is only documentation.
             if (default := parameter.default_json()) is not None:
                 parameters[name]["default"] = _plain(json.loads(default))
     result = schemas[method.name, _RESULT]
-    return MethodDescription(doc, method.is_read_only, parameters, method.required, result, "", has_new_fields=True)
+    return MethodDescription(doc, method.is_read_only, parameters, method.required, result, "", True, method.is_internal)
+
+
+def _undescribed(method: MethodInterface, doc: str, problem: str) -> MethodDescription:
+    return MethodDescription(doc, method.is_read_only, {}, [], {}, problem, is_internal=method.is_internal)
 
 
 def _doc(text: object) -> str:

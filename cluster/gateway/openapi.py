@@ -120,7 +120,7 @@ class _ClassPaths:
     def paths(self, may_read: bool, may_write: bool) -> dict[str, Any]:
         paths, class_name = dict[str, Any](), quote(self._class.name)
         for name, method in self._class.methods.items():
-            if not method.problem and (may_read if method.is_read_only else may_write):
+            if not (method.problem or method.is_internal) and (may_read if method.is_read_only else may_write):
                 operations = self._reading(name) if method.is_read_only else self._writing(name, may_read)
                 paths[f"/v1/actor/{class_name}/{{id}}/{quote(name)}"] = operations
         if may_read:

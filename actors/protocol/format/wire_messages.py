@@ -129,10 +129,11 @@ class MessageType(IntEnum):
     AWAIT = 102
     # [[[session, seq, outcome or None] …]]: results for a client. None means that the call has no result, and never will
     RETURNED = 103
-    # [id, session, group, body] -> outcome: a client calls a read-only method
+    # [id, session, group, body] -> outcome: a client calls a read-only method. Since version 9, the request may end with
+    # the caller's name, and whether the caller is restricted (``restricted_calls``)
     QUERY = 104
     # [ticket, session, number, body]: a SessionActor forwards a read-only call to a worker. The call must see the state of the
-    # session's commit `number`, or a later state
+    # session's commit `number`, or a later state. Since version 9, the message ends with the same two items as QUERY
     ASKED = 105
     # [ticket, outcome]: the worker's response to ASKED
     ANSWER = 106
@@ -392,6 +393,7 @@ class Code(IntEnum):
     FORBIDDEN = 30
     CLOSED = 31
     TOO_OLD = 32  # A store of an earlier release cannot hold the message, or serve the request.
+    NOT_A_CALL = 33  # Like FORBIDDEN, but the sender's later messages may be allowed. Since version 9
 
     @property
     def final(self) -> bool:
@@ -411,6 +413,7 @@ _ERRORS: Final[dict[int, type[TrilogueError]]] = {
     Code.CORRUPT: Corrupt,
     Code.PROOF_OF_LOSS: ProofOfLoss,
     Code.FORBIDDEN: Forbidden,
+    Code.NOT_A_CALL: Forbidden,
     Code.CLOSED: SessionClosed,
     Code.TOO_OLD: VersionMismatch,
 }

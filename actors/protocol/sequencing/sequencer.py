@@ -78,10 +78,12 @@ from trilogue.actors.protocol.sequencing.refusals import (
     too_large,
     unavailable,
 )
+from trilogue.actors.protocol.sequencing.restricted_calls import keys_to_use, own_keys
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     SUBMITTED_BODIES,
     SUBMITTED_FIELDS,
     SUBMITTED_HEADERS,
+    SUBMITTED_KEYS,
     AckedEffect,
     Effect,
     Event,
@@ -136,6 +138,7 @@ class Sequencer:
         has_old_stores: Callable[[], bool] = bool,
         tails: Tails | None = None,
         headers_refusal: Callable[[], Code] = lambda: Code.OK,
+        may_own_keys: Callable[[], bool] = lambda: True,
     ) -> None:
         self._tails = Tails() if tails is None else tails
         self._states = SessionStates(limits, committed)
@@ -149,6 +152,7 @@ class Sequencer:
         self._small_body_bytes_max = min(limits.body_bytes_max, SMALL_BODY_BYTES_MAX)
         self._has_old_stores = has_old_stores
         self._headers_refusal = headers_refusal
+        self._may_own_keys = may_own_keys  # False during an upgrade, when the next writer may not find such keys.
         self._waiting: list[tuple[Any, ...]] = []
         self._waiting_from: list[Source] = []
         self._waiting_sizes: list[int] = []  # an upper bound on each record's size in a frame, in bytes
@@ -317,12 +321,16 @@ class Sequencer:
         refusals: list[RunRefusal] = []
         state = states.hot.get(session)
         unknown = state is None or sender_id not in state.last_n or session in states.awaited
-        if state is None or unknown or states.lacks(state, keys):
-            state = self._unknown(source, run, len(bodies), refusals, keys)
+        owned = own_keys(run)
+        wanted = [*keys, *owned] if owned else keys
+        if state is None or unknown or states.lacks(state, wanted):
+            state = self._unknown(source, run, len(bodies), refusals, wanted)
             if state is None:
                 return [*states.ask(), *([RefusedEffect(source, refusals)] if refusals else [])]
         effects: list[Effect] = []
         over_us = ago(self._jumps, now_us, self._key_honoured_us)
+        if owned:
+            keys = keys_to_use(run, owned, state.keys or {}, over_us, state.properties.after, may_own=self._may_own_keys())
         last_n = state.last_n[sender_id]
         if (known := min(len(bodies), last_n - first_n + 1)) > 0:
             effects += self._retry(Retry(source, session, sender_id, first_n, bodies[:known]))
@@ -353,7 +361,8 @@ class Sequencer:
                 continue
             original = known_keys[keys[at]]
             if digest_of(bodies[at]) != original.digest:
-                text = f"key {keys[at]!r} was used in session {session!r} for another message: use a new key"
+                key = run[SUBMITTED_KEYS][at - len(bodies)]  # As the sender gave it.
+                text = f"key {key!r} was used in session {session!r} for another message: use a new key"
                 refusals.append(RunRefusal(session, sender_id, expected, 1, Code.CONFLICTING_KEY, text, original.seq))
                 at += 1
                 break

@@ -1,0 +1,119 @@
+"""What a SessionActor or a gateway enforces when a token with rights writes to a durable actor. Pure. Rules:
+
+1. Each call of such a *restricted* caller is stored with a header, the *mark*. The caller cannot prevent that, and the worker
+   decides by it. Headers are not a part of a message's identity, so a retry is recognized whether or not it was marked before.
+2. A call is recognized by its form alone. So it is also marked if it is stored before its class is deployed.
+3. Mutations are not marked. No caller stores a call as a mutation, so the worker treats each such call as restricted.
+4. A restricted caller cannot call under a name of the form `@GROUP/SESSION`, which is that of an actor or a handler.
+5. If a restricted caller uses an idempotency key first, the key is stored in a form that depends on the sender's name. Only
+   calls under that name find it. The keys of unrestricted callers are stored as they are, and all callers find them.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from hashlib import blake2b
+from typing import Any, Final
+
+from trilogue.actors.protocol.errors import InvalidHeaders
+from trilogue.actors.protocol.format.headers import pack_headers, unpack_headers
+from trilogue.actors.protocol.format.idempotency_keys import KnownKey, is_honoured
+from trilogue.actors.protocol.ids import has_epochs, sender_of
+from trilogue.actors.protocol.sequencing.sequencer_events import SUBMITTED_BODIES, SUBMITTED_HEADERS, SUBMITTED_KEYS
+
+CALLERS_SINCE: Final = 9
+"""The first wire version whose SessionActors apply these rules, and tell a worker who makes a read-only call."""
+_MARK_NAME: Final = "trilogue-restricted"
+_MARK: Final = pack_headers({_MARK_NAME: ""})
+_MARK_ENTRY: Final = _MARK[1:]
+_OWN_KEY_PREFIX: Final = "\N{BUST IN SILHOUETTE} "
+# Every msgpack encoding of the start of a call: an array of at least five items, a kind from 1 to 4, and a text.
+_CALL_START: Final = re.compile(
+    rb"(?:[\x95-\x9f]|\xdc..|\xdd....)(?:|[\xcc\xd0]|[\xcd\xd1]\0|[\xce\xd2]\0{3}|[\xcf\xd3]\0{7})[\x01-\x04][\xa0-\xbf\xd9-\xdb]",
+    re.DOTALL,
+)
+
+
+def is_call(session: str, body: bytes) -> bool:
+    """Return whether a worker might read this message as a call (rule 2). ``trilogue.client.calls`` defines the format."""
+    return "/" in session and _CALL_START.match(body) is not None
+
+
+def only_calls_text(session: str) -> str:
+    """Return why a restricted caller's change to an actor's session is refused."""
+    return f"session {session!r} belongs to a durable actor: anything but a call of a method needs the right to trim"
+
+
+def name_refusal(sender: str) -> str:
+    """Return why a restricted caller may not call under this name (rule 4), or "" if it may."""
+    if sender.startswith("@") and "/" in sender:
+        return f"a token with rights may not call as {sender!r:.300}, because such names belong to actors: use another name"
+    return ""
+
+
+def marked(packed: bytes) -> bytes:
+    """Return these packed headers with the mark. If they have no room for it, it replaces them."""
+    try:
+        return pack_headers(unpack_headers(packed) | {_MARK_NAME: ""}) if packed else _MARK
+    except InvalidHeaders:
+        return _MARK
+
+
+def with_marks(run: list[Any]) -> list[Any]:
+    """Return a submitted run in which each call has the mark."""
+    session, bodies = run[0], run[SUBMITTED_BODIES]
+    keys = run[SUBMITTED_KEYS] if len(run) > SUBMITTED_KEYS else [None] * len(bodies)
+    headers = run[SUBMITTED_HEADERS] if len(run) > SUBMITTED_HEADERS else [b""] * len(bodies)
+    column = [marked(packed) if is_call(session, body) else packed for body, packed in zip(bodies, headers, strict=True)]
+    return [*run[:SUBMITTED_KEYS], keys, column]
+
+
+def is_restricted(sender_id: str, packed: bytes) -> bool:
+    """Return whether a stored call with these packed headers is from a restricted caller (rules 1 and 3)."""
+    return _MARK_ENTRY in packed or has_epochs(sender_id)
+
+
+def own_keys(run: list[Any]) -> list[str | None]:
+    """Return the sender's own form of each call's key in a submitted run with keys (rule 5), or [] if no call has a key.
+
+    The forms are stored, so this mapping must never change.
+    """
+    session, sender_id, _, _, bodies, keys, *_ = run
+    if "/" not in session or not any(keys):
+        return []
+    owned = [
+        _OWN_KEY_PREFIX + blake2b(f"{sender_of(sender_id)}\n{key}".encode(), digest_size=16).hexdigest()
+        if key is not None and is_call(session, body)
+        else None
+        for key, body in zip(keys, bodies, strict=True)
+    ]
+    return owned if any(owned) else []
+
+
+def keys_to_use(
+    run: list[Any],
+    owned: Sequence[str | None],
+    known: Mapping[str, KnownKey],
+    over_us: int,
+    deleted_upto: int,
+    *,
+    may_own: bool,
+) -> list[str | None]:
+    """Choose between each key of a submitted run and its form in `owned` (rule 5).
+
+    `known`, `over_us` and `deleted_upto` are as for `is_honoured`. Without `may_own`, new keys are stored as they are.
+    """
+
+    def is_used(key: str) -> bool:
+        return is_honoured(known.get(key), over_us, deleted_upto)
+
+    keys = [*run[SUBMITTED_KEYS]]
+    for at, own in enumerate(owned):
+        if own is None:
+            continue
+        key = keys[at]
+        has_mark = len(run) > SUBMITTED_HEADERS and _MARK_ENTRY in run[SUBMITTED_HEADERS][at]
+        if is_used(own) or (has_mark and (key.startswith(_OWN_KEY_PREFIX) or (may_own and not is_used(key)))):
+            keys[at] = own
+    return keys

@@ -26,7 +26,10 @@ from trilogue.cluster.terminal import reporting_interruption
 DEFAULT_SEED = 1
 PICTURES = (".png", ".svg")
 CHAT_WORKLOADS = ("lone", "callers", "new-sessions", "history", "open-loop")
+NEIGHBOURS = "neighbours"
 CHAT_PARTITIONS = 4
+CHAT_SECONDS = 6
+NEIGHBOURS_SECONDS = 8
 CALL_WORKLOADS = ("lone", "callers", "read-only", "new-actors")
 PEERS = ("trilogue", "nats", "kafka", "redis")
 PEER_CONFIGURATIONS = ("default", "syncing")
@@ -145,8 +148,10 @@ def latency(messages: Messages = 5_000, partitions: Partitions = None, store: St
 
 @_benchmark("scenarios.chat")
 def chat(
-    workloads: Annotated[str | None, _names("Run only these workloads", CHAT_WORKLOADS)] = None,
-    seconds: WorkloadSeconds = 6,
+    workloads: Annotated[str | None, _names("Run only these workloads", (*CHAT_WORKLOADS, NEIGHBOURS))] = None,
+    seconds: Annotated[
+        int | None, _duration(f"Duration of each workload (default: {CHAT_SECONDS}; {NEIGHBOURS}: {NEIGHBOURS_SECONDS}).")
+    ] = None,
     processes: Annotated[int, _count("Client processes that share the callers.", limits.CALLER_PROCESSES_MAX)] = 1,
     partitions: Annotated[int | None, _count(f"Number of partitions (default: {CHAT_PARTITIONS}).", PARTITIONS_MAX)] = None,
     seed: Seed = DEFAULT_SEED,
@@ -157,9 +162,19 @@ def chat(
     Four closed loops run first: 1 caller, 64 callers, 256 callers on 10,000 new sessions, and 64 callers that send and then
     read the last 20 messages. Open loops follow, at 10, 50 and 80 % of the rate that 64 callers reached. An open loop sends on
     a schedule without waiting, and its latency counts from each send's scheduled time.
+
+    The workload `neighbours` runs only if --workloads names it, and on a new system of its own. It measures a light user's
+    latency beside each of five heavy users. It takes about three minutes, and up to 12 GiB of disk for messages of 1 MiB.
     """
-    default_partitions = CHAT_PARTITIONS if address is None else None
-    return {"workloads": _chosen("--workloads", workloads, CHAT_WORKLOADS), "partitions": partitions or default_partitions}
+    chosen = [*CHAT_WORKLOADS] if workloads is None else _chosen("--workloads", workloads, (*CHAT_WORKLOADS, NEIGHBOURS))
+    if NEIGHBOURS in chosen and address is not None:
+        raise UsageError(f"the workload {NEIGHBOURS} overloads its system, so it starts its own: leave out --address")
+    return {
+        "workloads": [name for name in chosen if name != NEIGHBOURS],
+        "seconds": seconds or CHAT_SECONDS,
+        "neighbours_seconds": (seconds or NEIGHBOURS_SECONDS) if NEIGHBOURS in chosen else None,
+        "partitions": partitions or (CHAT_PARTITIONS if address is None else None),
+    }
 
 
 @_benchmark("peers.comparison", without=("address",))

@@ -106,3 +106,7 @@ WORKLOAD_S_MAX: Final = 600
 START_NOTICE_NS: Final = 5_000_000  # client processes are told their common start time this long in advance
 OPEN_LOOP_REQUESTS_MAX: Final = 16_384  # limit on requests in flight; further requests wait, which adds to their latency
 PEER_POLL_S: Final = 0.25  # interval between readiness checks while a compared system is starting
+
+# the neighbours (`chat`)
+HEAVY_BYTES_MAX: Final = 4096 * MIB  # a heavy user stops once it has sent this much, which takes three times the disk space
+HEAVY_END_TIMEOUT_S: Final = 300.0  # for the acks of what a heavy user has in flight when it stops

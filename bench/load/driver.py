@@ -39,9 +39,9 @@ class LoadTarget:
     pids: Mapping[str, Sequence[int]]
     tls: str = ""
 
-    def client(self, outbox: str | None = None) -> Client:
+    def client(self, outbox: str | None = None, sender: str = SENDER) -> Client:
         """Return a new client of the system."""
-        return Client(sender=SENDER, outbox=outbox, address=self.address, token=self.token, tls=self.tls)
+        return Client(sender=sender, outbox=outbox, address=self.address, token=self.token, tls=self.tls)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

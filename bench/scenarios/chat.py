@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from typing import Any, Final
 
 from rich.table import Table
@@ -15,11 +16,32 @@ from trilogue.bench.load.callers import Shape
 from trilogue.bench.load.endpoint import trilogue_endpoint
 from trilogue.bench.output import plots
 from trilogue.bench.output.report import BenchOutcome, Latency, figure, table_of
+from trilogue.bench.scenarios.neighbours import neighbours
 
 LOAD_PERCENTS: Final = (10, 50, 80)
 
 
-def chat(bench: Bench, *, workloads: Collection[str], seconds: int, processes: int) -> BenchOutcome:
+def chat(
+    bench: Bench, *, workloads: Collection[str], seconds: int, processes: int, neighbours_seconds: int | None = None
+) -> BenchOutcome:
+    """Run the named workloads. With `neighbours_seconds`, then run the neighbours on another system."""
+    if neighbours_seconds is None:
+        return _callers(bench, workloads, seconds, processes)
+    if not workloads:
+        return neighbours(bench, neighbours_seconds)
+    first = _callers(bench, workloads, seconds, processes)
+    second = neighbours(bench, neighbours_seconds)
+    result = replace(
+        first.result,
+        lost=first.result.lost + second.result.lost,
+        duplicated=first.result.duplicated + second.result.duplicated,
+        reordered=first.result.reordered + second.result.reordered,
+        own={**second.result.own, **first.result.own},
+    )
+    return replace(first, result=result, tables=[*first.tables, *second.tables], examples=[*first.examples, *second.examples])
+
+
+def _callers(bench: Bench, workloads: Collection[str], seconds: int, processes: int) -> BenchOutcome:
     """Run the named workloads. Choosing `open-loop` also runs `lone` and `callers`, because it needs their results."""
     is_open = "open-loop" in workloads
     shapes = [shape for shape in CLOSED_LOOPS if shape.name in workloads or (is_open and shape in (LONE, CALLERS))]

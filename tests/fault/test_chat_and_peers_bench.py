@@ -42,6 +42,15 @@ def test_the_chat_benchmark_runs_every_workload_in_two_processes():
     assert result["p99_at_half_load_over_lone_p50"] == pytest.approx(ratio, abs=0.01)
 
 
+def test_the_chat_benchmark_runs_the_neighbours_after_another_workload():
+    result = bench("chat --workloads lone,neighbours")
+    assert [one["workload"] for one in result["workloads"]] == ["lone"]
+    quiet, control, *others = result["neighbours"]
+    assert [(one["load"], one["heavy_per_s"]) for one in (quiet, control)] == [("quiet", None), ("busy-core", None)]
+    assert [one["load"] for one in others] == ["reads", "pipelined", "large", "new-sessions", "one-way-calls"]
+    assert all(one["heavy_per_s"] > 0 and one["call"]["p99_ms"] >= one["call"]["p50_ms"] > 0 for one in others)
+
+
 def test_the_calls_benchmark_runs_every_workload():
     """If Restate is installed, the benchmark also compares trilogue with it."""
     restate = shutil.which("restate-server")

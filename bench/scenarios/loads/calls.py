@@ -36,9 +36,9 @@ class Counter:
         return self.count
 
 
-async def run_worker(parent: Parent, target: LoadTarget) -> None:
+async def run_worker(parent: Parent, target: LoadTarget, served: App = app) -> None:
     """Run a worker, as `app.run()` does, until this process is killed or its parent dies. Report the PID once it is ready."""
-    worker = WorkerThread(app.group, target.client())
+    worker = WorkerThread(served.group, target.client())
     await asyncio.wrap_future(worker.ready)
     parent.send(os.getpid())
     await parent.receive()

@@ -58,6 +58,7 @@ from trilogue.cluster.files import PROGRAM, RayRun, RunFile
         ("replay nowhere.jsonl", "nowhere.jsonl does not exist"),
         ("redis-recipe --wait 5", "--wait"),
         ("chat --workloads lone,pipelined", "'pipelined' is not one of lone, callers"),
+        ("chat --workloads neighbours --address 127.0.0.1:1", "leave out --address"),
         ("chat --processes 0", "--processes"),
         ("chat --seconds 0", "--seconds"),
         ("chat --address 127.0.0.1:1 --partitions 2", "leave out --address"),

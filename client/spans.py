@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from opentelemetry import trace
 from opentelemetry.context import Context
@@ -28,11 +28,19 @@ from trilogue.client.values.exceptions import text_of
 
 if TYPE_CHECKING:
     from trilogue.client.handlers.event import Event
-    from trilogue.client.handlers.group import Handler
 
 _W3C: Final = TraceContextTextMapPropagator()
 _OPERATIONS: Final = {CALL: "call", SEND: "send", SCHEDULE: "schedule", UNSCHEDULE: "unschedule"}
 _MESSAGE_ID: Final = "messaging.message.id"
+
+
+class _Handler(Protocol):
+    """What a span says about a `Handler`, whose module depends on this one."""
+
+    @property
+    def pattern(self) -> str: ...
+    @property
+    def runner(self) -> Any: ...
 
 
 class Spans:
@@ -101,7 +109,7 @@ class Spans:
 
     # ------------------------------------------------------------------ the worker's side
 
-    def processing(self, event: Event, handler: Handler, group: str) -> ExitStack:
+    def processing(self, event: Event, handler: _Handler, group: str) -> ExitStack:
         """Start the span of one attempt at an event, and make it current until the returned stack exits."""
         call = None if handler.runner is None else unpack_call(event.body)
         span = self._start_process(handler, group, event.session, call, event.headers)
@@ -110,7 +118,7 @@ class Spans:
         stack.enter_context(_current(span))
         return stack
 
-    def begin_answer(self, handler: Handler, group: str, session: str, body: bytes) -> Span:
+    def begin_answer(self, handler: _Handler, group: str, session: str, body: bytes) -> Span:
         """Start the span of a read-only call in its worker."""
         if (call := unpack_call(body)) is None:
             return trace.INVALID_SPAN
@@ -152,7 +160,7 @@ class Spans:
         return span
 
     def _start_process(
-        self, handler: Handler, group: str, session: str, call: CallMessage | None, headers: Mapping[str, str]
+        self, handler: _Handler, group: str, session: str, call: CallMessage | None, headers: Mapping[str, str]
     ) -> Span:
         subject, attributes = handler.pattern, _attributes("process", "process", session)
         attributes |= {"messaging.destination.template": handler.pattern, "messaging.consumer.group.name": group}

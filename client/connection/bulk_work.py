@@ -70,13 +70,13 @@ class BulkWork:
             self.watch()
 
     @contextlib.asynccontextmanager
-    async def page_turn(self) -> AsyncIterator[None]:
-        """Wait for a share of the window of pages, and hold it while one page is read."""
-        try:  # A partition that does not respond must not block the reads of the others.
-            async with asyncio.timeout(YIELDS_S):
-                has_turn = await self._page_turns.acquire()
-        except TimeoutError:
-            has_turn = False
+    async def page_turn(self, *, is_continuation: bool) -> AsyncIterator[None]:
+        """Hold a share of the window of pages while one is read. A read's first page does not wait, as it may be short."""
+        has_turn = False
+        if is_continuation:
+            with contextlib.suppress(TimeoutError):  # A partition that does not respond must not block the others' reads.
+                async with asyncio.timeout(YIELDS_S):
+                    has_turn = await self._page_turns.acquire()
         began = self._loop.time()
         try:
             yield

@@ -20,13 +20,13 @@ import contextlib
 from collections.abc import Awaitable, Callable, Iterable
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from itertools import chain, compress
-from operator import ne
+from itertools import compress
+from operator import attrgetter, ne
 from typing import Any, Final, NamedTuple, TypeVar
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, Unavailable, UsageError, VersionMismatch
-from trilogue.actors.protocol.format.records import BODIES, Run, messages_in
+from trilogue.actors.protocol.format.records import Run, messages_in
 from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.messages import Message
@@ -37,6 +37,7 @@ LIMIT_MAX = 1_000_000
 SEQ_MAX = 2**62
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
+_body_of = attrgetter("body")
 
 Since = datetime | timedelta
 """A point in time, or an age."""
@@ -205,16 +206,6 @@ class History:
         return await self._page(_runs_after, session, after, limit, *size)
 
     async def _page(self, decode: Decode[Item], session: str, after: int, limit: int, *size: int) -> tuple[list[Item], int]:
-        bulk = self.links.bulk
-        if not bulk.pages.is_on:
-            return await self._ask_page(decode, session, after, limit, *size)
-        async with bulk.page_turn():
-            window = bulk.pages
-            return await self._ask_page(
-                decode, session, after, min(limit, window.share_messages), min((window.share_bytes, *size))
-            )
-
-    async def _ask_page(self, decode: Decode[Item], session: str, after: int, limit: int, *size: int) -> tuple[list[Item], int]:
         seen = self.links.heads.of(session)
         page_limit = min(limit, self._messages_max)
 
@@ -229,8 +220,6 @@ class History:
                 raise Unavailable(f"the history of session {session!r} after {after} has a gap")
             if not items and head > after:
                 raise Unavailable(f"the history of session {session!r} after {after} is empty, although its head is {head}")
-            bodies = [run[BODIES] for run in raw]
-            self.links.bulk.has_read(sum(map(len, bodies)), sum(map(len, chain.from_iterable(bodies))))
             return items, head
 
         items, head = await self.links.ask(session, read, MessageType.HISTORY, session, after, page_limit, *size)
@@ -321,12 +310,26 @@ class History:
     async def _pages(self, session: str, after: int, limit: int) -> list[Message]:
         messages: list[Message] = []
         while len(messages) < limit:
-            page, head = await self._page(_messages_after, session, after + len(messages), limit - len(messages))
+            page, head = await self._paced_page(session, after + len(messages), limit - len(messages), bool(messages))
             messages += page
             if not page or after + len(messages) >= head:
                 break
         del messages[limit:]
         return messages
+
+    async def _paced_page(self, session: str, after: int, limit: int, is_continuation: bool) -> tuple[list[Message], int]:
+        """Return a page of messages and the session's last seq (rule 6)."""
+        bulk = self.links.bulk
+        window = bulk.pages
+        if window.is_on:
+            async with bulk.page_turn(is_continuation=is_continuation):
+                limit = min(limit, window.share_messages)
+                page, head = await self._page(_messages_after, session, after, limit, window.share_bytes)
+                bulk.has_read(len(page), sum(map(len, map(_body_of, page))))
+        else:
+            page, head = await self._page(_messages_after, session, after, limit)
+            bulk.has_read(len(page), sum(map(len, map(_body_of, page))))
+        return page, head
 
     async def left(self, session: str, after: int, upto: int) -> list[Message]:
         """Return the untrimmed messages with `after` < seq <= `upto`."""

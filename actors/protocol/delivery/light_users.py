@@ -12,7 +12,6 @@ flight while there is one (``client.outbox.bulk_window``). Rules:
 from __future__ import annotations
 
 from collections.abc import Hashable
-from math import inf
 from typing import Final
 
 LIGHT_S: Final = 10.0
@@ -28,13 +27,13 @@ class LightUsers:
 
     def is_worker(self, connection: Hashable) -> None:
         """Record that the connection belongs to a worker (rule 3)."""
-        self._bulk_until[connection] = inf
+        self._bulk_until[connection] = float("inf")
 
     def declares_bulk(self, connection: Hashable, now_s: float) -> bool:
         """Record that the connection's client does bulk work, and return whether there is a light user."""
         bulk_until = self._bulk_until
         bulk_until[connection] = max(now_s + BULK_S, bulk_until.get(connection, 0.0))
-        return any(at > now_s - LIGHT_S and at > bulk_until.get(other, -inf) for other, at in self.used_at.items())
+        return any(at > now_s - LIGHT_S and at > bulk_until.get(other, 0.0) for other, at in self.used_at.items())
 
     def lost(self, connection: Hashable) -> None:
         """Forget a closed connection."""

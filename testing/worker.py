@@ -28,7 +28,7 @@ from trilogue.client.handlers.resources import Resources
 from trilogue.client.handlers.tracebacks import stack_of
 from trilogue.client.parts import ClientParts
 from trilogue.client.workers.call_outcomes import CallOutcomes
-from trilogue.client.workers.dispatcher import Dispatcher, runs_up_to
+from trilogue.client.workers.dispatcher import Dispatcher
 from trilogue.client.workers.effects import (
     CallHandlerEffect,
     Effect,
@@ -36,6 +36,7 @@ from trilogue.client.workers.effects import (
     LoadAlarmsEffect,
     WriteRunEffect,
 )
+from trilogue.client.workers.pending_events import runs_up_to
 from trilogue.client.workers.worker import HandlerWorker, _PartitionWorker
 from trilogue.testing.crashes import Crashed, CrashPlan, Moment
 from trilogue.testing.loops import WorkerLoop
@@ -157,6 +158,7 @@ class ProbedPartition(_PartitionWorker):
         if (
             self._has_ended
             or self._is_scheduled
+            or self._later_calls
             or not dispatcher.progress.has_seen(0)
             or dispatcher.progress.due_us <= self.now_us()
         ):
@@ -189,7 +191,7 @@ class ProbedPartition(_PartitionWorker):
         """
         try:
             upto = await self._access.committed()
-            while (above := max(self._checked, self._dispatcher.progress.feed_after or 0)) < upto:
+            while (above := max(self._checked, self._dispatcher.progress.seen_frame or 0)) < upto:
                 last, runs = await self._access.frames(above, upto)
                 if runs and not self._dispatcher.progress.has_seen(last):
                     return False

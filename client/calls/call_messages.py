@@ -83,6 +83,11 @@ def unpack_call(body: bytes) -> CallMessage | None:
     return call if CALL <= call.kind <= UNSCHEDULE else None
 
 
+def kind_and_method(body: bytes) -> bytes:
+    """Return a short key that is equal for calls of the same kind and method, without decoding the body."""
+    return body[1 : 3 + (body[2] & 31)] if len(body) > 2 else b""  # The low bits of a short text's first byte are its length.
+
+
 def pack_comparison(first: bytes, second: bytes) -> bytes:
     """Encode a comparison, which asks the worker whether two bodies are equal calls."""
     body: bytes = _pack((COMPARE, first, second))

@@ -37,6 +37,9 @@ class CallHost(Host, Protocol):
     def is_owner(self) -> bool:
         """Whether this worker owns the partition."""
 
+    def new_call(self, effect: CallHandlerEffect) -> HandlerCall:
+        """Create the call that `effect` asks for."""
+
     def report(self, handled: HandledSession, result: CallResult | None) -> None:
         """Report the result of a finished call to the dispatcher."""
 
@@ -118,7 +121,7 @@ class RunningCalls:
 
     def start(self, effect: CallHandlerEffect, permit: Permit | None = None) -> None:
         """Start a call in a task. If its actor class has a concurrency cap, the call holds `permit` while it runs."""
-        one = self._running[effect.handled] = _Running(HandlerCall(effect, self._host))
+        one = self._running[effect.handled] = _Running(self._host.new_call(effect))
         one.permit = permit
         one.lacks_permit = permit is not None
         work = self._work(effect, one) if permit is None else self._run_permitted(effect, one, permit)
@@ -236,6 +239,8 @@ class RunningCalls:
             children = Children(self._host, call.handled)
             spawned.set(children.add)
             running_session.set(call.session)
+            if call.handled.head > call.cursor + 1:
+                self._loop.call_soon(_note_suspension, call)
             try:
                 await call.run()
             except GeneratorExit:
@@ -284,6 +289,10 @@ class RunningCalls:
                 self._host.still_running(handled)
         if self._running:
             self._sweep_timer.after(SWEEP_S)
+
+
+def _note_suspension(call: HandlerCall) -> None:
+    call.handled.suspends = not call.is_over
 
 
 class Children:

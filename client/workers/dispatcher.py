@@ -27,7 +27,8 @@ and each of them may stop at any point. Work is then duplicated, but takes effec
 9. A commit with timers sends an alarm for the earliest timer, unless an alarm is already set for that time or earlier.
 10. When an alarm fires, the commit is reloaded. If timers remain, the session sets a new alarm before it becomes idle.
 
-Rules 11 to 16, about the partition's alarms and checkpoints, are in ``partition_progress``.
+Rules 11 to 16, about the partition's alarms and checkpoints, are in ``partition_progress``. The ``backlog`` decides when a
+session with new messages begins.
 
 *Claims* prevent duplicate work, and find events that kill workers. No guarantee of rules 1 to 16 depends on them.
 
@@ -60,7 +61,7 @@ from itertools import takewhile
 from typing import Any, Final
 from zlib import crc32
 
-from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, Content, unpack_headers
+from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, Content
 from trilogue.actors.protocol.format.records import REPLACED, Run, headers_of
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, sender_id_of, sender_of
@@ -80,7 +81,8 @@ from trilogue.client.durable.commits import (
     commit_of,
     pack,
 )
-from trilogue.client.handlers.retries import DEFAULT_RETRY, DeadLetter, RetryPolicy
+from trilogue.client.handlers.retries import DEFAULT_RETRY, DeadLetter
+from trilogue.client.workers.backlog import Arrival, Backlog
 from trilogue.client.workers.effects import (
     CallHandlerEffect,
     CallResult,
@@ -93,6 +95,7 @@ from trilogue.client.workers.effects import (
     HandledSession,
     LoadCommitEffect,
     PendingRun,
+    ReadFramesEffect,
     ReadMessagesEffect,
     ResumeCallEffect,
     TrimSessionEffect,
@@ -103,6 +106,7 @@ from trilogue.client.workers.effects import (
 from trilogue.client.workers.imports import displaced_writes, pause_before
 from trilogue.client.workers.next_commits import commit_after, has_run_cancelled, passing_deleted, starting_after
 from trilogue.client.workers.partition_progress import NEVER, PartitionProgress
+from trilogue.client.workers.pending_events import failed_event, failed_headers, policy_of, runs_after, runs_up_to
 
 RUN_OVERHEAD_BYTES: Final = 400
 MESSAGE_OVERHEAD_BYTES: Final = 48
@@ -110,6 +114,7 @@ DEATHS_MAX: Final = 4
 CLEARED: Final = pack({})
 CLAIMED_MESSAGES_MAX: Final = 256  # Maximum messages for a call that claims its session before it runs.
 CLAIM_POLL_MS: Final = 100
+TURNS_AT_ONCE_MAX: Final = 64
 MEMORY_DELAY_S_MAX: Final = 3  # A longer retry delay is committed instead of kept in memory.
 # Warn after this many consecutive commits in which a handler handles only events that it caused itself.
 ECHOES_MAX: Final = 100
@@ -155,6 +160,7 @@ class Dispatcher:
         self._handler_of = handler_of
         self._limits = limits
         self._unseen_after = NEVER  # No worker has seen the frames after this one (rule 7).
+        self.backlog = Backlog(limits)
         self.progress = PartitionProgress(self, names, patterns, limits)
 
     # ------------------------------------------------------------------ the partition
@@ -179,35 +185,70 @@ class Dispatcher:
         handled = self.busy.get(session) or self._idle.get(session)
         return handled.commit.state if handled is not None and handled.commit is not None and handled.number >= number else None
 
-    def consume_feed(self, above: int, upto: int, runs: Iterable[Sequence[Any]], *, are_old: bool = False) -> None:
-        """Process the message runs of frames `above` + 1 to `upto`.
-
-        If `are_old` is true, the bodies are ignored, because the messages may have been trimmed.
-        """
+    def consume_feed(self, above: int, upto: int, runs: Iterable[Sequence[Any]] | None) -> None:
+        """Process the message runs of frames `above` + 1 to `upto`. If `runs` is None, they must be read from a store."""
         if above != self.progress.frame:
             return
         self.progress.frame = upto
-        self.progress.has_changed |= are_old
-        is_unseen, self._unseen_after = above >= self._unseen_after and not are_old, max(self._unseen_after, upto)
-        busy, touched = self.busy, dict[HandledSession, None]()
+        is_unseen, self._unseen_after = above >= self._unseen_after, max(self._unseen_after, upto)
+        if runs is None or not self._receive(runs, _new(Arrival, (above, False, is_unseen))):
+            self.progress.missed(above, upto)
+
+    def frames_read(self, effect: ReadFramesEffect, upto: int, runs: Sequence[Sequence[Any]]) -> None:
+        """Process the runs that `effect` has read. Their bodies are not used, because the messages may have been trimmed."""
+        if self.progress.caught_up(effect, upto, len(runs)):
+            self._receive(runs, Arrival(effect.above, is_old=True, is_unseen=False))
+
+    def _receive(self, runs: Iterable[Sequence[Any]], arrival: Arrival) -> bool:
+        """Give each run to its session, or queue it until the session's turn. Return False if the backlog has refused any."""
+        busy, backlog, progress = self.busy, self.backlog, self.progress
+        touched, is_whole = dict[HandledSession, None](), True
         for item in runs:
             run = named_run(item)
-            self.progress.has_changed = True
-            handled = busy.get(run.session) or self._wake(run.session)
-            if handled is None:
-                if run.session.startswith(self._names.all_alarms):
-                    self.progress.take_alarms(run)
-                continue
+            progress.has_changed = True
+            if (handled := busy.get(run.session)) is None:
+                if (handler := self._handler_for(run.session)) is None:
+                    if run.session.startswith(self._names.all_alarms):
+                        progress.take_alarms(run)
+                    continue
+                party = backlog.party_of(run, handler, is_old=arrival.is_old)
+                if party.queues or not backlog.has_turn(party, working := progress.working) or working > progress.working_max:
+                    may_refuse = progress.may_read_ahead and not arrival.is_old
+                    is_whole &= backlog.add(party, run, headers_of(item), arrival, may_refuse=may_refuse)
+                    continue
+                backlog.begin(handled := self._wake(run.session, handler), party)
             touched[handled] = None
-            if handled.begins_after is None or run.first_seq <= handled.begins_after:
-                handled.begins_after = run.first_seq - 1
-                if run.first_seq == 1 and is_unseen and handled.commit is None and not (handled.awaited or handled.is_called):
-                    handled.commit, handled.is_new = _NO_COMMIT, True
-            handled.head = max(handled.head, run.first_seq + len(run.bodies) - 1)
-            if not are_old:
-                self._keep(handled, run, headers_of(item))
+            self._give(handled, run, headers_of(item), arrival)
         for handled in touched:
             self._advance(handled)
+        return is_whole
+
+    def _give(self, handled: HandledSession, run: Run, headers: Sequence[bytes], arrival: Arrival) -> None:
+        if handled.begins_after is None or run.first_seq <= handled.begins_after:
+            handled.begins_after = run.first_seq - 1
+            if (
+                run.first_seq == 1
+                and arrival.is_unseen
+                and handled.commit is None
+                and not (handled.awaited or handled.is_called)
+            ):
+                handled.commit, handled.is_new = _NO_COMMIT, True
+        handled.head = max(handled.head, run.first_seq + len(run.bodies) - 1)
+        if not arrival.is_old:
+            self._keep(handled, run, headers)
+
+    def begin_queued(self) -> None:
+        """See `Sessions`."""
+        backlog = self.backlog
+        for _ in range(TURNS_AT_ONCE_MAX):
+            if (party := self.progress.next_party) is None:
+                return
+            self.progress.has_changed = True
+            if (session := backlog.pop(party)) in backlog.queued:
+                backlog.begin(handled := self._wake(session, self._handler_for(session)), party)
+                self._advance(handled)
+            else:
+                backlog.release(party)
 
     def fire_alarm(self, due_us: int, session: str, begins_after: int | None = None) -> None:
         """See `Sessions`."""
@@ -215,28 +256,40 @@ class Dispatcher:
         if due_us == AT_ONCE and session in self.busy:
             self.busy[session].delay_ms = self._limits.operator_ms
             self.busy[session].must_check = True
-        handled = self.busy.get(session) or self._wake(session)
-        if handled is not None:
+        if (handler := self._handler_for(session)) is not None:
+            handled = self.busy.get(session) or self._wake(session, handler)
             handled.is_stale, handled.fired_us = True, max(handled.fired_us, due_us)
             handled.begins_after = min((seq for seq in (begins_after, handled.begins_after) if seq is not None), default=None)
             self._advance(handled)
 
     # ------------------------------------------------------------------ sessions in memory
 
-    def _wake(self, session: str) -> HandledSession | None:
-        """Mark the session busy and return its `HandledSession`, or None if it has no handler."""
+    def _handler_for(self, session: str) -> Any:
+        """Return the session's handler, or None if it has none."""
+        if (handled := self._idle.get(session)) is not None:
+            return handled.handler
+        return None if session.startswith(HIDDEN) else self._handler_of(session)
+
+    def _wake(self, session: str, handler: Any) -> HandledSession:
+        """Mark the session busy, and give it its queued runs."""
         handled = self._idle.pop(session, None)
         if handled is not None:
             self._idle_bytes -= handled.commit_bytes
-        elif session.startswith(HIDDEN) or (handler := self._handler_of(session)) is None:
-            return None
         else:
             handled = HandledSession(session, self._names.commits(session), self._names.sender(session), handler)
         self.busy[session] = handled
+        if session in self.backlog.queued:
+            for queued in self.backlog.take(session):
+                self._give(handled, *queued)
         return handled
+
+    def _end_turn(self, handled: HandledSession) -> None:
+        if handled.party is not None:
+            self.backlog.finish(handled)
 
     def _make_idle(self, handled: HandledSession) -> None:
         del self.busy[handled.session]
+        self._end_turn(handled)
         self.progress.has_changed = True
         if self.is_owner and not handled.is_new:
             handled.waiting = []
@@ -271,6 +324,7 @@ class Dispatcher:
         while not handled.awaited:
             commit = handled.commit
             if handled.delay_ms and (handled.refused or not (handled.unsent or handled.results or handled.is_called)):
+                self._end_turn(handled)
                 self._await(handled, DelayEffect(handled, handled.delay_ms))
             elif handled.unsent:
                 self._send(handled)
@@ -313,7 +367,7 @@ class Dispatcher:
         if is_claimed and handled.number not in (handled.dead_claim, handled.expired_claim):
             self._await(handled, CheckCommitEffect(handled, claim))
             return True
-        runs = _after(handled, commit.cursor) if handled.head > commit.cursor else []
+        runs = runs_after(handled, commit.cursor) if handled.head > commit.cursor else []
         if not runs and handled.head > commit.cursor:
             self._read_after(handled, commit.cursor)
             return True
@@ -365,6 +419,9 @@ class Dispatcher:
             if effect.deaths >= DEATHS_MAX:
                 self._give_up_after_deaths(effect)
                 return
+        if handled.has_had_call:
+            self._end_turn(handled)
+        handled.has_had_call = True
         handled.is_called, handled.called_us = True, self.now_us
         if commit.call_seqs or handled.call_seqs:
             self._note_call_seqs(handled, commit)
@@ -374,6 +431,7 @@ class Dispatcher:
         handled.call_seqs = commit.call_seqs
         if commit.call_seqs and handled.is_called:
             self.awaiting.add(handled)
+            self._end_turn(handled)
 
     def loaded(self, handled: HandledSession, number: int, body: bytes | None, head: int) -> None:
         """Handle a loaded commit.
@@ -560,7 +618,7 @@ class Dispatcher:
         """Retry, park or dead-letter the failed event (rule 6). `commit` has the results of the call's earlier events."""
         failure, before = result.failure, last.parked if commit.cursor == last.cursor else None
         assert failure is not None
-        policy = _policy_of(handled, commit, failure)
+        policy = policy_of(handled, commit, failure)
         if result.is_outdated and policy.attempts is not None:  # A deploy needs more time than the policy may allow.
             policy = replace(DEFAULT_RETRY, dead_letter=policy.dead_letter)
         if before is not None:
@@ -598,16 +656,16 @@ class Dispatcher:
         error: BaseException | None = None,
     ) -> None:
         """Answer the event's caller, and dead-letter the event. If neither is possible, park the session."""
-        target = _policy_of(handled, commit, failure).dead_letter
+        target = policy_of(handled, commit, failure).dead_letter
         commit = commit._replace(parked=failure)
         handled.tries = 0
         runner, has_target = handled.handler.runner, target not in (None, handled.session)
-        answer = runner and runner.answer_failure(*_failed_event(handled, commit, failure), error, failure.reason)
+        answer = runner and runner.answer_failure(*failed_event(handled, commit, failure), error, failure.reason)
         if answer is None and not has_target:
             self._commit(handled, commit, sends)
             return
-        seq, sender_id, body = _failed_event(handled, commit, failure)
-        headers = _failed_headers(handled, commit, failure)
+        seq, sender_id, body = failed_event(handled, commit, failure)
+        headers = failed_headers(handled, commit, failure)
         commit = commit.skipped()._replace(alarm_us=commit.alarm_us, sends=())
         if answer is not None:
             assert handled.commit is not None
@@ -630,6 +688,10 @@ class Dispatcher:
 
     # ------------------------------------------------------------------ commits and sends
 
+    def call_detached(self, handled: HandledSession) -> None:
+        """Note that the session's call runs in a task, where it may wait for a long time."""
+        self.backlog.starting.discard(handled)
+
     def call_reported(self, handled: HandledSession, result: CallResult | None) -> None:
         """Handle the result of a call that has finished or must commit a step.
 
@@ -639,6 +701,8 @@ class Dispatcher:
         handled.is_called = result is not None and result.waiter is not None
         if handled.call_seqs and not handled.is_called:
             self.awaiting.discard(handled)
+        if handled.party is not None and not handled.is_called:
+            self.backlog.starting.add(handled)
         if result is not None:
             handled.results.append(result)
         self._advance(handled)
@@ -796,48 +860,6 @@ class Dispatcher:
         self._responded(handled)
 
 
-def _failed_event(handled: HandledSession, commit: HandlerCommit, failure: Parked) -> tuple[int, str, bytes]:
-    """Return the seq, the sender id and the body of the failed event, which is the next one after `commit`."""
-    if failure.timer:
-        return 0, sender_id_of(handled.sender, SHARED_ID), commit.timer_body(failure.timer)
-    run = _after(handled, commit.cursor)[0]
-    return failure.seq, run.sender_id, run.bodies[failure.seq - run.first_seq]
-
-
-def _failed_headers(handled: HandledSession, commit: HandlerCommit, failure: Parked) -> dict[str, str]:
-    if failure.timer:
-        return {}
-    run = _after(handled, commit.cursor)[0]
-    return unpack_headers(run.headers[failure.seq - run.first_seq]) if run.headers else {}
-
-
-def _policy_of(handled: HandledSession, commit: HandlerCommit, failure: Parked) -> RetryPolicy:
-    policy: RetryPolicy = handled.handler.retry
-    if (runner := handled.handler.runner) is not None:
-        _, sender_id, body = _failed_event(handled, commit, failure)
-        policy = runner.retry_of(sender_id, body)
-    return policy
-
-
 def _deaths(handled: HandledSession, commit: HandlerCommit) -> int:
     """Return how many workers have died since the session last made progress. `commit` must be `handled.commit`."""
     return 0 if commit.claim is None else commit.claim.deaths + (handled.dead_claim == handled.number)
-
-
-def runs_up_to(runs: Sequence[PendingRun], seq: int) -> list[PendingRun]:
-    return [run._replace(bodies=run.bodies[: seq + 1 - run.first_seq]) for run in runs if run.first_seq <= seq]
-
-
-def _after(handled: HandledSession, cursor: int) -> list[PendingRun]:
-    """Drop the buffered message runs up to seq `cursor`.
-
-    Return the remaining runs, or [] if they do not continue at `cursor` + 1.
-    """
-    waiting, done = handled.waiting, 0
-    for run in waiting:
-        if run.first_seq + len(run.bodies) > cursor + 1:
-            break
-        done += 1
-        handled.waiting_bytes -= run.size_bytes
-    del waiting[:done]
-    return waiting[:] if waiting and waiting[0].first_seq <= cursor + 1 else []

@@ -80,6 +80,10 @@ class HandledSession:
         self.waiting: list[PendingRun] = []  # Messages to be handled, as consecutive runs without gaps.
         self.waiting_bytes = 0
         self.awaited = 0  # Number of outstanding responses; the session is blocked until it is 0.
+        self.party: Any = None  # The `Party` that had the turn, while the session is active (``backlog``).
+        self.is_prompt = False  # True if the session's work goes before that of others.
+        self.has_had_call = False  # True if the handler was called since the session's turn began.
+        self.suspends = False  # True if the last call with several messages let the event loop run.
         self.is_called = False
         self.results: list[CallResult] = []
         self.unsent: Sequence[Send] = ()
@@ -210,6 +214,13 @@ class LoadAlarmsEffect(NamedTuple):
     last: int
 
 
+class ReadFramesEffect(NamedTuple):
+    """Read the feed's runs of frames `above` + 1 to `upto` from a store, or a prefix. Respond with `Dispatcher.frames_read`."""
+
+    above: int
+    upto: int
+
+
 Effect = (
     LoadCommitEffect
     | ReadMessagesEffect
@@ -224,4 +235,5 @@ Effect = (
     | TrimSessionEffect
     | LoadCheckpointEffect
     | LoadAlarmsEffect
+    | ReadFramesEffect
 )

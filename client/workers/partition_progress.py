@@ -8,14 +8,18 @@ This continues the rules of the ``dispatcher``:
 
 *Checkpoints*
 12. A checkpoint lists all *busy* sessions, which are those with unfinished work. A worker that resumes from it acts as if an
-    alarm had fired for each of them.
+    alarm had fired for each of them. The checkpoint's frame precedes the backlog's runs and the gap.
 13. Checkpoints are numbered like commits. After a conflict the dispatcher resumes from the newest checkpoint.
 14. A span's alarms are trimmed once a checkpoint records that they have fired. This includes alarms that arrive after their
-    span has ended.
+    span has ended. The checkpoint's frame must have passed them.
 15. If the group has a new pattern, the log is scanned again from the group's starting frame.
 16. While more sessions are busy than a checkpoint can list, no checkpoint is written and no alarm fires. The dispatcher still
     consumes the feed, because each commit can then cover more messages. It pauses the feed once the checkpoint is overdue.
     Sessions that await actors do not count towards that pause, because their calls may still be in the feed.
+
+*The gap* is the range of frames with runs that the feed no longer had, or that the backlog has refused. It is read from a
+store, in order, while the feed goes on. Only a group that skips old messages pauses its feed instead, because each of its
+sessions starts at the first message that the worker sees.
 """
 
 from __future__ import annotations
@@ -35,11 +39,13 @@ from trilogue.client.durable.commits import (
     pack,
     unpack,
 )
+from trilogue.client.workers.backlog import Backlog, Party
 from trilogue.client.workers.effects import (
     Effect,
     HandledSession,
     LoadAlarmsEffect,
     LoadCheckpointEffect,
+    ReadFramesEffect,
     TrimSessionEffect,
     WriteRunEffect,
     named_run,
@@ -47,6 +53,9 @@ from trilogue.client.workers.effects import (
 
 NEVER: Final = 1 << 62
 AWAITING_SESSIONS_MAX: Final = 50_000
+# One read of the gap aims at this many runs, so that decoding it does not delay other work.
+GAP_READ_RUNS: Final = 512
+GAP_READ_FRAMES_MAX: Final = 256
 
 
 class Sessions(Protocol):
@@ -57,6 +66,10 @@ class Sessions(Protocol):
     effects: list[Effect]
     busy: dict[str, HandledSession]
     awaiting: set[HandledSession]
+    backlog: Backlog
+
+    def begin_queued(self) -> None:
+        """Begin some of the backlog's sessions, if it is their turn."""
 
     def fire_alarm(self, due_us: int, session: str, begins_after: int | None = None) -> None:
         """Make the session reload its commit, and do whatever work is due."""
@@ -91,19 +104,59 @@ class PartitionProgress:
         # The load of wake-ups that is in flight. Responses to any other are ignored.
         self._loading: LoadAlarmsEffect | None = None
         self._passed: list[TrimSessionEffect] = []
+        self._held: list[TrimSessionEffect] = []  # Trims that wait for a checkpoint of frame `_held_frame`.
+        self._held_frame = 0
+        # the gap
+        self._gap: range = range(0)  # The frames after `start`, up to `stop`.
+        self._reading: ReadFramesEffect | None = None  # The read that is in flight. Responses to any other are ignored.
+        self._frames_at_once = 1
 
     @property
     def feed_after(self) -> int | None:
         """The frame after which to fetch new messages, or None to pause fetching."""
+        if self.begin and (self._gap or self._sessions.backlog.is_full):
+            return None
+        return self.frame if self.working <= self.working_max else None
+
+    @property
+    def may_read_ahead(self) -> bool:
+        """Whether the feed goes on while there is a gap."""
+        return not self.begin
+
+    @property
+    def working(self) -> int:
+        """The number of busy sessions that count towards the pause of rule 16."""
+        return len(self._sessions.busy) - min(len(self._sessions.awaiting), AWAITING_SESSIONS_MAX)
+
+    @property
+    def working_max(self) -> int:
+        """While `working` exceeds this, the feed pauses and no session begins."""
         limits = self._limits
         is_overdue = abs(self._sessions.now_us - self._checkpoint_us) >= 1000 * limits.checkpoint_overdue_ms
-        busy_max = limits.checkpoint_sessions_max if is_overdue else limits.busy_sessions_max
-        awaiting = min(len(self._sessions.awaiting), AWAITING_SESSIONS_MAX)
-        return self.frame if len(self._sessions.busy) - awaiting <= busy_max else None
+        return limits.checkpoint_sessions_max if is_overdue else limits.busy_sessions_max
+
+    @property
+    def next_party(self) -> Party | None:
+        """The party whose next queued session may begin now."""
+        party = self._sessions.backlog.next_party(working := self.working)
+        return party if party is not None and working <= self.working_max else None
+
+    @property
+    def seen_frame(self) -> int | None:
+        """The frame up to which all runs have been received."""
+        return self._gap.start if self._gap else self.frame
 
     def has_seen(self, frame: int) -> bool:
-        """Return whether the feed has been consumed up to `frame`, and no timer wake-ups are still being loaded."""
-        return self.frame is not None and self.frame >= frame and self._loading is None
+        """Return whether all runs up to `frame` have been received, and no timer wake-ups are still being loaded."""
+        return (seen := self.seen_frame) is not None and seen >= frame and self._loading is None
+
+    def has_begun(self, frame: int) -> bool:
+        """Like `has_seen`, but none of these runs may still wait in the backlog."""
+        return self.has_seen(frame) and self._begun_frame >= frame
+
+    @property
+    def _begun_frame(self) -> int:
+        return min(frame for frame in (self.seen_frame, self._sessions.backlog.oldest_frame) if frame is not None)
 
     @property
     def has_room(self) -> bool:
@@ -111,10 +164,15 @@ class PartitionProgress:
         return self.frame is not None and len(self._sessions.busy) <= self._limits.checkpoint_sessions_max
 
     def tick(self) -> None:
-        """Fire the timer wake-ups that are due, load the next ten minutes of wake-ups, and write a checkpoint if one is due."""
+        """Do what is due: fire alarms, begin queued sessions, read the gap, load the next span, and write a checkpoint."""
         alarms, span = self._alarms, self._sessions.now_us // SPAN_US
         while self.has_room and alarms and alarms[0].due_us <= self._sessions.now_us:
             self._sessions.fire_alarm(*heappop(alarms))
+        if self._sessions.backlog.is_waiting:
+            self._sessions.begin_queued()
+        if self._gap and self._reading is None and self._sessions.backlog.wants_old_runs:
+            self._reading = ReadFramesEffect(self._gap.start, min(self._gap.stop, self._gap.start + self._frames_at_once))
+            self._sessions.effects.append(self._reading)
         if not self.has_room or self._loading is not None:
             return
         if span != self._span:  # This is also true if the clock was set back.
@@ -125,9 +183,27 @@ class PartitionProgress:
     @property
     def due_us(self) -> int:
         """The time at which `tick` must be called if no other event occurs."""
+        if self._sessions.backlog.is_waiting and self.next_party is not None:
+            return 0
         if not self.has_room or self._loading is not None:
             return NEVER
         return min(self._alarms[0].due_us if self._alarms else NEVER, (self._span + 1) * SPAN_US, self._checkpoint_due_us)
+
+    # ------------------------------------------------------------------ the gap
+
+    def missed(self, above: int, upto: int) -> None:
+        """Extend the gap by the frames `above` + 1 to `upto`."""
+        self._gap = range(self._gap.start if self._gap else above, upto)
+
+    def caught_up(self, effect: ReadFramesEffect, upto: int, runs: int) -> bool:
+        """Note that `effect` has read `runs` runs, up to frame `upto`. Return False if they must be ignored."""
+        if effect is not self._reading:
+            return False
+        self._reading, self.has_changed = None, True
+        self._gap = range(upto, self._gap.stop)
+        fitting = (upto - effect.above) * GAP_READ_RUNS // (runs + 1)
+        self._frames_at_once = max(1, min(fitting, 2 * self._frames_at_once, GAP_READ_FRAMES_MAX))
+        return True
 
     # ------------------------------------------------------------------ checkpoints
 
@@ -151,7 +227,9 @@ class PartitionProgress:
         self._loading = None
         self._checkpointing = None
         self._alarms = []
-        self._passed = []
+        self._passed, self._held = [], []
+        self._gap, self._reading = range(0), None
+        self._sessions.backlog.clear()
         self._span_name = ""
         self._span_head = 0
         if self._sessions.is_owner:
@@ -167,11 +245,15 @@ class PartitionProgress:
     def _write_checkpoint(self) -> None:
         assert self.frame is not None
         busy = {session: handled.begins_after for session, handled in self._sessions.busy.items()}
-        body = pack(Checkpoint(self.frame, self._span, busy, self._patterns, self.begin))
-        self._checkpointing = WriteRunEffect(self._names.checkpoints, WRITER, self._checkpoints + 1, [body], None, self._passed)
+        frame, trims = self._begun_frame, list[TrimSessionEffect]()
+        if not self._held:
+            self._held, self._held_frame, self._passed = self._passed, self.frame, []
+        if frame >= self._held_frame:
+            trims, self._held = self._held, []
+        body = pack(Checkpoint(frame, self._span, busy, self._patterns, self.begin))
+        self._checkpointing = WriteRunEffect(self._names.checkpoints, WRITER, self._checkpoints + 1, [body], None, trims)
         self.has_changed = False
         self._checkpoint_us = self._sessions.now_us
-        self._passed = []
         self._sessions.effects.append(self._checkpointing)
 
     def checkpoint_written(self, write: WriteRunEffect, is_stored: bool) -> None:
@@ -201,7 +283,7 @@ class PartitionProgress:
 
     def _load_alarms(self, first: int, last: int) -> None:
         if first <= self._span:  # The clock was set back, so wake-ups in earlier intervals may not have fired.
-            self._passed = []
+            self._passed, self._held = [], []
         self._loading = LoadAlarmsEffect(first, min(last, first + self._limits.subscribe_sessions_max - 1))
         self._sessions.effects.append(self._loading)
 

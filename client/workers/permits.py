@@ -1,7 +1,8 @@
 """A worker's side of the caps on concurrent calls. ``protocol.delivery.permits`` describes the table that grants the permits.
 
-1. Each call of an async method waits for its own permit, in order of arrival. The permit is returned when the call ends,
-   and while the call only waits for other actors.
+1. Each call of an async method waits for its own permit, in order of arrival. The calls of prompt sessions (``backlog``)
+   have a queue of their own, which gets every second permit. The permit is returned when the call ends, and while the call only
+   waits for other actors.
 2. A non-async method needs no permit. It waits only if an earlier call of the same actor is waiting for a permit.
 3. A running call continues even if the worker loses its connection to the table. After reconnecting, the worker reports that it
    holds the permit.
@@ -26,8 +27,8 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.connection.links import PartitionLink
 from trilogue.client.handlers.group import Group, Handler
-from trilogue.client.workers.dispatcher import runs_up_to
 from trilogue.client.workers.effects import CallHandlerEffect
+from trilogue.client.workers.pending_events import runs_up_to
 
 PLAIN_EVENTS_MAX: Final = 256  # The most non-async method calls in one handler call, if the class has a concurrency cap.
 
@@ -38,7 +39,18 @@ class _CappedClass:
     cap: int
     held: int = 0
     received: int = 0  # Permits granted on the current connection.
-    waiting: OrderedDict[asyncio.Future[None], None] = field(default_factory=OrderedDict)
+    # Indexed by `is_prompt`.
+    queues: list[OrderedDict[asyncio.Future[None], None]] = field(default_factory=lambda: [OrderedDict(), OrderedDict()])
+    was_prompt: bool = False  # Which queue got the last permit.
+
+    @property
+    def waiting(self) -> int:
+        return sum(map(len, self.queues))
+
+    def pop_waiter(self) -> asyncio.Future[None]:
+        if self.queues[not self.was_prompt]:
+            self.was_prompt = not self.was_prompt
+        return self.queues[self.was_prompt].popitem(last=False)[0]
 
 
 class Permit(NamedTuple):
@@ -81,12 +93,12 @@ class Permits:
             link.on_granted = self._granted
             tasks.spawn(self._keep_declaring(), "trilogue-permits")
 
-    def for_body(self, handler: Handler, body: bytes) -> Permit | None:
+    def for_body(self, handler: Handler, body: bytes, *, is_prompt: bool = True) -> Permit | None:
         """Return the permit that the call with this body needs, if any."""
         capped = self._by_pattern.get(handler.pattern)
         if capped is None or handler.runner is None or not handler.runner.may_wait(body):
             return None
-        return Permit(partial(self._acquire, capped), partial(self._release, capped))
+        return Permit(partial(self._acquire, capped, is_prompt=is_prompt), partial(self._release, capped))
 
     def for_effect(self, effect: CallHandlerEffect) -> tuple[CallHandlerEffect, Permit | None]:
         """Return the handler call to run, and the permit that it needs.
@@ -97,10 +109,10 @@ class Permits:
         if (runner := handler.runner) is None or runner.concurrency is None:
             return effect, None
         if effect.timer:
-            return effect, self.for_body(handler, effect.timer_body)
+            return effect, self.for_body(handler, effect.timer_body, is_prompt=effect.handled.is_prompt)
         done = cursor + 1 - effect.runs[0].first_seq
         bodies = islice(chain.from_iterable(run.bodies for run in effect.runs), done, done + PLAIN_EVENTS_MAX)
-        permit = self.for_body(handler, next(bodies))
+        permit = self.for_body(handler, next(bodies), is_prompt=effect.handled.is_prompt)
         if permit is not None:
             return effect, permit
         plain = 1 + sum(1 for _ in takewhile(lambda body: not runner.may_wait(body), bodies))
@@ -122,18 +134,18 @@ class Permits:
             for one in changed:
                 one.received = 0
         for one in changed:
-            declaration = Declaration(one.name, self._token, one.cap, one.held, len(one.waiting), one.received)
+            declaration = Declaration(one.name, self._token, one.cap, one.held, one.waiting, one.received)
             connection.send([MessageType.PERMITS, *declaration])
 
-    async def _acquire(self, capped: _CappedClass) -> None:
+    async def _acquire(self, capped: _CappedClass, *, is_prompt: bool) -> None:
         granted: asyncio.Future[None] = self._loop.create_future()
-        capped.waiting[granted] = None
+        capped.queues[is_prompt][granted] = None
         self._is_wanted.set()
         self._note_change(capped)
         try:
             await granted
         except BaseException:
-            capped.waiting.pop(granted, None)
+            capped.queues[is_prompt].pop(granted, None)
             capped.held -= granted.done() and not granted.cancelled()
             self._note_change(capped)
             raise
@@ -146,7 +158,7 @@ class Permits:
         capped = self._by_name[name]
         capped.received += permits
         while permits and capped.waiting:
-            if not (waiter := capped.waiting.popitem(last=False)[0]).done():
+            if not (waiter := capped.pop_waiter()).done():
                 waiter.set_result(None)
                 capped.held, permits = capped.held + 1, permits - 1
         if permits:  # The calls that requested the remaining permits were cancelled.

@@ -32,7 +32,7 @@ async def recover(
     counted.set()
     dispatcher.owns_since(backlog_upto)
     await asyncio.sleep(POLL_S)
-    while not dispatcher.progress.has_seen(backlog_upto):  # noqa: ASYNC110  # polling avoids a check for each message
+    while not dispatcher.progress.has_begun(backlog_upto):  # noqa: ASYNC110  # polling avoids a check for each message
         await asyncio.sleep(POLL_S)
     backlog = [(handled, handled.head) for handled in dispatcher.busy.values()]
     while backlog := [(handled, head) for handled, head in backlog if _may_kill_unnoticed(dispatcher, handled, head)]:  # noqa: ASYNC110

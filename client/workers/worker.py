@@ -2,7 +2,9 @@
 Rules:
 
 1. Handlers run in the worker's event loop: plain functions inline, async functions as tasks.
-2. Reads are retried until the system responds. Reads of the same kind are batched across sessions.
+   The calls of prompt sessions (``backlog``) run at once. Other calls wait for their partition's turn (``turns``).
+2. Reads are retried until the system responds. Reads of the same kind are batched across sessions. Prompt sessions have
+   batches of their own.
 3. A stopping worker starts no new call. It waits up to `worker_end_ms` for running calls and their commits and sends. It then
    abandons calls that are still running. Its partitions move to other workers immediately. Only the sessions that it has
    claimed must wait for it.
@@ -22,6 +24,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextvars import copy_context
+from dataclasses import replace
 from functools import partial
 from itertools import chain
 from operator import itemgetter
@@ -33,7 +36,6 @@ from trilogue.actors.protocol.delivery.permits import HOST_PARTITION
 from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.records import Run, unpack_items
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.conditional_writes import Written
@@ -67,6 +69,7 @@ from trilogue.client.workers.effects import (
     LoadAlarmsEffect,
     LoadCheckpointEffect,
     LoadCommitEffect,
+    ReadFramesEffect,
     ReadMessagesEffect,
     ResumeCallEffect,
     TrimSessionEffect,
@@ -80,6 +83,8 @@ from trilogue.client.workers.partition_progress import NEVER
 from trilogue.client.workers.permits import Permits
 from trilogue.client.workers.read_only_calls import ReadOnlyServer
 from trilogue.client.workers.recovery import recover
+from trilogue.client.workers.sends import Sends
+from trilogue.client.workers.turns import Turns
 
 logger = logging.getLogger("trilogue.client.handlers.worker")  # Programs configure the handlers' loggers by name.
 T = TypeVar("T")
@@ -96,6 +101,7 @@ class HandlerWorker:
     permits: Permits
     outcomes: CallOutcomes
     resources: Resources
+    turns: Turns
 
     def __init__(self, group: Group, client: Client, slot: WorkerSlot) -> None:
         self.group = group
@@ -163,6 +169,7 @@ class HandlerWorker:
         names = [GroupSessionNames(group.name, number, count) for number in range(count)]
         links = parts.links
         self.permits = Permits(group, links.link(HOST_PARTITION), self.token, links.limits, self.tasks, self.notices.warn)
+        self.turns = Turns(links.limits.worker_turn_ms / 1000)
         self.outcomes = self._new_outcomes(parts)
         partitions = [self._new_partition(one) for one in names]
         TaskWatcher.install(asyncio.get_running_loop())
@@ -232,6 +239,7 @@ class _PartitionWorker:
         self._tasks = worker.tasks
         self._access = PartitionAccess(parts_of(worker.client), names.partition)
         self.limits = limits = self._access.limits
+        self._brief_limits = replace(limits, call_ms=min(limits.call_ms, limits.worker_turn_ms))
         group = worker.group
         self._dispatcher = self._dispatcher_class(
             names, group.patterns, group.handler_of, limits, worker.slot.worker, worker.token
@@ -242,16 +250,22 @@ class _PartitionWorker:
         self._context.run(spawned.set, self._plain_call_spawned)
         self._plain_handled: HandledSession | None = None  # The session whose non-async handler is running.
         self._effects: deque[Effect] = deque()
+        self._later_calls: deque[CallHandlerEffect] = deque()  # Of sessions that are not prompt.
+        self._sends = Sends(self._access.writes, names.partitions, self._written)
+        self._turns = worker.turns
+        self._has_turn = False
         self._is_scheduled = self._has_ended = False
-        self._progress = asyncio.Event()  # Set whenever all effects have been executed.
+        self._is_in_loop = False  # True while the loop has a callback that will execute the effects.
+        self._progress = asyncio.Event()  # Set whenever effects have been executed.
         self._timer = Timer(self._schedule)
         self._calls = RunningCalls(self, self._tasks, worker.isolation)
         self._owning: asyncio.Task[None] | None = None  # A task that runs while this worker owns the partition.
         self._counted = asyncio.Event()  # Set once `recover` has incremented the partition's takeover counter.
         self._checks = _Batcher(self._tasks, self._check, limits.records_sessions_max)
         self._threads = asyncio.Semaphore(limits.step_threads_max)
-        self._loads = _Batcher(self._tasks, self._load, limits.records_sessions_max)
-        self._reads = _Batcher(self._tasks, self._read, limits.records_sessions_max)
+        # These two are indexed by `HandledSession.is_prompt`.
+        self._loads = [_Batcher(self._tasks, self._load, limits.records_sessions_max) for _ in (False, True)]
+        self._reads = [_Batcher(self._tasks, self._read, limits.records_sessions_max) for _ in (False, True)]
         self._trims = _Batcher(self._tasks, self._trim, limits.trims_at_once_max)
         read_only = ReadOnlyServer(
             group, names, self._access, self._tasks, self._dispatcher.cached_state, worker.permits, worker.resources
@@ -273,6 +287,7 @@ class _PartitionWorker:
         """Stop executing effects."""
         self._has_ended = True
         self._timer.stop()
+        self._sends.clear()
         self._calls.close()
 
     async def _until(self, condition: Callable[[], bool], ms: int) -> None:
@@ -298,8 +313,7 @@ class _PartitionWorker:
             if above is None or ownership == FeedOwnership.OFF:
                 continue
             if pages is None:
-                upto, runs = await retry_forever(partial(self._access.frames, above, upto))
-                self._now().consume_feed(above, upto, runs, are_old=True)
+                self._now().consume_feed(above, upto, None)
             else:
                 dispatcher.consume_feed(above, upto, chain.from_iterable(map(unpack_items, pages)))
                 self._context.run(self._run_effects)
@@ -350,47 +364,98 @@ class _PartitionWorker:
     def _schedule(self) -> None:
         self._dispatcher.now_us = self.now_us()
         self._is_scheduled = True
-        self._loop.call_soon(self._run_effects, context=self._context)
+        if not self._is_in_loop:
+            self._is_in_loop = True
+            self._loop.call_soon(self._run_scheduled, context=self._context)
+
+    def _run_scheduled(self) -> None:
+        self._is_in_loop = False
+        self._run_effects()
+
+    def _take_turn(self) -> None:
+        self._dispatcher.now_us = self.now_us()
+        self._is_scheduled = self._has_turn = True
+        self._context.run(self._run_effects)
+        self._has_turn = False
+        self._access.writes.send(self._names.partition)
 
     def _run_effects(self) -> None:
         if not self._is_scheduled or self._has_ended:
             return
         dispatcher = self._dispatcher
-        effects = self._effects
-        clock = self._loop.time
         self._is_scheduled = False
-        end_s = clock() + self.limits.worker_turn_ms / 1000
         try:
             dispatcher.progress.tick()
-            while effects or dispatcher.effects:
-                if len(dispatcher.effects) > 1:
-                    effects.extendleft(reversed(dispatcher.effects))
-                    dispatcher.effects.clear()
-                # Effects caused by the previous effect run first.
-                self._do(dispatcher.effects.pop() if dispatcher.effects else effects.popleft())
-                if clock() > end_s:
-                    self._schedule()
-                    return
+            self._do_new_effects()
+            if self._has_turn:
+                self._do_later_calls()
         except Exception as error:
             self._worker.stop(error)
+            return
         self._progress.set()
-        if (due_us := dispatcher.progress.due_us) != NEVER:
+        due_us = dispatcher.progress.due_us
+        if self._later_calls or not due_us:
+            self._turns.request(self._take_turn)
+        if self._effects:
+            self._schedule()
+        elif 0 < due_us < NEVER:
             self._timer.after(max(0, due_us - dispatcher.now_us) / 1e6 + 0.001)
+
+    def _do_new_effects(self) -> None:
+        """Execute effects for `worker_turn_ms` at most, and queue the calls that must wait for a turn."""
+        effects, clock = self._effects, self._loop.time
+        end_s = clock() + self.limits.worker_turn_ms / 1000
+        effects.extend(self._dispatcher.effects)
+        self._dispatcher.effects.clear()
+        while effects:
+            effect = effects.popleft()
+            if type(effect) is CallHandlerEffect and not effect.handled.is_prompt:
+                self._later_calls.append(effect)
+            else:
+                self._do_with_consequences(effect)
+                if clock() > end_s:
+                    return
+
+    def _do_later_calls(self) -> None:
+        while self._later_calls:
+            effect = self._later_calls.popleft()
+            if self._dispatcher.is_owner:
+                self._do_with_consequences(effect)
+            else:
+                self._now().call_reported(effect.handled, None)
+            if self._turns.is_over:
+                return
+
+    def _do_with_consequences(self, effect: Effect) -> None:
+        """Execute an effect, and then the effects that it causes, so that a call's commit leaves in the same turn."""
+        new = self._dispatcher.effects
+        self._do(effect)
+        while new:
+            effect = new.pop(0)
+            if type(effect) is CallHandlerEffect:
+                self._later_calls.append(effect)
+            else:
+                self._do(effect)
 
     def _do(self, effect: Effect) -> None:
         if isinstance(effect, WriteRunEffect):
             session, sender_id, first_n, bodies, _, _, _ = effect
-            partition = self._names.partition if sender_id == WRITER else partition_of(session, self._names.partitions)
-            self._access.writes.post(partition, session, sender_id, first_n, bodies, partial(self._written, effect))
+            if sender_id == WRITER:
+                notify = partial(self._written, effect)
+                self._access.writes.post(self._names.partition, session, sender_id, first_n, bodies, notify)
+            else:
+                self._sends.post(effect)
         elif isinstance(effect, CallHandlerEffect):
             if (effect.handled.handler.is_async and may_wait(effect)) or effect.claiming is Claiming.FIRST:
+                self._turns.task_started()
+                self._dispatcher.call_detached(effect.handled)
                 self._calls.start(*self._worker.permits.for_effect(effect))
             else:
                 self._call_at_once(effect)
         elif isinstance(effect, LoadCommitEffect):
-            self._loads.add(effect.handled.session, effect)
+            self._loads[effect.handled.is_prompt].add(effect.handled.session, effect)
         elif isinstance(effect, ReadMessagesEffect):
-            self._reads.add(effect.handled.session, effect)
+            self._reads[effect.handled.is_prompt].add(effect.handled.session, effect)
         elif isinstance(effect, TrimSessionEffect):
             self._trims.add(effect.session, effect)
         elif isinstance(effect, ResumeCallEffect):
@@ -413,7 +478,9 @@ class _PartitionWorker:
         except Exception as error:
             self._worker.stop(error)
 
-    async def _do_async(self, effect: DelayEffect | DeletePastEffect | LoadCheckpointEffect | LoadAlarmsEffect) -> None:
+    async def _do_async(
+        self, effect: DelayEffect | DeletePastEffect | LoadCheckpointEffect | LoadAlarmsEffect | ReadFramesEffect
+    ) -> None:
         if isinstance(effect, DelayEffect):
             await asyncio.sleep(effect.ms / 1000)
             self._now().delay_ended(effect.handled)
@@ -423,6 +490,9 @@ class _PartitionWorker:
                 partial(delete_past, parts_of(self._worker.client), self._names, handled.session, cursor, number)
             )
             self._now().past_deleted(handled)
+        elif isinstance(effect, ReadFramesEffect):
+            upto, runs = await retry_forever(partial(self._access.frames, *effect))
+            self._now().frames_read(effect, upto, runs)
         elif isinstance(effect, LoadCheckpointEffect):
             [newest] = await retry_forever(partial(self._access.newest, [effect.session]))
             self._now().progress.checkpoint_loaded(effect, *newest)
@@ -483,6 +553,13 @@ class _PartitionWorker:
     def is_owner(self) -> bool:
         return self._dispatcher.is_owner
 
+    def new_call(self, effect: CallHandlerEffect) -> HandlerCall:
+        call = HandlerCall(effect, self)
+        # A call that blocks the loop gets only the time of one turn, unless its session has the worker to itself.
+        if self._turns.is_shared(call.session) and not effect.handled.suspends:
+            call.limits = self._brief_limits
+        return call
+
     def report(self, handled: HandledSession, result: CallResult | None) -> None:
         self._report(self._now(), handled, result)
 
@@ -497,7 +574,7 @@ class _PartitionWorker:
         """Run a non-async handler inline, because creating a task would cost as much as all other work for the commit."""
         began_s, self._plain_handled = self._loop.time(), effect.handled
         try:
-            HandlerCall(effect, self).run().send(None)
+            self.new_call(effect).run().send(None)
         except StopIteration as end:
             self._plain_handled = None
             self._report(self._dispatcher, effect.handled, end.value)

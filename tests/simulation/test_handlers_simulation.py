@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from handled.bugs import BUGS, first_anomaly
+from handled.bugs import BACKLOG_BUGS, BUGS, first_anomaly
 from handled.seeded_run import FAULTS, play
 from soak import play_handlers_chunk
+
+from trilogue.client.workers.backlog import Backlog
 
 EFFECTS = [
 "ReadMessagesEffect", "DelayEffect", "TrimSessionEffect", "ResumeCallEffect", "CheckCommitEffect", "CancelCallEffect",
@@ -23,5 +25,24 @@ def test_handler_effects_happen_exactly_once_under_faults() -> None:
 @pytest.mark.parametrize("name", BUGS)
 def test_each_planted_bug_is_detected(name: str) -> None:
     found = first_anomaly(BUGS[name])
+    assert found is not None
+    assert play(found[0])[0] == [], "the same seed must pass without the bug"
+
+
+@pytest.fixture
+def _one_session_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make runs wait in the backlog, although a run has only a few sessions."""
+    monkeypatch.setattr(Backlog, "has_turn", lambda backlog, *_: not backlog.starting)
+
+
+@pytest.mark.usefixtures("_one_session_at_a_time")
+def test_effects_happen_exactly_once_while_sessions_wait_for_their_turns() -> None:
+    assert play_handlers_chunk(0, 200).failed == []
+
+
+@pytest.mark.usefixtures("_one_session_at_a_time")
+@pytest.mark.parametrize("name", BACKLOG_BUGS)
+def test_each_planted_bug_of_the_backlog_is_detected(name: str) -> None:
+    found = first_anomaly(BACKLOG_BUGS[name])
     assert found is not None
     assert play(found[0])[0] == [], "the same seed must pass without the bug"

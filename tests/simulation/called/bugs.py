@@ -23,7 +23,7 @@ BUGS = {
     "a loaded commit is not archived": Bug(
         10, Dispatcher, "loaded", "commit.writes(self._names, handled.session)", "commit.sends"
     ),
-    "an operator drops the results": Bug(2, HandlerCommit, "skipped", "_replace(", "_replace(results={}, "),
+    "an operator drops the results": Bug(1, HandlerCommit, "skipped", "_replace(", "_replace(results={}, "),
     "a call that fails after it returned keeps its value": Bug(
         16,
         HandlerCall,
@@ -46,7 +46,7 @@ BUGS = {
         "self.timers.finish_event(); timers = self.timers.finished()",
     ),
     "an error is not a result": Bug(1, Dispatcher, "_give_up", "results | answer.results", "results"),
-    "an error drops the results before it": Bug(15, Dispatcher, "_give_up", "results | answer.results", "answer.results"),
+    "an error drops the results before it": Bug(10, Dispatcher, "_give_up", "results | answer.results", "answer.results"),
     "an error is not sent to on_error": Bug(2, Dispatcher, "_give_up", "[*sends, *answer.sends]", "sends"),
     "a result is not sent to reply_to": Bug(3, ActorRunner, "_finish", "running.sender_id).reply_to", "'').reply_to"),
     "an actor's own schedule is lost": Bug(2, ActorRunner, "schedule_own", "scheduled_calls.apply(", "(lambda *_: None)("),

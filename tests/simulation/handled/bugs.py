@@ -31,10 +31,10 @@ class Bug(NamedTuple):
 
 
 BUGS = {
-    "a conflict counts as success": Bug(18, Dispatcher, "written", "not outcome.code and ", ""),
-    "a duplicate counts as success": Bug(13, Dispatcher, "written", " and not outcome.duplicate", ""),
+    "a conflict counts as success": Bug(27, Dispatcher, "written", "not outcome.code and ", ""),
+    "a duplicate counts as success": Bug(40, Dispatcher, "written", " and not outcome.duplicate", ""),
     "a conflict retries with the next number": Bug(
-        0,
+        2,
         Dispatcher,
         "written",
         "self._supersede(handled, write)",
@@ -44,20 +44,20 @@ BUGS = {
         0, Dispatcher, "written", "write.first_n))\n    if handled is None", "write.first_n + 1))\n    if handled is None"
     ),
     "sends leave before their commit": Bug(
-        2, Dispatcher, "_commit", "self._write(", "handled.unsent = commit.sends; self._send(handled); self._write("
+        14, Dispatcher, "_commit", "self._write(", "handled.unsent = commit.sends; self._send(handled); self._write("
     ),
     "the next commit does not wait for sends": Bug(
         1, Dispatcher, "_advance", "elif handled.unsent:", "elif handled.unsent and commit and handled.head <= commit.cursor:"
     ),
-    "a loaded commit is not sent again": Bug(2, Dispatcher, "loaded", "commit.writes(self._names, handled.session)", "()"),
+    "a loaded commit is not sent again": Bug(3, Dispatcher, "loaded", "commit.writes(self._names, handled.session)", "()"),
     "a send without a response is dropped": Bug(
-        18, Dispatcher, "_sent", "self.effects.append(write)", "self._responded(handled)"
+        109, Dispatcher, "_sent", "self.effects.append(write)", "self._responded(handled)"
     ),
     "a send is numbered when it leaves": Bug(1, Dispatcher, "_send", "= send\n", "= send[0], self.now_us, 1, send[3]\n"),
     "forgotten numbers begin at 1 again": Bug(7, HandlerCommit, "_numbering", "if number == 1 else number", ""),
     "an operator drops the sends": Bug(246, HandlerCommit, "paused", "_replace(", "_replace(sends=(), "),
-    "no second alarm is set": Bug(86, Dispatcher, "_begin_next", "commit.timers and not commit.alarm_us", "False"),
-    "a trimmed commit is not looked up again": Bug(262, PartitionAccess, "newest", "if head != heads[session]", "if False"),
+    "no second alarm is set": Bug(42, Dispatcher, "_begin_next", "commit.timers and not commit.alarm_us", "False"),
+    "a trimmed commit is not looked up again": Bug(34, PartitionAccess, "newest", "if head != heads[session]", "if False"),
     "commits are stored in another partition": Bug(
         10,
         GroupSessionNames,
@@ -66,19 +66,22 @@ BUGS = {
         "GroupSessionNames('g', (self.partition + 1) % self.partitions, self.partitions)._here(",
     ),
     "expired messages are handled again": Bug(1763, Dispatcher, "loaded", "if number:", "if False:"),
-    "feed batches with a gap are kept": Bug(58, Dispatcher, "_keep", "not follows or ", ""),
+    "feed batches with a gap are kept": Bug(24, Dispatcher, "_keep", "not follows or ", ""),
     "a group that starts now reads old messages": Bug(13, Dispatcher, "loaded", "if self.progress.begin else", "if False else"),
-    "a checkpoint omits busy sessions": Bug(79, PartitionProgress, "_write_checkpoint", "self._span, busy,", "self._span, {},"),
+    "a checkpoint omits busy sessions": Bug(3, PartitionProgress, "_write_checkpoint", "self._span, busy,", "self._span, {},"),
     "a checkpoint forgets where to begin": Bug(
-        86, PartitionProgress, "checkpoint_loaded", "session, begins_after)", "session)"
+        108, PartitionProgress, "checkpoint_loaded", "session, begins_after)", "session)"
     ),
-    "a new pattern ignores old messages": Bug(9, PartitionProgress, "checkpoint_loaded", "else self.begin", "else frame"),
+    "a checkpoint passes the gap": Bug(
+        13, PartitionProgress, "_write_checkpoint", "self._begun_frame", "self._sessions.backlog.oldest_frame or self.frame"
+    ),
+    "a new pattern ignores old messages": Bug(42, PartitionProgress, "checkpoint_loaded", "else self.begin", "else frame"),
     "a parked session leaves no note": Bug(11, Dispatcher, "_commit", "(self._names.parked, handled.session.encode())", ""),
     "an alarm trusts the commit in memory": Bug(1, Dispatcher, "fire_alarm", "= True,", "= handled.commit is None,"),
     "alarm spans are skipped": Bug(2, PartitionProgress, "tick", "min(span, self._span + 1)", "span"),
-    "alarms that come during a read are dropped": Bug(1, PartitionProgress, "take_alarms", "self._loading.last", "self._span"),
+    "alarms that come during a read are dropped": Bug(53, PartitionProgress, "take_alarms", "self._loading.last", "self._span"),
     "alarms are trimmed when they are read": Bug(
-        221,
+        51,
         PartitionProgress,
         "alarms_loaded",
         "self.take_alarms(run)",
@@ -88,20 +91,20 @@ BUGS = {
     "a timer comes before a message with steps": Bug(
         8606, Dispatcher, "_next_events", "commit.steps or (commit.claim is not None and commit.steps_timer)", "False"
     ),
-    "a step is not stored": Bug(77, HandlerCall, "keep", "not await self.host.keep(self.handled, self._result())", "False"),
+    "a step is not stored": Bug(2, HandlerCall, "keep", "not await self.host.keep(self.handled, self._result())", "False"),
     "sends of a failed event leave": Bug(
         1, HandlerCall, "_result", "= self._done_sends, []", "= self._done_sends + self.sends, []"
     ),
-    "the feed forgets what it has dropped": Bug(25, Feeds, "_above", "max(one.came_at, self._dropped)", "one.came_at"),
+    "the feed forgets what it has dropped": Bug(36, Feeds, "_above", "max(one.came_at, self._dropped)", "one.came_at"),
     "a claim is ignored": Bug(44, Dispatcher, "_begin_next", "claim.token != self._token", "False"),
-    "a step begins without a claim": Bug(44, HandlerCall, "check_newest", "if self.can_claim:", "if False:"),
+    "a step begins without a claim": Bug(80, HandlerCall, "check_newest", "if self.can_claim:", "if False:"),
     "a stored step ends the claim": Bug(
         44, Dispatcher, "_take_result", "claim=claim)", "claim=claim if result.is_claim else None)"
     ),
-    "a claim never expires": Bug(13, Dispatcher, "checked", "handled.expired_claim = handled.number", "pass"),
+    "a claim never expires": Bug(40, Dispatcher, "checked", "handled.expired_claim = handled.number", "pass"),
     "a changed commit is not loaded": Bug(10, Dispatcher, "checked", "self._supersede(handled)", "pass"),
     "deaths are not counted": Bug(77, Dispatcher, "_take_result", "_deaths(handled, last) if result.is_claim else 0", "0"),
-    "suspect messages share a call": Bug(293, Dispatcher, "_guarded", "1 if is_suspect else ", ""),
+    "suspect messages share a call": Bug(13, Dispatcher, "_guarded", "1 if is_suspect else ", ""),
     "a careful worker does not claim": Bug(13, Dispatcher, "_guarded", "is_suspect and not self.is_careful", "is_suspect"),
     "a hung call is not cancelled": Bug(
         10, Dispatcher, "_watch_call", "self.effects.append(CancelCallEffect(handled))", "pass"
@@ -113,6 +116,11 @@ BUGS = {
     "a dead letter is not sent": Bug(1, Dispatcher, "_give_up", "[*sends, (target, encoded)]", "sends"),
     "a dead letter's event is not skipped": Bug(1, Dispatcher, "_give_up", "skipped()", "retried()"),
     "an unresponsive worker keeps its partition": Bug(222, Feeds, "_first", "one.since_ms <= silent_ms", "False"),
+}
+# These are detected only if runs wait in the backlog.
+BACKLOG_BUGS = {
+    "a checkpoint passes the backlog": Bug(108, PartitionProgress, "_write_checkpoint", "self._begun_frame", "self.seen_frame"),
+    "a refused run is not read again": Bug(25, Dispatcher, "_receive", "return is_whole", "return True"),
 }
 
 

@@ -280,7 +280,7 @@ class Shell:
             if gains:
                 dispatcher.owns_since(fed.upto)
             if above is not None and fed.pages is None:
-                self.happen(dispatcher.consume_feed, above, *await self._home.frames(above, fed.upto), are_old=True)
+                self.happen(dispatcher.consume_feed, above, fed.upto, None)
             elif above is not None and fed.turn == FeedOwnership.ON:
                 self.happen(dispatcher.consume_feed, above, fed.upto, [run for page in fed.pages for run in unpack_items(page)])
 
@@ -312,6 +312,7 @@ class Shell:
             case rules.WriteRunEffect():
                 self.happen(dispatcher.written, effect, await self._world.write(*effect[:4]))
             case rules.CallHandlerEffect():
+                self.happen(dispatcher.call_detached, effect.handled)
                 if effect.claiming is rules.Claiming.FIRST:
                     await call.claim()
                 self._end(call, None if call.is_over else await call.run())
@@ -336,6 +337,8 @@ class Shell:
                 await self._world.home_of(session).note(TrimRecord(TRIM, session, before, 0))
             case rules.LoadCheckpointEffect(session):
                 self.happen(dispatcher.progress.checkpoint_loaded, effect, *(await home.newest([session]))[0])
+            case rules.ReadFramesEffect(above, upto):
+                self.happen(dispatcher.frames_read, effect, *await home.frames(above, upto))
             case rules.LoadAlarmsEffect(first, last):
                 found = await home.alarms(self._names, first, last)
                 for _ in range(self._world.dice.choice((0, 0, 30))):  # The response may be delayed for a long time.

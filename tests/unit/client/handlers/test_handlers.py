@@ -140,7 +140,7 @@ async def test_a_worker_catches_up_on_thousands_of_uncached_sessions_in_a_few_re
             await asyncio.gather(*(system.client.post(session, b"") for session in sessions))
             async with system.working(app):
                 await asyncio.sleep(2)
-    assert len(reads) < 20
+    assert len(reads) < len(sessions) / 20
     assert (await group_status.status(system.client, "g"))["behind"]["messages"] == 0
     assert await app.state(system.client, sessions[-1]) == {"count": 2}
 

@@ -1,0 +1,57 @@
+"""Finds a session's next events among the runs that the ``dispatcher`` has buffered. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from trilogue.actors.protocol.format.headers import unpack_headers
+from trilogue.actors.protocol.ids import sender_id_of
+from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
+from trilogue.client.durable.commits import HandlerCommit, Parked
+from trilogue.client.handlers.retries import RetryPolicy
+from trilogue.client.workers.effects import HandledSession, PendingRun
+
+
+def failed_event(handled: HandledSession, commit: HandlerCommit, failure: Parked) -> tuple[int, str, bytes]:
+    """Return the seq, the sender id and the body of the failed event, which is the next one after `commit`."""
+    if failure.timer:
+        return 0, sender_id_of(handled.sender, SHARED_ID), commit.timer_body(failure.timer)
+    run = runs_after(handled, commit.cursor)[0]
+    return failure.seq, run.sender_id, run.bodies[failure.seq - run.first_seq]
+
+
+def failed_headers(handled: HandledSession, commit: HandlerCommit, failure: Parked) -> dict[str, str]:
+    """Return the headers of the failed event."""
+    if failure.timer:
+        return {}
+    run = runs_after(handled, commit.cursor)[0]
+    return unpack_headers(run.headers[failure.seq - run.first_seq]) if run.headers else {}
+
+
+def policy_of(handled: HandledSession, commit: HandlerCommit, failure: Parked) -> RetryPolicy:
+    """Return the retry policy of the failed event."""
+    policy: RetryPolicy = handled.handler.retry
+    if (runner := handled.handler.runner) is not None:
+        _, sender_id, body = failed_event(handled, commit, failure)
+        policy = runner.retry_of(sender_id, body)
+    return policy
+
+
+def runs_up_to(runs: Sequence[PendingRun], seq: int) -> list[PendingRun]:
+    """Return the runs without the messages after `seq`."""
+    return [run._replace(bodies=run.bodies[: seq + 1 - run.first_seq]) for run in runs if run.first_seq <= seq]
+
+
+def runs_after(handled: HandledSession, cursor: int) -> list[PendingRun]:
+    """Drop the buffered message runs up to seq `cursor`.
+
+    Return the remaining runs, or [] if they do not continue at `cursor` + 1.
+    """
+    waiting, done = handled.waiting, 0
+    for run in waiting:
+        if run.first_seq + len(run.bodies) > cursor + 1:
+            break
+        done += 1
+        handled.waiting_bytes -= run.size_bytes
+    del waiting[:done]
+    return waiting[:] if waiting and waiting[0].first_seq <= cursor + 1 else []

@@ -55,7 +55,7 @@ BUGS = {
     ),
     "a send is numbered when it leaves": Bug(1, Dispatcher, "_send", "= send\n", "= send[0], self.now_us, 1, send[3]\n"),
     "forgotten numbers begin at 1 again": Bug(7, HandlerCommit, "_numbering", "if number == 1 else number", ""),
-    "an operator drops the sends": Bug(246, HandlerCommit, "paused", "_replace(", "_replace(sends=(), "),
+    "an operator drops the sends": Bug(3545, HandlerCommit, "paused", "_replace(", "_replace(sends=(), "),
     "no second alarm is set": Bug(42, Dispatcher, "_begin_next", "commit.timers and not commit.alarm_us", "False"),
     "a trimmed commit is not looked up again": Bug(34, PartitionAccess, "newest", "if head != heads[session]", "if False"),
     "commits are stored in another partition": Bug(
@@ -65,7 +65,7 @@ BUGS = {
         "self._here(",
         "GroupSessionNames('g', (self.partition + 1) % self.partitions, self.partitions)._here(",
     ),
-    "expired messages are handled again": Bug(1763, Dispatcher, "loaded", "if number:", "if False:"),
+    "expired messages are handled again": Bug(3745, Dispatcher, "loaded", "if number:", "if False:"),
     "feed batches with a gap are kept": Bug(24, Dispatcher, "_keep", "not follows or ", ""),
     "a group that starts now reads old messages": Bug(13, Dispatcher, "loaded", "if self.progress.begin else", "if False else"),
     "a checkpoint omits busy sessions": Bug(3, PartitionProgress, "_write_checkpoint", "self._span, busy,", "self._span, {},"),

@@ -308,7 +308,7 @@ class Limits:
     checkpoint_sessions_max: int = 2_048  # Maximum number of sessions with pending work that a checkpoint lists.
     checkpoint_overdue_ms: int = 3_000  # If the last checkpoint is this old, the feed pauses until a new one can be written.
     operator_ms: int = 300  # How long a worker pauses a busy session, so that an operator's commit can be written first.
-    worker_turn_ms: int = 2  # A worker writes its commits and yields to its event loop after running for this long.
+    worker_turn_ms: int = 25  # A worker writes its commits and yields to its event loop after running for this long.
     worker_end_ms: int = 10_000  # How long a stopping worker waits for its handler calls and commits to finish.
     step_threads_max: int = 256  # Maximum number of threads that run synchronous `ctx.once` steps.
     status_sessions_max: int = 10_000  # `handlers status` stops reading after this many sessions.

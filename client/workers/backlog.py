@@ -96,7 +96,7 @@ class Backlog:
 
     def begin(self, handled: HandledSession, party: Party) -> None:
         """Count the session as active."""
-        handled.party = party
+        handled.party, handled.party_key = party, party.key
         handled.is_prompt = party.active < PROMPT_SESSIONS_MAX
         handled.has_had_call = False
         party.active += 1

@@ -81,6 +81,7 @@ class HandledSession:
         self.waiting_bytes = 0
         self.awaited = 0  # Number of outstanding responses; the session is blocked until it is 0.
         self.party: Any = None  # The `Party` that had the turn, while the session is active (``backlog``).
+        self.party_key: Any = ()  # Of the party that had the last turn. It is empty if only alarms have woken the session.
         self.is_prompt = False  # True if the session's work goes before that of others.
         self.has_had_call = False  # True if the handler was called since the session's turn began.
         self.suspends = False  # True if the last call with several messages let the event loop run.

@@ -4,25 +4,31 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import Final
 
 TASKS_PER_TURN_MAX: Final = 64
 SHARED_S: Final = 5.0
+SHARED_TURN_MS: Final = 2
 
 
 class Turns:
-    """Gives the partitions one turn of `turn_s` per loop iteration, in rotation, so that the loop reads its sockets often."""
+    """Gives the partitions turns in rotation, one per loop iteration, so that the loop reads its sockets often.
+
+    A turn lasts `turn_s` while the worker serves one party (``backlog``). Once it has served another, turns last
+    `SHARED_TURN_MS` for the next `SHARED_S`. Short turns cost throughput, because each writes its own commits.
+    """
 
     def __init__(self, turn_s: float) -> None:
-        self._turn_s = turn_s
+        self.turn_s = self._long_turn_s = turn_s
+        self._short_turn_s = min(turn_s, SHARED_TURN_MS / 1000)
         self._loop = asyncio.get_running_loop()
         self._waiting: OrderedDict[Callable[[], None], None] = OrderedDict()
         self._is_scheduled = False
         self._end_s = 0.0
         self._tasks = 0  # Started in this turn.
         self._tasks_max = TASKS_PER_TURN_MAX
-        self._last_called = ""
+        self._last_party: Hashable = None
         self._shared_until_s = 0.0
 
     def request(self, work: Callable[[], None]) -> None:
@@ -41,16 +47,23 @@ class Turns:
         """Count a call that was started in a task, and will therefore use its time after this turn."""
         self._tasks += 1
 
-    def is_shared(self, session: str) -> bool:
-        """Note a call for `session`, and return whether another session has had a call in the last `SHARED_S`."""
-        now_s = self._loop.time()
-        if session != self._last_called:
-            self._shared_until_s = now_s + SHARED_S if self._last_called else 0.0
-            self._last_called = session
-        return now_s < self._shared_until_s
+    def is_shared(self, party: Hashable) -> bool:
+        """Note a call for `party`, and return whether turns are short."""
+        if party != self._last_party:
+            if self._last_party is not None:
+                self.turn_s, self._shared_until_s = self._short_turn_s, self._loop.time() + SHARED_S
+            self._last_party = party
+        elif self._shared_until_s and self._loop.time() > self._shared_until_s:
+            self.turn_s, self._shared_until_s = self._long_turn_s, 0.0
+        return self._shared_until_s > 0
+
+    @property
+    def is_free(self) -> bool:
+        """Whether no partition waits for a turn."""
+        return not self._waiting
 
     def _run(self) -> None:
-        self._tasks, self._end_s = 0, self._loop.time() + self._turn_s
+        self._tasks, self._end_s = 0, self._loop.time() + self.turn_s
         while self._waiting:
             work, _ = self._waiting.popitem(last=False)
             work()
@@ -64,5 +77,5 @@ class Turns:
 
     def _tasks_ran(self, count: int, started_s: float) -> None:
         """Start only as many tasks in a turn as can take their first steps in the time of a turn."""
-        fitting = count * self._turn_s / max(self._loop.time() - started_s, 1e-6)
+        fitting = count * self.turn_s / max(self._loop.time() - started_s, 1e-6)
         self._tasks_max = max(1, min(int(fitting), 2 * self._tasks_max, TASKS_PER_TURN_MAX))

@@ -2,7 +2,7 @@
 Rules:
 
 1. Handlers run in the worker's event loop: plain functions inline, async functions as tasks.
-   The calls of prompt sessions (``backlog``) run at once. Other calls wait for their partition's turn (``turns``).
+   The calls of prompt sessions (``backlog``) run at once. Under load, others wait for their partition's turn (``turns``).
 2. Reads are retried until the system responds. Reads of the same kind are batched across sessions. Prompt sessions have
    batches of their own.
 3. A stopping worker starts no new call. It waits up to `worker_end_ms` for running calls and their commits and sends. It then
@@ -84,7 +84,7 @@ from trilogue.client.workers.permits import Permits
 from trilogue.client.workers.read_only_calls import ReadOnlyServer
 from trilogue.client.workers.recovery import recover
 from trilogue.client.workers.sends import Sends
-from trilogue.client.workers.turns import Turns
+from trilogue.client.workers.turns import SHARED_TURN_MS, Turns
 
 logger = logging.getLogger("trilogue.client.handlers.worker")  # Programs configure the handlers' loggers by name.
 T = TypeVar("T")
@@ -239,7 +239,7 @@ class _PartitionWorker:
         self._tasks = worker.tasks
         self._access = PartitionAccess(parts_of(worker.client), names.partition)
         self.limits = limits = self._access.limits
-        self._brief_limits = replace(limits, call_ms=min(limits.call_ms, limits.worker_turn_ms))
+        self._brief_limits = replace(limits, call_ms=min(limits.call_ms, SHARED_TURN_MS))
         group = worker.group
         self._dispatcher = self._dispatcher_class(
             names, group.patterns, group.handler_of, limits, worker.slot.worker, worker.token
@@ -386,7 +386,8 @@ class _PartitionWorker:
         self._is_scheduled = False
         try:
             dispatcher.progress.tick()
-            self._do_new_effects()
+            if self._effects or dispatcher.effects:
+                self._do_new_effects()
             if self._has_turn:
                 self._do_later_calls()
         except Exception as error:
@@ -402,18 +403,19 @@ class _PartitionWorker:
             self._timer.after(max(0, due_us - dispatcher.now_us) / 1e6 + 0.001)
 
     def _do_new_effects(self) -> None:
-        """Execute effects for `worker_turn_ms` at most, and queue the calls that must wait for a turn."""
-        effects, clock = self._effects, self._loop.time
-        end_s = clock() + self.limits.worker_turn_ms / 1000
+        """Execute effects for the time of one turn at most, and queue the calls that must wait for a turn."""
+        effects, clock, turns = self._effects, self._loop.time, self._turns
+        began_s, is_free = clock(), turns.is_free and not self._has_turn
         effects.extend(self._dispatcher.effects)
         self._dispatcher.effects.clear()
         while effects:
             effect = effects.popleft()
-            if type(effect) is CallHandlerEffect and not effect.handled.is_prompt:
+            if type(effect) is CallHandlerEffect and not (effect.handled.is_prompt or is_free):
                 self._later_calls.append(effect)
             else:
                 self._do_with_consequences(effect)
-                if clock() > end_s:
+                if clock() - began_s > turns.turn_s:
+                    turns.request(self._take_turn)
                     return
 
     def _do_later_calls(self) -> None:
@@ -555,8 +557,8 @@ class _PartitionWorker:
 
     def new_call(self, effect: CallHandlerEffect) -> HandlerCall:
         call = HandlerCall(effect, self)
-        # A call that blocks the loop gets only the time of one turn, unless its session has the worker to itself.
-        if self._turns.is_shared(call.session) and not effect.handled.suspends:
+        # A call that blocks the loop gets only the time of one turn, unless its party has the worker to itself.
+        if self._turns.is_shared(effect.handled.party_key) and not effect.handled.suspends:
             call.limits = self._brief_limits
         return call
 

@@ -204,7 +204,7 @@ async def test_a_timer_fires_during_a_backlog(system: System) -> None:
 
 @pytest.mark.parametrize("is_async", [False, True])
 @in_system
-async def test_a_hot_session_blocks_the_loop_only_briefly_once_another_session_has_work(system: System, is_async: bool) -> None:
+async def test_a_hot_session_blocks_the_loop_only_briefly_once_another_client_has_work(system: System, is_async: bool) -> None:
     """Each event takes a millisecond. The events of one call run within one iteration of the event loop."""
     wall_us, spent_us, lengths = worker.wall_us, [0], [0]
 
@@ -227,9 +227,10 @@ async def test_a_hot_session_blocks_the_loop_only_briefly_once_another_session_h
     app.on("s*")(work_async if is_async else work)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(worker, "wall_us", lambda: wall_us() + spent_us[0])
-        async with system.working(app):
+        async with system.working(app), system.new_client() as light:
+            await asyncio.sleep(1)
             assert await longest_call() >= 20
-            await app.state(system.client, "s-light", after=await system.client.send("s-light", b""))
+            await app.state(system.client, "s-light", after=await light.send("s-light", b""))
             assert await longest_call() <= 3
 
 

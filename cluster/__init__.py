@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from trilogue.actors.protocol.errors import TerminalError
-    from trilogue.client.handlers.actor_classes import read_only, retried
+    from trilogue.client.handlers.actor_classes import internal, read_only, retried
     from trilogue.client.handlers.context import Context
     from trilogue.client.handlers.event import Event
     from trilogue.client.handlers.retries import DeadLetter, RetryPolicy
@@ -33,6 +33,7 @@ __all__ = [
     "RetryPolicy",
     "DeadLetter",
     "TerminalError",
+    "internal",
     "read_only",
     "retried",
     "RebuildReport",
@@ -49,6 +50,7 @@ _HOMES = {
     "Context": "client.handlers.context",
     "RetryPolicy": "client.handlers.retries",
     "DeadLetter": "client.handlers.retries",
+    "internal": "client.handlers.actor_classes",
     "read_only": "client.handlers.actor_classes",
     "retried": "client.handlers.actor_classes",
     "RebuildReport": "client.management.rebuilding",

@@ -6,7 +6,7 @@ The system's own token may do everything. Any other token names a *principal* an
 2. Patterns are shell globs (`room-*`). A principal can never write or trim `$trilogue/` sessions. It can read them only through
    a pattern that starts with `$trilogue/`. Patterns do not apply to a user's read positions: any token that may send under the
    user's name can access them. The right to trim is also needed to close or delete a session, and to edit another sender's
-   message.
+   message. ``restricted_calls`` has further rules for the sessions of durable actors.
 3. A request that names several sessions needs the right for all of them. Submitted runs are checked individually. If a request
    has a pattern, that pattern matches only the sessions that the principal may read.
 4. A principal needs the right to read a durable actor's session in order to get a call's result or to make a read-only call.
@@ -77,7 +77,7 @@ class Rights:
                 | [MessageType.LISTEN, dict()]
             ):
                 return ""
-            case [MessageType.QUERY, _, session, _, _]:
+            case [MessageType.QUERY, _, session, _, _, *_]:
                 return self._refusal("read", [session])
             case [MessageType.HISTORY | MessageType.NEWEST, _, session, *_] | [MessageType.EDITS, _, _, _, session, _, None]:
                 return self._refusal("read", [session])
@@ -168,6 +168,11 @@ class Rights:
 
     def _may_not(self, what: str, option: str) -> str:
         return f"the token of {self.name} may not {what}: ask for one that may (`trilogue tokens new {option} …`)"
+
+
+def caller_name(rights: Rights, sender: str) -> str:
+    """Return the name under which a read-only call runs: `sender` if the principal may use it, and otherwise its own."""
+    return sender if sender and not rights._sender_refusal(sender) else rights.name
 
 
 def _first_two(item: Any) -> tuple[Any, Any]:

@@ -14,5 +14,5 @@ builds the ``services``. They share one ``open_partition``, and each serves a fe
     read_only_calls     QUERY, ANSWER
 
 ``frame_cutter`` decides when to write a frame, ``lookups`` loads uncached session state from stores, ``retention`` deletes old
-messages, and ``log_time`` is the clock.
+messages, ``class_names`` knows which sessions are durable actors, and ``log_time`` is the clock.
 """

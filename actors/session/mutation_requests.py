@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from functools import partial
 from typing import Any, NamedTuple
 
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable, UsageError
-from trilogue.actors.protocol.format.records import CLEARED, ERASED, run_of
+from trilogue.actors.protocol.format.records import CLEARED, ERASED, Run, run_of
 from trilogue.actors.protocol.format.wire_messages import SINCE, Code, MessageType
 from trilogue.actors.protocol.ids import check_sender_id, check_session, sender_of
 from trilogue.actors.protocol.invariants import require
@@ -26,8 +27,10 @@ from trilogue.actors.protocol.sequencing.mutations import (
     resolve_duplicate,
 )
 from trilogue.actors.protocol.sequencing.placements import placement_of
+from trilogue.actors.protocol.sequencing.restricted_calls import is_call, name_refusal, only_calls_text
 from trilogue.actors.protocol.sequencing.sequencer_events import Effect, MutationDecidedEffect
 from trilogue.actors.runtime.process import guarded, spawn
+from trilogue.actors.session.class_names import ClassNames
 from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.actors.session.router import UnknownShape
 
@@ -42,8 +45,9 @@ class _Asker(NamedTuple):
 class MutationRequests:
     """Passes one partition's mutations and placements to the sequencer. `decided` gets its decisions."""
 
-    def __init__(self, partition: OpenPartition) -> None:
+    def __init__(self, partition: OpenPartition, classes: ClassNames) -> None:
         self._partition = partition
+        self._classes = classes
         self._log = partition.log
 
     def relay(self, connection: Connection, request: int, arguments: list[Any]) -> None:
@@ -58,6 +62,22 @@ class MutationRequests:
         except UsageError as error:
             raise ProtocolError(str(error)) from None
         asker = _Asker(connection, request)
+        if connection.principal is None or mutation.action == LOOK:
+            self._relay(asker, mutation)
+        else:
+            self._classes.when_known(connection, [mutation.session], partial(self._relay_restricted, asker, mutation))
+
+    def _relay_restricted(self, asker: _Asker, mutation: Mutation) -> None:
+        session = mutation.session
+        has_call = any(is_call(session, body) for body in mutation.bodies)
+        if self._classes.is_guarded(asker.connection, session):
+            asker.connection.refuse(asker.request, Code.FORBIDDEN, only_calls_text(session))
+        elif has_call and (refusal := name_refusal(sender_of(mutation.sender_id))):
+            asker.connection.refuse(asker.request, Code.FORBIDDEN, refusal)
+        else:
+            self._relay(asker, mutation)
+
+    def _relay(self, asker: _Asker, mutation: Mutation) -> None:
         if not self._admit(asker, mutation.session):
             return
         if mutation.action == DELETE and mutation.seq:
@@ -115,7 +135,7 @@ class MutationRequests:
             run = run_of(page[0]) if isinstance(page, list) and page else None
             if run is None and not mutation.erases_anything:
                 outcome = MutationOutcome.MISSING
-            elif run is not None and not mutation.of_anyone and sender_of(run.sender_id) != sender_of(mutation.sender_id):
+            elif run is not None and not mutation.of_anyone and not _is_own(mutation, run):
                 outcome = MutationOutcome.NOT_OWN
             elif run is not None and run.kind == ERASED:
                 outcome = MutationOutcome.DONE if mutation.body is None else MutationOutcome.MISSING
@@ -161,3 +181,9 @@ class MutationRequests:
         else:
             connection.reply(request, answer[:-1])  # without `stored_on`
         connection.owes(-1)
+
+
+def _is_own(edit: Mutation, run: Run) -> bool:
+    """Return whether the message's sender makes the edit. A call belongs to its actor, even before its class is deployed."""
+    bodies = run.bodies[edit.seq - run.first_seq], edit.body or b""
+    return sender_of(run.sender_id) == sender_of(edit.sender_id) and not any(is_call(edit.session, body) for body in bodies)

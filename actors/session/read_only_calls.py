@@ -5,6 +5,7 @@
    of all calls that had returned before it began.
 2. Calls that arrive during such a confirmation wait, and share the next confirmation.
 3. If the worker is lost or gives up the partition, its calls are refused temporarily, and their clients retry.
+4. The worker learns who calls. For a token with rights, the SessionActor determines that, whatever the request claims.
 """
 
 from __future__ import annotations
@@ -16,13 +17,16 @@ from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.handler_sessions import COMMITS, name_in_partition, plain_name
 from trilogue.actors.protocol.format.wire_messages import SINCE, Code, MessageType
-from trilogue.actors.protocol.ids import check_session
+from trilogue.actors.protocol.ids import check_sender, check_session
+from trilogue.actors.protocol.rights import caller_name
+from trilogue.actors.protocol.sequencing.restricted_calls import CALLERS_SINCE, name_refusal
 from trilogue.actors.runtime.process import guarded, spawn
 from trilogue.actors.runtime.tasks import Timer
 from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.actors.session.router import UnknownShape
 
 RELAYED_CALLS_MAX: Final = 65_536
+_QUERY_TYPES: Final = [str, str, bytes], [str, str, bytes, str, bool]
 
 
 class _Query(NamedTuple):
@@ -31,6 +35,8 @@ class _Query(NamedTuple):
     group: str
     session: str
     body: bytes
+    sender: str  # "" if an unrestricted client of an earlier release has not named one
+    is_restricted: bool
 
 
 class ReadOnlyCalls:
@@ -46,9 +52,17 @@ class ReadOnlyCalls:
 
     def query(self, caller: Connection, request: int, arguments: list[Any]) -> None:
         """Serve QUERY."""
-        if [*map(type, arguments)] != [str, str, bytes]:
+        if [*map(type, arguments)] not in _QUERY_TYPES:
             raise UnknownShape
-        session, group, body = arguments
+        session, group, body, *claimed = arguments
+        sender, is_restricted = claimed or ("", False)
+        if sender:
+            check_sender(sender)
+        if (rights := caller.rights) is not None:
+            sender, is_restricted = caller_name(rights, sender), True
+        if is_restricted and (refusal := name_refusal(sender)):
+            caller.refuse(request, Code.FORBIDDEN, refusal)
+            return
         check_session(group)
         self._partition.check_session(session)
         if len(body) > self._limits.body_bytes_max:
@@ -57,7 +71,7 @@ class ReadOnlyCalls:
         if not self._waiting:
             spawn(self._relay_waiting(), "read-only calls")
         caller.owes(1)
-        self._waiting.append(_Query(caller, request, group, session, body))
+        self._waiting.append(_Query(caller, request, group, session, body, sender, is_restricted))
 
     def answer(self, worker: Connection, message: list[Any]) -> None:
         """Pass a worker's ANSWER on to the caller. Raises `ProtocolError` if the call was relayed to another worker."""
@@ -118,5 +132,6 @@ class ReadOnlyCalls:
             return f"the worker of {query.group} is overloaded"
         ticket = next(self._tickets)
         self._relayed[ticket] = worker, query._replace(body=b"")
-        worker.send([MessageType.ASKED, ticket, query.session, number, query.body])
+        call = [query.body, query.sender, query.is_restricted] if worker.version >= CALLERS_SINCE else query.body
+        worker.send([MessageType.ASKED, ticket, query.session, number, call])
         return ""

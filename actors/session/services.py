@@ -28,6 +28,7 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.call_results import CallResults
+from trilogue.actors.session.class_names import ClassNames
 from trilogue.actors.session.followers import Followers
 from trilogue.actors.session.list_and_seek import SessionSearch
 from trilogue.actors.session.mutation_requests import MutationRequests
@@ -50,8 +51,9 @@ class PartitionServices:
         self.partition = partition = OpenPartition(config, log, server, end, self._run_effects)
         self.readers = Readers(partition)
         self.retention = Retention(partition, config)
-        self._submissions = Submissions(partition)
-        self._mutations = MutationRequests(partition)
+        classes = ClassNames(partition)
+        self._submissions = Submissions(partition, classes)
+        self._mutations = MutationRequests(partition, classes)
         self._reads = Reads(partition)
         self._search = SessionSearch(partition)
         self._followers = Followers(partition)

@@ -3,15 +3,28 @@
 from __future__ import annotations
 
 import logging
+from functools import partial
 from typing import Any
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.format.wire_messages import ACKED, Code, MessageType
+from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
+from trilogue.actors.protocol.sequencing.refusals import gap_or_closed_refusal
+from trilogue.actors.protocol.sequencing.restricted_calls import (
+    CALLERS_SINCE,
+    is_call,
+    name_refusal,
+    only_calls_text,
+    with_marks,
+)
 from trilogue.actors.protocol.sequencing.sequencer_events import (
+    SUBMITTED_BODIES,
+    SUBMITTED_FIELDS,
+    SUBMITTED_TIMES,
     AckedEffect,
     NumbersAbandonedEvent,
     RecalledEvent,
@@ -21,6 +34,7 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     check_runs,
     has_keys,
 )
+from trilogue.actors.session.class_names import ClassNames
 from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.actors.session.router import UnknownShape
 
@@ -30,8 +44,9 @@ logger = logging.getLogger(__name__)
 class Submissions:
     """Serves the senders of one partition."""
 
-    def __init__(self, partition: OpenPartition) -> None:
+    def __init__(self, partition: OpenPartition, classes: ClassNames) -> None:
         self._partition = partition
+        self._classes = classes
 
     # ------------------------------------------------------------------ from clients
 
@@ -39,11 +54,33 @@ class Submissions:
         """Serve SUBMIT."""
         if len(message) != 2 or type(runs := message[1]) is not list:  # the hot path: `match` would take 0.6 µs more
             raise UnknownShape
+        has_columns = check_runs(runs, self._partition.limits)
+        if connection.principal is None:
+            self._submit(connection, runs, has_columns)
+        else:
+            runs = self._allowed(connection, runs)
+            self._classes.when_known(connection, _sessions_of(runs), partial(self._submit_restricted, connection, runs))
+
+    def _submit_restricted(self, connection: Connection, runs: list[Any]) -> None:
+        """Mark the calls in the runs, and refuse any other message to an actor (``protocol.sequencing.restricted_calls``)."""
+        admitted: list[Any] = []
+        refusals: list[RunRefusal] = []
+        # After FORBIDDEN, a client sends nothing more to the session. An older client continues only after CLOSED.
+        code = Code.NOT_A_CALL if connection.version >= CALLERS_SINCE else Code.CLOSED
+        for run in runs:
+            count, text = _admitted(run, self._classes.is_guarded(connection, run[0]))
+            if text:
+                refusals += _refusals_after(run, count, code, text)
+                run = [*run[:SUBMITTED_TIMES], *(column[:count] for column in run[SUBMITTED_TIMES:])]
+            if count:
+                admitted.append(with_marks(run) if _has_call(run) else run)
+        self._forbid(connection, refusals)
+        self._submit(connection, admitted, any(len(run) > SUBMITTED_FIELDS for run in admitted))
+
+    def _submit(self, connection: Connection, runs: list[Any], has_columns: bool) -> None:
         partition = self._partition
         sequencer = partition.sequencer
-        submit = sequencer.submit_any if check_runs(runs, partition.limits) else sequencer.submit
-        if connection.principal is not None:
-            runs = self._allowed(connection, runs)
+        submit = sequencer.submit_any if has_columns else sequencer.submit
         partition.counts.lookups += len(runs)
         parked_bytes = sequencer.parked_bytes
         sessions = sequencer.hot_sessions
@@ -58,13 +95,30 @@ class Submissions:
         if [*map(type, arguments)] != [list]:
             raise UnknownShape
         [runs] = arguments
+        has_columns = check_runs(runs, self._partition.limits)
+        if has_columns and any(map(has_keys, runs)):
+            raise ProtocolError("a WRITE must not have idempotency keys")
+        write = PendingWrite(connection, request, runs)
+        if connection.principal is None:
+            self._write(write, runs, has_columns)
+        else:
+            self._classes.when_known(connection, _sessions_of(runs), partial(self._write_restricted, write, runs))
+
+    def _write_restricted(self, write: PendingWrite, runs: list[Any]) -> None:
+        for run in runs:
+            _, text = _admitted(run, False)
+            if self._classes.is_guarded(write.asker, run[0]):
+                text = only_calls_text(run[0])
+            if text:
+                write.asker.refuse(write.request, Code.FORBIDDEN, text)
+                return
+        runs = [with_marks(run) if _has_call(run) else run for run in runs]
+        self._write(write, runs, any(len(run) > SUBMITTED_FIELDS for run in runs))
+
+    def _write(self, write: PendingWrite, runs: list[Any], has_columns: bool) -> None:
         partition = self._partition
-        submit = partition.sequencer.submit
-        if check_runs(runs, partition.limits):
-            if any(map(has_keys, runs)):
-                raise ProtocolError("a WRITE must not have idempotency keys")
-            submit = partition.sequencer.submit_any
-        partition.run_effects(submit(PendingWrite(connection, request, runs), runs, partition.time.now_us()))
+        submit = partition.sequencer.submit_any if has_columns else partition.sequencer.submit
+        partition.run_effects(submit(write, runs, partition.time.now_us()))
         partition.cutter.cut_soon()
         partition.counts.lookups += len(runs)
 
@@ -85,10 +139,13 @@ class Submissions:
         if (rights := connection.rights) is None:
             return items
         checked = [(item, _forbidden(rights, item)) for item in items]
-        if refusals := [refusal for _, refusal in checked if refusal is not None]:
+        self._forbid(connection, [refusal for _, refusal in checked if refusal is not None])
+        return [item for item, refusal in checked if refusal is None]
+
+    def _forbid(self, connection: Connection, refusals: list[RunRefusal]) -> None:
+        if refusals:
             logger.warning("%s is refused: %s", connection.peer, refusals[0].text)
             self.refused(RefusedEffect(connection, refusals))
-        return [item for item, refusal in checked if refusal is None]
 
     # ------------------------------------------------------------------ from the sequencer
 
@@ -130,6 +187,35 @@ class Submissions:
                 count = runs[-1].first_n + len(runs[-1].bodies) - retry.first_n
             partition.handle(RecalledEvent(retry._replace(bodies=retry.bodies[:count]), records))
             retry = retry._replace(first_n=retry.first_n + count, bodies=retry.bodies[count:])
+
+
+def _sessions_of(runs: list[Any]) -> list[str]:
+    return [session for session, *_ in runs]
+
+
+def _has_call(run: list[Any]) -> bool:
+    return "/" in run[0] and any(is_call(run[0], body) for body in run[SUBMITTED_BODIES])
+
+
+def _admitted(run: list[Any], is_guarded: bool) -> tuple[int, str]:
+    """Return how many of a restricted sender's first messages may be stored, and why the next one may not, or ""."""
+    session, sender_id, _, _, bodies, *_ = run
+    for_calls = name_refusal(sender_of(sender_id))
+    for_others = only_calls_text(session) if is_guarded else ""
+    for at, body in enumerate(bodies if for_calls or for_others else ()):
+        if refusal := for_calls if is_call(session, body) else for_others:
+            return at, refusal
+    return len(bodies), ""
+
+
+def _refusals_after(run: list[Any], count: int, code: Code, text: str) -> list[RunRefusal]:
+    """Refuse the message after the run's first `count` ones permanently. The client submits the later ones again."""
+    session, sender_id, first_n, _, bodies, *_ = run
+    n = first_n + count
+    refusals = [RunRefusal(session, sender_id, n, 1, code, text, n)]
+    if later := len(bodies) - count - 1:
+        refusals.append(gap_or_closed_refusal(session, sender_id, n + 1, later, n))
+    return refusals
 
 
 def _is_abandoned_number(item: Any) -> bool:

@@ -18,10 +18,11 @@ from typing import Any, Final, cast
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import CallTimeout, ClientClosed, ConflictingKey, Forbidden, NoResult, Unavailable
-from trilogue.actors.protocol.format.headers import Content
+from trilogue.actors.protocol.format.headers import Content, HeadedBody
 from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.messages import Ack
+from trilogue.actors.protocol.sequencing.restricted_calls import CALLERS_SINCE, marked
 from trilogue.actors.runtime.tasks import Timer
 from trilogue.client import tracing
 from trilogue.client.calls.call_messages import unpack_call
@@ -85,6 +86,7 @@ class Caller:
 
     def __init__(self, links: Links, outbox: Outbox, sender: str | None) -> None:
         self.loop = asyncio.get_running_loop()
+        self.acts_for_members = False  # If true, all calls count as restricted, although this client's token is not.
         self._links = links
         self._outbox = outbox
         self._sender = sender
@@ -175,17 +177,19 @@ class Caller:
             if call.method != method:
                 raise NoResult(f"call {seq} to {session!r} is to the method {call.method!r:.100}, not to {method!r}")
 
-    async def query(self, group: str, session: str, body: bytes, timeout_s: float | None) -> bytes:
+    async def query(self, group: str, session: str, body: bytes, timeout_s: float | None, sender: str | None = None) -> bytes:
         """Run a read-only call without storing it, and return its outcome. Also raises `MessageTooLarge`."""
         if (spans := tracing.spans) is None:
-            return await self._query(group, session, body, timeout_s)
+            return await self._query(group, session, body, timeout_s, sender)
         span, body = spans.begin_query(session, body, self._links.limits.body_bytes_max)
-        outcome: bytes = await spans.until(span, self._query(group, session, body, timeout_s))
+        outcome: bytes = await spans.until(span, self._query(group, session, body, timeout_s, sender))
         return outcome
 
-    async def _query(self, group: str, session: str, body: bytes, timeout_s: float | None) -> bytes:
+    async def _query(self, group: str, session: str, body: bytes, timeout_s: float | None, sender: str | None = None) -> bytes:
         self._check_readable(session)
         check_size(len(body), self._links.limits)
+        rights = self._outbox.rights()
+        caller = sender or self._sender or (DEFAULT_SENDER if rights is None else rights.name), self.acts_for_members
         problem: object = "it has not returned"
 
         def failed(error: Unavailable) -> None:
@@ -195,7 +199,10 @@ class Caller:
 
         async def once() -> bytes:
             link = self._links.link(partition_of(session, await self._links.partitions()))
-            outcome: bytes = await link.poll(QUERY_MS_MAX, MessageType.QUERY, session, group, body)
+            connection = await link.readable(self.loop.time() + self._links.limits.answer_s)
+            outcome: bytes = await link.poll(
+                QUERY_MS_MAX, MessageType.QUERY, session, group, body, *(caller if connection.version >= CALLERS_SINCE else ())
+            )
             return outcome
 
         self._check_version(session)
@@ -204,6 +211,11 @@ class Caller:
                 return await retry_until(math.inf, once, failed)
         except TimeoutError:
             raise CallTimeout(f"a read-only call to {session!r} took over {timeout_s:g} s ({problem}): {ADVICE}") from None
+
+    def check_unrestricted(self, method: MethodInterface) -> None:
+        """Raise `Forbidden` if this client may not call an internal method. The worker would refuse the call too, but later."""
+        if self._outbox.rights() is not None:
+            raise method.refusal()
 
     def expect(self, wait: _Wait, seq: int) -> None:
         """Register `wait` for the outcome of the call with this seq."""
@@ -311,6 +323,10 @@ class Caller:
                 self._check_version(session)
         if sender is None and self._sender is None:
             sender = DEFAULT_SENDER if rights is None else rights.name
+        if self.acts_for_members:
+            body = (
+                HeadedBody(body.body, marked(body.headers)) if isinstance(body, HeadedBody) else HeadedBody(body, marked(b""))
+            )
         wait = _Wait(self, group, session, timeout_s, waits)
         wait.queue = self._outbox.enqueue(session, body, sender, wait, time_ns() // 1000, key, True)
         return wait

@@ -68,7 +68,8 @@ class ActorMethod(Generic[P, R]):
 
         Args:
             key: An idempotency key. If any process calls this actor with the same key within 24 hours, that call does not run,
-                and gets the first call's result. It raises `ConflictingKey` if its method or arguments differ.
+                and gets the first call's result. It raises `ConflictingKey` if its method or arguments differ. The
+                key of a token with rights applies only to calls under the same sender name.
             timeout_s: How long to wait, or None for no limit. The default is 60 s.
         """
         self._use()
@@ -130,7 +131,7 @@ class ActorMethod(Generic[P, R]):
     def unschedule(self, name: str | None = None) -> Coroutine[Any, Any, Ack]:
         """Cancel this method's schedule of that name, or by default all its schedules.
 
-        A call that is already due may still run.
+        A call that is already due may still run. A token with rights cancels only the schedules that it has set.
         """
         self._use()
         name = None if name is None else check_schedule_name(name)
@@ -149,6 +150,8 @@ class ActorMethod(Generic[P, R]):
         return pack_call(kind, self._method.name, self._method.encode(args, kwargs), False, detail)
 
     async def _call(self, body: bytes) -> R:
+        if self._method.is_internal:
+            self._caller().check_unrestricted(self._method)
         if self._method.is_read_only:
             outcome = await self._caller().query(self._group, self._session, body, self._timeout_s)
         else:
@@ -168,6 +171,8 @@ class ActorMethod(Generic[P, R]):
         return CallHandle(self, (await self._store(body)).seq)
 
     async def _store(self, body: bytes) -> Ack:
+        if self._method.is_internal:
+            self._caller().check_unrestricted(self._method)
         return await self._caller().store(self._group, self._session, body, self._key, self._timeout_s, None, self._method)
 
 

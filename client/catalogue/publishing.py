@@ -5,21 +5,28 @@
 2. A group's class descriptions come from its most recently started worker. Nothing is written if they are unchanged.
 3. A new version of the catalogue is stored with a conditional write. So concurrent workers cannot overwrite each other's
    entries, or reserve the same name. Older versions are trimmed.
+4. Each partition gets a copy of the class names, by which its SessionActor recognizes actors. Whoever has written a copy checks
+   it against the catalogue again, so an outdated copy does not stay.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from trilogue.actors.protocol.errors import TrilogueError, UsageError
+from trilogue.actors.protocol.errors import TrilogueError, UsageError, VersionMismatch
+from trilogue.actors.protocol.format.handler_sessions import CLASS_NAMES, class_names_in, name_in_partition
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import KIB
+from trilogue.actors.protocol.sequencing.restricted_calls import CALLERS_SINCE
 from trilogue.client.calls.interface import ActorInterface
 from trilogue.client.catalogue.entries import CATALOGUE, Catalogue, Entries, catalogue_access, owner_of, read_catalogue
-from trilogue.client.client import Client
+from trilogue.client.client import Client, parts_of
 from trilogue.client.durable.commits import pack
+from trilogue.client.durable.partition_io import PartitionAccess
 from trilogue.client.handlers.group import Group
 
 logger = logging.getLogger(__name__)
@@ -31,9 +38,18 @@ _NO_ROOM: Final = f"the schemas of this system's classes exceed {DESCRIPTIONS_BY
 
 
 async def check_class_names(client: Client, group: Group) -> None:
-    """Raise `UsageError` if another group owns the name of one of this group's classes. Nothing is written."""
-    if names := [one.name for one in _interfaces(group)]:
-        _check_names((await read_catalogue(client)).entries, group.name, names)
+    """Raise `UsageError` if another group owns the name of one of this group's classes. Nothing is written.
+
+    Raises `VersionMismatch` if the group has an internal method, and a SessionActor is too old to protect it.
+    """
+    interfaces = _interfaces(group)
+    if interfaces:
+        _check_names((await read_catalogue(client)).entries, group.name, [one.name for one in interfaces])
+    if label := next((method.label for one in interfaces for method in one.methods.values() if method.is_internal), ""):
+        links = parts_of(client).links
+        asked = (links.ask(partition, dict, MessageType.STATUS) for partition in range(await links.partitions()))
+        if any(status.get("version", 0) < CALLERS_SINCE for status in await asyncio.gather(*asked)):
+            raise VersionMismatch(f"{group.name} cannot start, because {label} is internal: first upgrade all machines")
 
 
 async def publish_classes(client: Client, group: Group) -> None:
@@ -84,9 +100,36 @@ async def _change(client: Client, changed: Callable[[Entries], Entries]) -> None
     access = await catalogue_access(client)
     while True:
         current = await read_catalogue(client)
-        if (entries := changed(current.entries)) == current.entries:
+        entries = changed(current.entries)
+        if entries == current.entries or await _replace(access, CATALOGUE, current.number, pack(entries)):
+            break
+    if entries or current.number:
+        await _copy_class_names(client)
+
+
+async def _copy_class_names(client: Client) -> None:
+    """Apply rule 4."""
+    parts = parts_of(client)
+    count = await parts.links.partitions()
+
+    async def was_outdated(partition: int, names: list[str]) -> bool:
+        access, session = PartitionAccess(parts, partition), name_in_partition(CLASS_NAMES, partition, count)
+        [(number, body)] = await access.newest([session])
+        is_outdated = class_names_in(body or b"") != {*names}
+        if is_outdated:
+            await _replace(access, session, number, pack(names))
+        return is_outdated
+
+    while True:
+        names = sorted((await read_catalogue(client)).entries)
+        if not any(await asyncio.gather(*(was_outdated(partition, names) for partition in range(count)))):
             return
-        if await access.write_next(CATALOGUE, current.number + 1, pack(entries)):
-            with contextlib.suppress(TrilogueError):  # If this trim fails, the next change trims these messages too.
-                await access.history.trim(CATALOGUE, current.number + 1)
-            return
+
+
+async def _replace(access: PartitionAccess, session: str, number: int, body: bytes) -> bool:
+    """Write the successor of message `number` and trim the older messages. Return False if another writer was faster."""
+    is_written = await access.write_next(session, number + 1, body)
+    if is_written:
+        with contextlib.suppress(TrilogueError):  # If this trim fails, the next change trims these messages too.
+            await access.history.trim(session, number + 1)
+    return is_written

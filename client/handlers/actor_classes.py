@@ -22,6 +22,7 @@ from trilogue.client.handlers.retries import RetryPolicy
 
 F = TypeVar("F", bound=Callable[..., Any])
 _READ_ONLY: Final = "__trilogue_read_only__"
+_INTERNAL: Final = "__trilogue_internal__"
 _RETRY: Final = "__trilogue_retry__"
 
 
@@ -29,9 +30,18 @@ def read_only(method: F) -> F:
     """Mark an actor's method as read-only. Its calls write nothing to the log, and see the effects of all completed calls.
 
     The calls run on the newest committed state, without waiting for the actor's running call. Changing the state raises
-    `UsageError`, and so does any use of `ctx` other than `ctx.id` and `ctx.session`.
+    `UsageError`, and so does any use of `ctx` other than `id`, `session`, `sender`, `now` and `resource`.
     """
     setattr(_function(method, "@read_only"), _READ_ONLY, True)
+    return method
+
+
+def internal(method: F) -> F:
+    """Mark an actor's method as internal: only actors, handlers and programs with the system's token may call or schedule it.
+
+    A token with rights gets `Forbidden`, and a gateway's member gets 403. The gateway's OpenAPI document omits the method.
+    """
+    setattr(_function(method, "@internal"), _INTERNAL, True)
     return method
 
 
@@ -120,7 +130,10 @@ def _method(group: Group, cls: type, name: str, function: Callable[..., Any]) ->
         raise UsageError(f"{label} is read-only, so it is never retried: remove @retried")
     if policy is not None and policy.timeout_s is not None and not is_async_function(function):
         raise UsageError(f"{label} cannot be interrupted at timeout_s: write it as `async def`")
-    return MethodInterface(cls, name, function, takes_context, is_read_only)
+    method = MethodInterface(cls, name, function, takes_context, is_read_only)
+    # A subclass that overrides an internal method must not publish it by accident.
+    method.is_internal = any(hasattr(vars(base).get(name), _INTERNAL) for base in cls.__mro__)
+    return method
 
 
 def _takes_context(

@@ -78,7 +78,8 @@ class Context:
     def sender(self) -> str:
         """The sender of the event: a client's name or a gateway's user.
 
-        If the event comes from a handler, an actor or a timer, the sender is "@GROUP/SESSION".
+        If the event comes from a handler, an actor or a handler's timer, the sender is "@GROUP/SESSION". The sender of a
+        scheduled call is whoever has set the schedule.
         """
         return self._call.event.sender
 

@@ -8,6 +8,10 @@
 4. A message that is not a call gets an error as its result, so it cannot block the actor.
 5. A one-way call may name *receivers*: actor methods that get its result or its error. Only calls from handlers may do so.
    Otherwise a client could use a receiver to write to a session for which its token has no rights.
+6. A *restricted* caller (``restricted_calls``) cannot call an internal method, and cannot park the actor. Its one-way
+   and scheduled calls fail like awaited ones. The error of a one-way call is stored as its result. A scheduled call has no seq,
+   so its error is stored as a `DeadLetter` in the actor's own session.
+7. A scheduled call has the sender and the restrictions of the party that has set the schedule.
 """
 
 from __future__ import annotations
@@ -20,8 +24,9 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple, NoReturn
 
-from trilogue.actors.protocol.errors import InvalidSession, UsageError
-from trilogue.actors.protocol.ids import check_writable, is_handler_id
+from trilogue.actors.protocol.errors import Forbidden, InvalidSession, MessageTooLarge, UsageError
+from trilogue.actors.protocol.ids import check_writable, is_handler_id, sender_of
+from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted, name_refusal
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.calls.call_messages import (
     CALL,
@@ -36,15 +41,16 @@ from trilogue.client.calls.call_messages import (
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
 from trilogue.client.calls.one_way import ActorCall
 from trilogue.client.calls.outcomes import ARE_EQUAL, JSON, Failure, describe_error
-from trilogue.client.durable.commits import pack
+from trilogue.client.calls.parties import OWN, Party, StoredEvent, party_of_timer
+from trilogue.client.durable.commits import Parked, pack
 from trilogue.client.durable.states import StateCodec, has_changed
 from trilogue.client.handlers import scheduled_calls
 from trilogue.client.handlers.context import EPOCH, Context
-from trilogue.client.handlers.event import Event
+from trilogue.client.handlers.event import Event, EventWithHeaders
 from trilogue.client.handlers.former_paths import pickled_by_former_path
 from trilogue.client.handlers.group import is_async_function
 from trilogue.client.handlers.resources import Resources, resource_in
-from trilogue.client.handlers.retries import RetryPolicy, is_expected, needs_newer_code
+from trilogue.client.handlers.retries import DEFAULT_RETRY, DeadLetter, RetryPolicy, is_expected, needs_newer_code
 from trilogue.client.handlers.running_call import FailureAnswer, RunningCall
 from trilogue.client.handlers.tracebacks import traceback_of
 from trilogue.client.values.value_format import PRIMITIVES
@@ -53,6 +59,7 @@ logger = logging.getLogger(__name__)
 
 ONE_ATTEMPT: Final = RetryPolicy(attempts=1)
 TRACEBACK_CHARACTERS_MAX: Final = 4_000
+_LETTER_START: Final = b'{"app": '
 
 
 class _Receivers(NamedTuple):
@@ -109,29 +116,53 @@ class ActorRunner:
     def _begin(self, event: Event, context: Context) -> tuple[CallMessage, MethodInterface, dict[str, Any]] | None:
         """Decode the event. Return the call to run, or None if the event only changes schedules."""
         running, call = context._call, unpack_call(event.body)
-        running.is_answered = call is None or call.kind == CALL or _receivers(call, running.sender_id).on_error is not None
         if call is None:
+            running.is_answered = True
+            if event.own and event.body.startswith(_LETTER_START):  # rule 6
+                return None
             raise UsageError(
                 f"message {event.seq} of {event.session!r} is not a call: use client.actor({self.interface.name}, …)"
             )
+        if event.timer:
+            sender, restricted = party_of_timer(event.body) or OWN
+            if sender:
+                running.event = event._replace(sender=sender, own=False)
+        else:
+            restricted = is_restricted(running.sender_id, event.packed_headers if type(event) is EventWithHeaders else b"")
+        running.is_answered = call.kind == CALL or restricted or _receivers(call, running.sender_id).on_error is not None
         if call.kind == CALL and call.detail is not None and is_handler_id(running.sender_id):
             running.chain = [str(session) for session in call.detail] if type(call.detail) is list else ()
         if call.kind <= SEND:
-            return call, *self._decode(running, call)
+            return call, *self._decode(running, call, restricted)
         if event.timer:
             scheduled_calls.split_occurrence(running.timers, event.timer, call, event.body, event.at_us, running.now_us())
-            return None
-        if call.kind == SCHEDULE:
-            self._decode(running, call)
-        scheduled_calls.apply(running.timers, call, event.body, event.at_us, event.at_us)
+        else:
+            self._change_schedules(running, call, Party(event.sender, restricted))
         return None
 
-    def _decode(self, running: RunningCall, call: CallMessage) -> tuple[MethodInterface, dict[str, Any]]:
+    def _change_schedules(self, running: RunningCall, call: CallMessage, party: Party) -> None:
+        timers, at_us = running.timers, running.event.at_us
+        if call.kind == SCHEDULE:
+            self._decode(running, call, party.is_restricted)
+        running.is_refused = party.is_restricted
+        before_bytes = timers.size_bytes
+        scheduled_calls.apply(timers, call, party, at_us, at_us)
+        # The other half is kept free, because a full commit would make the calls of all other parties fail.
+        bytes_max = (running.limits.commit_bytes_max - len(running.committed_state)) // 2
+        if party.is_restricted and timers.size_bytes > max(bytes_max, before_bytes):
+            text = f"the schedules of {running.session!r} would take {timers.size_bytes:,} bytes"
+            raise MessageTooLarge(f"{text}, and a token with rights may fill {bytes_max:,}: cancel some schedules")
+        running.is_refused = False
+
+    def _decode(self, running: RunningCall, call: CallMessage, restricted: bool) -> tuple[MethodInterface, dict[str, Any]]:
         try:
             method = self.interface.methods.get(call.method) or self.interface.method(call.method)
+            if restricted:
+                _check_restricted(method, running.event.sender)
             return method, method.decode(call.arguments, call.is_json)
-        except UsageError as error:
-            running.is_outdated = needs_newer_code(str(error))
+        except Exception as error:
+            running.is_refused = restricted
+            running.is_outdated = isinstance(error, UsageError) and needs_newer_code(str(error))
             raise
 
     def _finish(self, event: Event, context: Context, call: CallMessage, method: MethodInterface, value: Any) -> None:
@@ -164,37 +195,48 @@ class ActorRunner:
         """Apply a SCHEDULE or UNSCHEDULE message that the running actor sends to itself. It is part of the current event."""
         call = unpack_call(body)
         assert call is not None
-        scheduled_calls.apply(running.timers, call, body, running.now_us(), running.event.at_us)
+        scheduled_calls.apply(running.timers, call, OWN, running.now_us(), running.event.at_us)
 
     # ------------------------------------------------------------------ failures, for the dispatcher
 
-    def cancels(self, body: bytes, timer: str) -> bool:
-        """Return whether the message with this body cancels the timer."""
-        return (call := unpack_call(body)) is not None and scheduled_calls.cancels(call, timer)
+    def cancels(self, message: StoredEvent, timer: str) -> bool:
+        """Return whether the message cancels the timer."""
+        return (call := unpack_call(message.body)) is not None and scheduled_calls.cancels(call, _party_of(message), timer)
 
-    def retry_of(self, sender_id: str, body: bytes) -> RetryPolicy:
-        """Return the retry policy of the event with this body (rules 2 to 4)."""
-        if (call := unpack_call(body)) is None:
+    def sender_of(self, event: StoredEvent) -> str:
+        """Return the name of the party that has caused the event (rule 7)."""
+        return _party_of(event).sender or sender_of(event.sender_id)
+
+    def retry_of(self, event: StoredEvent) -> RetryPolicy:
+        """Return the event's retry policy (rules 2 to 4, and 6)."""
+        if (call := unpack_call(event.body)) is None:
             return ONE_ATTEMPT
-        is_answered = call.kind == CALL or _receivers(call, sender_id).on_error is not None
-        if (own := self._policies.get(call.method)) is None:
-            return ONE_ATTEMPT if is_answered else self._retry
-        return own if is_answered or own.dead_letter else replace(own, dead_letter=self._retry.dead_letter)
+        is_answered = call.kind == CALL or _receivers(call, event.sender_id).on_error is not None
+        restricted = _party_of(event).is_restricted
+        policy = self._policies.get(call.method) or (ONE_ATTEMPT if is_answered or restricted else self._retry)
+        if restricted and policy.attempts is None:
+            policy = replace(policy, attempts=DEFAULT_RETRY.attempts)
+        return policy if is_answered or policy.dead_letter else replace(policy, dead_letter=self._retry.dead_letter)
 
     def answer_failure(
-        self, seq: int, sender_id: str, body: bytes, error: BaseException | None, reason: str
+        self, session: str, event: StoredEvent, failure: Parked, error: BaseException | None
     ) -> FailureAnswer | None:
-        """Return the result or send that reports an event's final failure to its caller, or None if no caller expects one."""
-        call = unpack_call(body)
-        if call is None or call.kind == CALL:
-            return FailureAnswer({seq: _failure(error, reason).to_outcome()}, [])
-        if (receiver := _receivers(call, sender_id).on_error) is not None:
-            return FailureAnswer({}, [(receiver.session, _reply(receiver, pack(str(_failure(error, reason)))))])
+        """Return the result or send that reports an event's final failure, or None if the failure must park the actor."""
+        call, party, described = unpack_call(event.body), _party_of(event), _failure(error, failure.reason)
+        if failure.timer and party.is_restricted:
+            # Everyone who may read the actor sees this letter, so it has no traceback.
+            text = str(described)[:TRACEBACK_CHARACTERS_MAX].encode(errors="replace").decode()
+            letter = DeadLetter(self.interface.group, session, 0, failure.timer, party.sender, failure.attempts, text, None)
+            return FailureAnswer({}, [(session, letter.to_bytes())])
+        if call is None or call.kind == CALL or party.is_restricted:
+            return FailureAnswer({event.seq: described.to_outcome()}, [])
+        if (receiver := _receivers(call, event.sender_id).on_error) is not None:
+            return FailureAnswer({}, [(receiver.session, _reply(receiver, pack(str(described))))])
         return None
 
     # ------------------------------------------------------------------ read-only calls
 
-    async def read(self, session: str, state: bytes, body: bytes, resources: Resources) -> bytes:
+    async def read(self, session: str, state: bytes, body: bytes, resources: Resources, caller: Party) -> bytes:
         """Run a read-only call on a copy of this committed state, and return its outcome.
 
         `body` may instead hold two calls to compare. The outcome then says whether their arguments are equal.
@@ -202,10 +244,14 @@ class ActorRunner:
         try:
             call = unpack_call(body)
             if call is None and (calls := unpack_comparison(body)):
-                return ARE_EQUAL if self.interface.method(calls[0].method).has_equal_arguments(*calls) else JSON + b"false"
+                method = self.interface.method(calls[0].method)
+                may_compare = not (caller.is_restricted and method.is_internal)
+                return ARE_EQUAL if may_compare and method.has_equal_arguments(*calls) else JSON + b"false"
             if call is None or not (method := self.interface.method(call.method)).is_read_only:
                 raise UsageError("the worker's version of this method is not read-only: deploy the same code to both sides")
-            context = _ReadOnlyContext(session, StateCodec(self.interface.cls).load(state), resources)
+            if caller.is_restricted:
+                _check_restricted(method, caller.sender)
+            context = _ReadOnlyContext(session, caller.sender, StateCodec(self.interface.cls).load(state), resources)
             value = _invoke(method, context, method.decode(call.arguments, call.is_json))
             if method.name in self.async_methods and inspect.isawaitable(value):
                 value = await self._within_timeout(method, value)
@@ -223,10 +269,11 @@ class ActorRunner:
 class _ReadOnlyContext(Context):
     """The `ctx` of a read-only call. Such a call has no commit, so it cannot send messages or record steps."""
 
-    __slots__ = ("_resources", "_session")
+    __slots__ = ("_resources", "_sender", "_session")
 
-    def __init__(self, session: str, state: Any, resources: Resources) -> None:
+    def __init__(self, session: str, sender: str, state: Any, resources: Resources) -> None:
         self._resources = resources
+        self._sender = sender
         self._session = session
         self.state = state
 
@@ -239,6 +286,12 @@ class _ReadOnlyContext(Context):
         return self._session.partition("/")[2]
 
     @property
+    def sender(self) -> str:
+        if not self._sender:
+            raise UsageError("ctx.sender is unknown in this read-only call: upgrade its caller and all machines")
+        return self._sender
+
+    @property
     def now(self) -> datetime:
         return EPOCH + timedelta(microseconds=wall_us())  # The call is not in the log.
 
@@ -247,13 +300,29 @@ class _ReadOnlyContext(Context):
 
     @property
     def _call(self) -> NoReturn:  # type: ignore[override]
-        raise UsageError("a read-only method may use only ctx.id, ctx.session, ctx.now and ctx.resource: remove @read_only")
+        raise UsageError(
+            "a read-only method may use only ctx.id, ctx.session, ctx.sender, ctx.now and ctx.resource: remove @read_only"
+        )
 
 
 def _invoke(method: MethodInterface, context: Context, arguments: dict[str, Any]) -> Any:
     # The method is looked up for each call, so that a test can patch it.
     function = getattr(context.state, method.name)
     return function(context, **arguments) if method.takes_context else function(**arguments)
+
+
+def _party_of(event: StoredEvent) -> Party:
+    if event.seq:
+        return Party(sender_of(event.sender_id), is_restricted(event.sender_id, event.headers))
+    return (unpack_call(event.body) and party_of_timer(event.body)) or OWN
+
+
+def _check_restricted(method: MethodInterface, sender: str) -> None:
+    """Raise `Forbidden` unless a restricted caller with this name may call the method."""
+    if method.is_internal:
+        raise method.refusal()
+    if refusal := name_refusal(sender):
+        raise Forbidden(refusal)
 
 
 def _check_unchanged(method: MethodInterface, state: Any, committed: bytes) -> None:

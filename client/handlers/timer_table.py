@@ -8,6 +8,8 @@ from typing import Any, Final, NamedTuple
 from trilogue.client.durable.commits import Timers, pack
 
 NEVER_US: Final = 1 << 62
+VARIANT: Final = "\n"
+"""A name that continues another one with this character is a *variant* of that name."""
 
 
 class _Change(NamedTuple):
@@ -18,7 +20,7 @@ class _Change(NamedTuple):
 class TimerTable:
     """The timers, in the order in which they were set. The current event's changes are kept apart until `finish_event`."""
 
-    __slots__ = ("_changes", "_count", "_earliest_us", "_finished", "_is_shared", "_size_bytes", "is_used")
+    __slots__ = ("_changes", "_count", "_earliest_us", "_finished", "_is_shared", "_size_bytes", "_variants", "is_used")
 
     def __init__(self, committed: Timers) -> None:
         self._finished: Any = committed
@@ -26,9 +28,10 @@ class TimerTable:
         self._changes: dict[str, _Change] = {}
         self._count = len(committed)
         self.is_used = bool(committed)  # False as long as there was no timer, which spares most calls all further work.
-        # These two are computed on first use.
+        # These three are computed on first use.
         self._size_bytes: int | None = None
         self._earliest_us: int | None = None
+        self._variants: dict[str, dict[str, None]] | None = None  # May still list dropped timers.
 
     def __len__(self) -> int:
         return self._count
@@ -44,6 +47,17 @@ class TimerTable:
         """Add or replace a timer. Among timers with equal due times it comes last, unless it `keeps_place`."""
         self._earliest_us = min(self.earliest_us, due_us)
         self._change(name, _Change((due_us, body), keeps_place))
+        if self._variants is not None and VARIANT in name:
+            self._variants.setdefault(name.partition(VARIANT)[0], {})[name] = None
+
+    def drop_variants(self, name: str) -> None:
+        """Remove the timers whose names are variants of this one."""
+        if self._variants is None:
+            self._variants = {}
+            for variant in [one for one in (*self._finished, *self._changes) if VARIANT in one]:
+                self._variants.setdefault(variant.partition(VARIANT)[0], {})[variant] = None
+        for variant in self._variants.pop(name, ()):
+            self.drop(variant)
 
     def drop(self, name: str) -> bool:
         """Remove a timer, and return whether it existed."""

@@ -6,7 +6,7 @@ import traceback
 from types import FrameType
 from typing import Any, Final
 
-from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.errors import Forbidden, UsageError
 
 _WRAPPERS: Final = (
     "trilogue.client.handlers.method_runner",
@@ -22,7 +22,7 @@ def traceback_of(error: BaseException) -> str:
         frames = frames.tb_next
     text = "".join(traceback.format_exception(type(error), error, frames))
     is_outside_handler = frames is None or _module_of(frames.tb_frame).startswith(("msgpack", *_WORKER))
-    if is_outside_handler and not isinstance(error, UsageError | TimeoutError):
+    if is_outside_handler and not isinstance(error, UsageError | Forbidden | TimeoutError):
         text = f"the state cannot be kept or loaded: {text}"
     return text.strip().encode(errors="replace").decode()
 

@@ -16,6 +16,7 @@ from typing import Any, Final
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.call_messages import CALL, pack_call
 from trilogue.client.calls.outcomes import ERROR
+from trilogue.client.calls.parties import OWN
 from trilogue.client.durable.commits import HandlerCommit
 from trilogue.client.durable.partition_io import PartitionAccess
 from trilogue.client.durable.states import StateCodec
@@ -104,9 +105,9 @@ class ActorReplay:
             body = pack_call(CALL, method.name, {})
             if method.signature.parameters or self._runner.may_wait(body):
                 return True
-            outcomes = {
-                await self._runner.read(self._handled.session, state, body, self._resources) for state in (first, second)
-            }
+            session = self._handled.session
+            # `OWN` has no name, so a method that depends on its caller fails, and counts as telling the states apart.
+            outcomes = {await self._runner.read(session, state, body, self._resources, OWN) for state in (first, second)}
             if len(outcomes) > 1 or outcomes.pop().startswith(ERROR):
                 return True
         return False

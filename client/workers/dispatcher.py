@@ -61,7 +61,7 @@ from itertools import takewhile
 from typing import Any, Final
 from zlib import crc32
 
-from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, Content
+from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, Content, unpack_headers
 from trilogue.actors.protocol.format.records import REPLACED, Run, headers_of
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, sender_id_of, sender_of
@@ -70,6 +70,7 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, Written
 from trilogue.actors.protocol.timing.backoff import retry_after_s
 from trilogue.client.calls.cancellations import cancelled_outcome
+from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.durable.commits import (
     AT_ONCE,
     SPAN_US,
@@ -106,7 +107,7 @@ from trilogue.client.workers.effects import (
 from trilogue.client.workers.imports import displaced_writes, pause_before
 from trilogue.client.workers.next_commits import commit_after, has_run_cancelled, passing_deleted, starting_after
 from trilogue.client.workers.partition_progress import NEVER, PartitionProgress
-from trilogue.client.workers.pending_events import failed_event, failed_headers, policy_of, runs_after, runs_up_to
+from trilogue.client.workers.pending_events import failed_event, messages_of, policy_of, runs_after, runs_up_to
 
 RUN_OVERHEAD_BYTES: Final = 400
 MESSAGE_OVERHEAD_BYTES: Final = 48
@@ -476,7 +477,7 @@ class Dispatcher:
         handled, commit = effect.handled, effect.handled.commit
         assert commit is not None
         if effect.is_search:
-            self._searched(effect, commit, [*map(named_run, runs)])
+            self._searched(effect, commit, messages_of(runs))
             return
         handled.waiting, handled.waiting_bytes = [], 0
         for item in runs:
@@ -532,11 +533,11 @@ class Dispatcher:
             upto = min(handled.head, handled.searched_upto + self._limits.page_messages_max)
             self._await(handled, ReadMessagesEffect(handled, handled.searched_upto, upto, True))
 
-    def _searched(self, effect: ReadMessagesEffect, commit: HandlerCommit, runs: list[Run]) -> None:
+    def _searched(self, effect: ReadMessagesEffect, commit: HandlerCommit, messages: list[StoredEvent]) -> None:
         handled = effect.handled
         assert commit.parked is not None
-        handled.searched_upto = runs[-1].first_seq + len(runs[-1].bodies) - 1 if runs else effect.upto
-        if any(handled.handler.runner.cancels(body, commit.parked.timer) for run in runs for body in run.bodies):
+        handled.searched_upto = messages[-1].seq if messages else effect.upto
+        if any(handled.handler.runner.cancels(message, commit.parked.timer) for message in messages):
             handled.searched_for_us = 0  # The schedule's next occurrence may fail at the same time.
             self._commit(handled, commit.skipped()._replace(sends=()))
         self._responded(handled)
@@ -660,12 +661,12 @@ class Dispatcher:
         commit = commit._replace(parked=failure)
         handled.tries = 0
         runner, has_target = handled.handler.runner, target not in (None, handled.session)
-        answer = runner and runner.answer_failure(*failed_event(handled, commit, failure), error, failure.reason)
+        answer = runner and runner.answer_failure(handled.session, failed_event(handled, commit, failure), failure, error)
         if answer is None and not has_target:
             self._commit(handled, commit, sends)
             return
-        seq, sender_id, body = failed_event(handled, commit, failure)
-        headers = failed_headers(handled, commit, failure)
+        seq, sender_id, body, packed = event = failed_event(handled, commit, failure)
+        headers = unpack_headers(packed)
         commit = commit.skipped()._replace(alarm_us=commit.alarm_us, sends=())
         if answer is not None:
             assert handled.commit is not None
@@ -677,7 +678,7 @@ class Dispatcher:
         if target is not None and has_target:
             group = self._names.group
             session = handled.session
-            sender = sender_of(sender_id)
+            sender = sender_of(sender_id) if runner is None else runner.sender_of(event)
             letter = partial(DeadLetter, group, session, seq, failure.timer, sender, failure.attempts, failure.reason)
             room_bytes = self._limits.commit_bytes_max - len(pack((commit, sends)))
             for one in (letter(body, headers), letter(None, headers), letter(None)):

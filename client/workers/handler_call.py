@@ -104,6 +104,7 @@ class HandlerCall:
         "is_async",
         "is_outdated",
         "is_over",
+        "is_refused",
         "limits",
         "outcome",
         "own_sender",
@@ -136,6 +137,7 @@ class HandlerCall:
         self.sender_id = ""
         self.is_answered = False
         self.is_outdated = False
+        self.is_refused = False
         self.chain: Sequence[str] = ()
         self.expressions: list[Expression] = []
         self.is_over = False
@@ -192,7 +194,8 @@ class HandlerCall:
             if span is not None:
                 span.__exit__(type(error), error, error.__traceback__)
             is_outdated = self.is_outdated and not self.is_answered
-            failed = self.end(traceback_of(error), None if is_outdated else attempts_allowed_by(error))
+            attempts_max = 1 if self.is_refused else attempts_allowed_by(error)
+            failed = self.end(traceback_of(error), None if is_outdated else attempts_max)
             self.outcome = failed._replace(error=error if self.is_answered else None, is_outdated=is_outdated)
         else:
             self.is_over = True

@@ -3,37 +3,40 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
-from trilogue.actors.protocol.format.headers import unpack_headers
+from trilogue.actors.protocol.format.records import headers_of
 from trilogue.actors.protocol.ids import sender_id_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
+from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.durable.commits import HandlerCommit, Parked
 from trilogue.client.handlers.retries import RetryPolicy
-from trilogue.client.workers.effects import HandledSession, PendingRun
+from trilogue.client.workers.effects import HandledSession, PendingRun, named_run
 
 
-def failed_event(handled: HandledSession, commit: HandlerCommit, failure: Parked) -> tuple[int, str, bytes]:
-    """Return the seq, the sender id and the body of the failed event, which is the next one after `commit`."""
+def failed_event(handled: HandledSession, commit: HandlerCommit, failure: Parked) -> StoredEvent:
+    """Return the failed event, which is the next one after `commit`."""
     if failure.timer:
-        return 0, sender_id_of(handled.sender, SHARED_ID), commit.timer_body(failure.timer)
+        return StoredEvent(0, sender_id_of(handled.sender, SHARED_ID), commit.timer_body(failure.timer))
     run = runs_after(handled, commit.cursor)[0]
-    return failure.seq, run.sender_id, run.bodies[failure.seq - run.first_seq]
+    at = failure.seq - run.first_seq
+    return StoredEvent(failure.seq, run.sender_id, run.bodies[at], run.headers[at] if run.headers else b"")
 
 
-def failed_headers(handled: HandledSession, commit: HandlerCommit, failure: Parked) -> dict[str, str]:
-    """Return the headers of the failed event."""
-    if failure.timer:
-        return {}
-    run = runs_after(handled, commit.cursor)[0]
-    return unpack_headers(run.headers[failure.seq - run.first_seq]) if run.headers else {}
+def messages_of(runs: Sequence[Sequence[Any]]) -> list[StoredEvent]:
+    """Return the messages in the runs that a store has returned."""
+    return [
+        StoredEvent(run.first_seq + at, run.sender_id, body, headers[at] if headers else b"")
+        for run, headers in zip(map(named_run, runs), map(headers_of, runs), strict=True)
+        for at, body in enumerate(run.bodies)
+    ]
 
 
 def policy_of(handled: HandledSession, commit: HandlerCommit, failure: Parked) -> RetryPolicy:
     """Return the retry policy of the failed event."""
     policy: RetryPolicy = handled.handler.retry
     if (runner := handled.handler.runner) is not None:
-        _, sender_id, body = failed_event(handled, commit, failure)
-        policy = runner.retry_of(sender_id, body)
+        policy = runner.retry_of(failed_event(handled, commit, failure))
     return policy
 
 

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable
 from functools import partial
+from typing import Any
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import UsageError
@@ -13,6 +14,7 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import tracing
 from trilogue.client.calls.outcomes import describe_error
+from trilogue.client.calls.parties import UNKNOWN, Party
 from trilogue.client.durable.commits import GroupSessionNames, commit_of
 from trilogue.client.durable.partition_io import PartitionAccess, retry_forever
 from trilogue.client.handlers.group import Group, Handler
@@ -46,21 +48,23 @@ class ReadOnlyServer:
         self._resources = resources
         self._slots = asyncio.Semaphore(access.limits.calls_at_once_max)
 
-    def asked(self, connection: Connection, ticket: int, session: str, number: int, body: bytes) -> None:
+    def asked(self, connection: Connection, ticket: int, session: str, number: int, call: bytes | list[Any]) -> None:
         """Start a read-only call that arrived in an ASKED message. The SessionActor limits how many such calls are pending."""
-        self._tasks.spawn(self._answer(connection, ticket, session, number, body), "trilogue-read-only")
+        items: list[Any] = [call, *UNKNOWN] if isinstance(call, bytes) else call
+        body, *caller = items
+        self._tasks.spawn(self._answer(connection, ticket, session, number, body, Party._make(caller)), "trilogue-read-only")
 
-    async def _answer(self, connection: Connection, ticket: int, session: str, number: int, body: bytes) -> None:
+    async def _answer(self, connection: Connection, ticket: int, session: str, number: int, body: bytes, caller: Party) -> None:
         handler = self._group.handler_of(session)
         permit = None if handler is None else self._permits.for_body(handler, body)
         async with permit or contextlib.nullcontext(), self._slots:
             if not connection.closed:
-                work = self._outcome(handler, session, number, body)
+                work = self._outcome(handler, session, number, body, caller)
                 if (spans := tracing.spans) is not None and handler is not None:
                     work = spans.until(spans.begin_answer(handler, self._group.name, session, body), work)
                 connection.send([MessageType.ANSWER, ticket, await work])
 
-    async def _outcome(self, handler: Handler | None, session: str, number: int, body: bytes) -> bytes:
+    async def _outcome(self, handler: Handler | None, session: str, number: int, body: bytes, caller: Party) -> bytes:
         bytes_max = self._access.limits.commit_bytes_max
         if handler is None or handler.runner is None:
             return _refusal(f"the worker of {self._group.name} has no actor class for {session!r}: deploy the code that has it")
@@ -70,7 +74,7 @@ class ReadOnlyServer:
             if commit is not None and awaits_decision(commit_of(commit)):
                 return _refusal(f"{session!r} has no state until its imported calls have run: see `trilogue handlers status`")
             state = b"" if commit is None else commit_of(commit).state
-        outcome = await handler.runner.read(session, state, body, self._resources)
+        outcome = await handler.runner.read(session, state, body, self._resources, caller)
         if len(outcome) > bytes_max:
             return _refusal(f"the result takes {len(outcome):,} bytes, but {bytes_max:,} are allowed: return it in parts")
         return outcome

@@ -7,6 +7,8 @@
 3. A call goes through the gateway's in-memory outbox, under the member's name. After a 503 or 504 the call may still run.
 4. A member sees a traceback only if it may read the actor's commits, because those contain the traceback anyway.
 5. If the connection closes, the wait for the result ends. The call is still stored and run.
+6. With a key, each member is a restricted caller (``restricted_calls``). The gateway has the system's token, so it
+   marks the members' calls itself, and keeps their other changes away from actors' sessions.
 """
 
 from __future__ import annotations
@@ -33,9 +35,11 @@ from trilogue.actors.protocol.errors import (
     TerminalError,
     Unavailable,
 )
-from trilogue.actors.protocol.ids import partition_of
+from trilogue.actors.protocol.ids import HIDDEN, partition_of
 from trilogue.actors.protocol.limits import KIB, Limits
+from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.sequencing.mutations import APPEND, LOOK, Mutation
+from trilogue.actors.protocol.sequencing.restricted_calls import is_call, name_refusal, only_calls_text
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.calls.call_messages import CALL, SEND, pack_call, session_of
@@ -95,6 +99,7 @@ class ActorRoutes:
         self._limits = limits
         self._has_keys = has_keys
         self._caller, self._clock = parts_of(client).caller, asyncio.get_running_loop().time
+        self._caller.acts_for_members = has_keys
         self._catalogue: Catalogue | None = None
         self._checked_s = -math.inf
 
@@ -112,14 +117,15 @@ class ActorRoutes:
             raise BadRequest(400, "a call cannot have Message-Headers: pass the values as arguments")
         is_one_way = request.method == "POST" and _is_one_way(pairs)
         check_member_may(rights, Mutation(target.session, APPEND if is_one_way else LOOK))
-        described, arguments = await self._with_catalogue(partial(_checked, admitted, target, pairs))
+        self._check_name(rights)
+        described, arguments = await self._with_catalogue(partial(_checked, admitted, target, pairs, self._has_keys))
         group, session = described.group, target.session
         body = pack_call(SEND if is_one_way else CALL, target.last, arguments, True)
         is_async, wait_s = _preferences(request.headers)
         if described.methods[target.last].is_read_only:
             if is_one_way:
                 raise BadRequest(400, f"{target.last} is read-only, so a one-way call would have no effect")
-            waiting = self._caller.query(group, session, body, self._timeout_s(admitted, wait_s))
+            waiting = self._caller.query(group, session, body, self._timeout_s(admitted, wait_s), rights.name)
             return await self._responded(self._result(admitted, group, session, waiting), partial(_timed_out, None))
         key = idempotency_key_of(request)
         if is_one_way or (is_async and not wait_s):
@@ -150,13 +156,37 @@ class ActorRoutes:
             openapi.document(await self._current(), admitted.rights, root_path_of(admitted.scope), self._has_keys)
         )
 
+    async def check_change(self, rights: Rights, mutation: Mutation) -> None:
+        """Raise `BadRequest` if the mutation changes an actor's session, and the member may not trim that (rule 6)."""
+        session = mutation.session
+        class_name, slash, _ = session.partition("/")
+        if not slash or not self._has_keys or session.startswith(HIDDEN):
+            return
+        if has_call := any(is_call(session, body) for body in mutation.bodies):
+            self._check_name(rights)
+        if rights.may("trim")(session):
+            return
+        # An actor ignores any other message, so a catalogue that lacks its newest classes is good enough for those.
+        is_harmless = mutation.action == APPEND and not mutation.closes and not has_call
+        await self._refresh(CATALOGUE_FRESH_S if is_harmless else -math.inf)
+        catalogue = self._catalogue or await self._current()
+        if class_name in catalogue.entries and class_name in (await self._current()).entries:
+            raise BadRequest(403, only_calls_text(session))
+
+    def _check_name(self, rights: Rights) -> None:
+        if self._has_keys and (refusal := name_refusal(rights.name)):
+            raise BadRequest(403, refusal)
+
     # ------------------------------------------------------------------ the catalogue (rule 2)
 
-    async def _with_catalogue(self, use: Callable[[Catalogue], Awaitable[T]]) -> T:
-        if self._catalogue is not None and self._clock() - self._checked_s > CATALOGUE_FRESH_S:
+    async def _refresh(self, age_s_max: float) -> None:
+        if self._catalogue is not None and self._clock() - self._checked_s > age_s_max:
             self._checked_s = self._clock()
             with contextlib.suppress(TimeoutError, Unavailable):
                 await asyncio.wait_for(self._current(), CATALOGUE_PATIENCE_S)
+
+    async def _with_catalogue(self, use: Callable[[Catalogue], Awaitable[T]]) -> T:
+        await self._refresh(CATALOGUE_FRESH_S)
         try:
             if (cached := self._catalogue) is not None:
                 try:
@@ -246,10 +276,12 @@ def _timed_out(results: str | None, seq: int | None) -> HttpResponse:
 
 
 async def _checked(
-    admitted: AdmittedRequest, target: _Target, pairs: list[tuple[str, str]], catalogue: Catalogue
+    admitted: AdmittedRequest, target: _Target, pairs: list[tuple[str, str]], is_restricted: bool, catalogue: Catalogue
 ) -> tuple[ClassDescription, dict[str, str]]:
     """Check the method, the member's rights and the arguments. Return the actor class and the encoded arguments."""
     request, described = admitted.request, catalogue.described(target.class_name)
+    if is_restricted and target.last in described.methods and described.methods[target.last].is_internal:
+        raise BadRequest(403, f"{described.name}.{target.last} is internal: a member cannot call it")
     if not described.method(target.last).is_read_only:
         if request.method != "POST":
             raise BadRequest(405, f"{target.last} is not read-only: use POST", (b"allow", b"POST"))

@@ -402,6 +402,7 @@ class Gateway:
             check_size(mutation.size_bytes, self._limits)
         if mutation.session.startswith(POSITIONS):
             return problem(403, "positions are changed by POST /v1/read")
+        await self._actors.check_change(rights, mutation)
         if mutation.action == CREATE:
             created = await self._parts.mutations.create(mutation, rights.name)
             if created.outcome != MutationOutcome.OVERTAKEN:

@@ -18,6 +18,8 @@ from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RESERVED, partiti
 
 COMMITS: Final = f"{RESERVED}commits/"
 RESULTS: Final = f"{RESERVED}results/"
+CLASS_NAMES: Final = f"{RESERVED}class-names"
+"""Each partition has a session of this name (`name_in_partition`). Its newest message lists the system's actor classes."""
 PLAIN_NAME_BYTES_MAX: Final = 160
 CURSOR_FIELD: Final = 0
 RESULTS_FIELD: Final = 11
@@ -71,6 +73,14 @@ def archive_identity_in(body: bytes) -> int:
     except (ValueError, TypeError, LookupError, msgpack.UnpackException):
         return 0
     return identity if type(identity) is int else 0
+
+
+def class_names_in(body: bytes) -> frozenset[str]:
+    """Return the names in a message of `CLASS_NAMES`. An erased or malformed message has none."""
+    try:
+        return frozenset(msgpack.unpackb(body))
+    except (ValueError, TypeError, msgpack.UnpackException):
+        return frozenset()
 
 
 def identity_of(sender_id: str) -> int:

@@ -133,7 +133,7 @@ class MessageType(IntEnum):
     # the caller's name, and whether the caller is restricted (``restricted_calls``)
     QUERY = 104
     # [ticket, session, number, body]: a SessionActor forwards a read-only call to a worker. The call must see the state of the
-    # session's commit `number`, or a later state. Since version 9, the message ends with the same two items as QUERY
+    # session's commit `number`, or a later state. Since version 9, `body` is [body, the caller's name, is_restricted]
     ASKED = 105
     # [ticket, outcome]: the worker's response to ASKED
     ANSWER = 106

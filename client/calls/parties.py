@@ -1,0 +1,49 @@
+"""Who has caused a call, and how a timer remembers that.
+
+The body of an actor's timer is a call (``call_messages``) with one more item: the `Party` that has set the schedule. Only a
+worker writes timers. In a message, that item means nothing.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+import msgpack
+
+from trilogue.client.calls.call_messages import CallMessage
+
+
+class Party(NamedTuple):
+    """A caller. `is_restricted` is true for a token with rights, and for a member of a gateway with a key."""
+
+    sender: str
+    is_restricted: bool
+
+
+OWN: Final = Party("", False)
+"""The actor itself, as the party that has set a schedule."""
+UNKNOWN: Final = Party("", True)
+"""The caller of a read-only call whose SessionActor is too old to name it."""
+
+
+def pack_timer(call: CallMessage, party: Party) -> bytes:
+    """Encode a scheduled call as the body of its timer."""
+    body: bytes = msgpack.packb((*call, party))
+    return body
+
+
+def party_of_timer(body: bytes) -> Party | None:
+    """Return the party that has set an actor's timer, or None if an earlier release has not recorded it."""
+    match msgpack.unpackb(body)[len(CallMessage._fields) :]:
+        case [[str(sender), bool(is_restricted), *_], *_]:
+            return Party(sender, is_restricted)
+    return None
+
+
+class StoredEvent(NamedTuple):
+    """A message with its packed headers, or a timer. A timer has the seq 0, and the sender id of its own handler."""
+
+    seq: int
+    sender_id: str
+    body: bytes
+    headers: bytes = b""

@@ -89,7 +89,7 @@ BUGS = {
     ),
     "a timer is kept after it fires": Bug(2, HandlerCall, "run", "self.timers.drop(self._effect.timer)", "pass"),
     "a timer comes before a message with steps": Bug(
-        8606, Dispatcher, "_next_events", "commit.steps or (commit.claim is not None and commit.steps_timer)", "False"
+        4783, Dispatcher, "_next_events", "commit.steps or (commit.claim is not None and commit.steps_timer)", "False"
     ),
     "a step is not stored": Bug(2, HandlerCall, "keep", "not await self.host.keep(self.handled, self._result())", "False"),
     "sends of a failed event leave": Bug(

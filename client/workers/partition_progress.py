@@ -272,7 +272,9 @@ class PartitionProgress:
         """Schedule the timer wake-ups that `effect` has loaded for the ten-minute interval `span`."""
         if effect is not self._loading:
             return
-        if self._span_head and span > self._span:
+        if span < self._span:  # The clock was set back. Wake-ups that arrived during the load have not fired either.
+            self._passed = []
+        elif self._span_head and span > self._span:
             self._passed.append(TrimSessionEffect(self._span_name, self._span_head + 1))
         self._span = span
         self._span_name = self._names.alarms(span)

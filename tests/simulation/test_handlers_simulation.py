@@ -46,3 +46,7 @@ def test_each_planted_bug_of_the_backlog_is_detected(name: str) -> None:
     found = first_anomaly(BACKLOG_BUGS[name])
     assert found is not None
     assert play(found[0])[0] == [], "the same seed must pass without the bug"
+
+
+def test_an_alarm_that_arrives_while_the_clock_is_set_back_is_not_trimmed() -> None:
+    assert play(4783)[0] == []

@@ -7,6 +7,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from typing import Final
 
+TASKS_PER_TURN_MIN: Final = 16  # With fewer, the cost of writing each turn's commits dominates.
 TASKS_PER_TURN_MAX: Final = 64
 SHARED_S: Final = 5.0
 SHARED_TURN_MS: Final = 2
@@ -78,4 +79,4 @@ class Turns:
     def _tasks_ran(self, count: int, started_s: float) -> None:
         """Start only as many tasks in a turn as can take their first steps in the time of a turn."""
         fitting = count * self.turn_s / max(self._loop.time() - started_s, 1e-6)
-        self._tasks_max = max(1, min(int(fitting), 2 * self._tasks_max, TASKS_PER_TURN_MAX))
+        self._tasks_max = max(TASKS_PER_TURN_MIN, min(int(fitting), 2 * self._tasks_max, TASKS_PER_TURN_MAX))

@@ -419,7 +419,7 @@ class PartitionFlow:
             elif code == Code.CONFLICTING_RETRY:
                 queue.conflicted = True
                 self._take_outcome(queue, first_n, SubmitOutcome(messages, 0, False, 0, epoch, ConflictingRetry(text)))
-            elif code in (Code.MESSAGE_TOO_LARGE, Code.CONFLICTING_KEY, Code.CLOSED, Code.TOO_OLD):
+            elif code in (Code.MESSAGE_TOO_LARGE, Code.CONFLICTING_KEY, Code.CLOSED, Code.TOO_OLD, Code.NOT_A_CALL):
                 numbers = range(max(first_n, queue.first_n), min(first_n + messages, queue.submitted_n + 1))
                 if isinstance(error := error_of(code, text), ConflictingKey):
                     error._original_seq = expected_n

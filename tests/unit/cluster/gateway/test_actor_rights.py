@@ -226,6 +226,20 @@ async def test_each_party_may_do_exactly_what_the_table_says(system):
 
 
 @in_system
+async def test_a_refused_message_does_not_affect_the_calls_around_it(system):
+    async with system.working(app), client_of(system) as ann:
+        wallet = ann.actor(Wallet, "a")
+
+        async def send(body: bytes) -> None:
+            await ann.send("Wallet/a", body)
+
+        sent = wallet.note("1"), send(b"x"), send(b"y"), wallet.note("2")
+        first, *refused, second = await asyncio.gather(*sent, return_exceptions=True)
+        assert (first, second, [*map(type, refused)]) == ("1 by ann", "2 by ann", [Forbidden] * 2)
+        assert len(await system.bodies("Wallet/a")) == 2
+
+
+@in_system
 async def test_a_session_is_an_actors_from_its_first_deployment_until_its_app_is_removed(system):
     async with client_of(system) as ann, serving(system) as http:
 
@@ -241,8 +255,7 @@ async def test_a_session_is_an_actors_from_its_first_deployment_until_its_app_is
             assert (await member(http)("PUT", "stream/room/8")).status == 201
         assert not any(await may_write())
         await operator_commands.remove(system.client, "club")
-        async with client_of(system) as ann:
-            assert all(await may_write())
+        assert all(await may_write())
 
 
 # ---------------------------------------------------------------------- callers that bypass the client's checks

@@ -73,7 +73,7 @@ class Rights:
                     MessageType.SUBMIT | MessageType.GIVE_UP | MessageType.CREDIT | MessageType.UNSUBSCRIBE | MessageType.PING,
                     *_,
                 ]
-                | [MessageType.WHERE, _]
+                | [MessageType.WHERE | MessageType.BULK, _]
                 | [MessageType.LISTEN, dict()]
             ):
                 return ""

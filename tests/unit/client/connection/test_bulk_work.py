@@ -7,8 +7,10 @@ import pytest
 from fake_session_actor import in_loop, systems, until
 from in_process_system import TOKEN, in_system
 from trilogue.actors.net.dialling import connect
+from trilogue.actors.net.tokens import new_token
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import partition_of
+from trilogue.actors.protocol.rights import Rights
 from trilogue.cluster import App
 
 ROOMS = [next(name for k in range(99) if partition_of(name := f"room-{k}", 2) == partition) for partition in range(2)]
@@ -125,6 +127,7 @@ async def test_a_client_is_a_light_user_for_some_seconds_after_a_request_unless_
     assert not await has_light_user(system)
     await USES[use](system.client)
     assert await has_light_user(system)
+    assert await has_light_user(system, new_token(TOKEN, Rights("bob")))
     await asyncio.sleep(11)
     assert not await has_light_user(system)
     async with system.new_client() as other:

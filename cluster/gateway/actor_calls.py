@@ -36,7 +36,7 @@ from trilogue.actors.protocol.errors import (
     Unavailable,
 )
 from trilogue.actors.protocol.ids import HIDDEN, partition_of
-from trilogue.actors.protocol.limits import KIB, Limits
+from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.sequencing.mutations import APPEND, LOOK, Mutation
 from trilogue.actors.protocol.sequencing.restricted_calls import is_call, name_refusal, only_calls_text
@@ -47,12 +47,14 @@ from trilogue.client.calls.outcomes import failure_in
 from trilogue.client.catalogue.arguments import encode_json, encode_texts
 from trilogue.client.catalogue.entries import Catalogue, ClassDescription, NotInCatalogue, read_catalogue
 from trilogue.client.catalogue.readable import result_json
+from trilogue.client.catalogue.schema_check import MayBeSlow
 from trilogue.client.client import parts_of
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.client.durable.commits import GroupSessionNames
 from trilogue.client.values.classes import name_of
 from trilogue.cluster.gateway import openapi, traces
 from trilogue.cluster.gateway.authentication import AdmittedRequest, check_member_may
+from trilogue.cluster.gateway.heavy_work import INLINE_S_MAX, HeavyWork
 from trilogue.cluster.gateway.proxies import root_path_of
 from trilogue.cluster.gateway.responses import (
     JSON,
@@ -63,6 +65,7 @@ from trilogue.cluster.gateway.responses import (
     ProblemType,
     idempotency_key_of,
     json_response,
+    parsing_s,
     problem,
     query_of,
 )
@@ -75,8 +78,8 @@ CATALOGUE_PATIENCE_S: Final = 0.25
 """How long a request waits for the cached catalogue to be refreshed."""
 WAIT_S_MIN: Final = 0.25
 WAIT_S_MAX: Final = 240.0
-INLINE_BYTES_MAX: Final = 8 * KIB
-"""Arguments above this size are validated in a thread, so that they do not block other requests."""
+CHECK_PARSINGS: Final = 16
+"""Checking and encoding arguments takes up to this many times as long as parsing them."""
 _EXPECTED_ERRORS: Final = frozenset(map(name_of, (TerminalError, InvalidArguments)))
 _UNKNOWN: Final = "the system does not answer. The call may still run: repeat it only with the same Idempotency-Key"
 
@@ -93,9 +96,10 @@ class _Target(NamedTuple):
 class ActorRoutes:
     """Serves `/v1/actor/`, `/v1/result/` and `/v1/openapi.json` through an open client."""
 
-    def __init__(self, client: Client, tasks: Tasks, limits: Limits, has_keys: bool) -> None:
+    def __init__(self, client: Client, tasks: Tasks, work: HeavyWork, limits: Limits, has_keys: bool) -> None:
         self._client = client
         self._tasks = tasks
+        self._work = work
         self._limits = limits
         self._has_keys = has_keys
         self._caller, self._clock = parts_of(client).caller, asyncio.get_running_loop().time
@@ -118,7 +122,9 @@ class ActorRoutes:
         is_one_way = request.method == "POST" and _is_one_way(pairs)
         check_member_may(rights, Mutation(target.session, APPEND if is_one_way else LOOK))
         self._check_name(rights)
-        described, arguments = await self._with_catalogue(partial(_checked, admitted, target, pairs, self._has_keys))
+        described, arguments = await self._with_catalogue(
+            partial(_checked, self._work, admitted, target, pairs, self._has_keys)
+        )
         group, session = described.group, target.session
         body = pack_call(SEND if is_one_way else CALL, target.last, arguments, True)
         is_async, wait_s = _preferences(request.headers)
@@ -152,9 +158,11 @@ class ActorRoutes:
 
     async def document(self, admitted: AdmittedRequest) -> HttpResponse:
         """Return the OpenAPI document of the calls that the member may make."""
-        return json_response(
-            openapi.document(await self._current(), admitted.rights, root_path_of(admitted.scope), self._has_keys)
-        )
+        current, rights = await self._current(), admitted.rights
+        estimate_s = openapi.document_s(current, rights)
+        catalogue = current if estimate_s <= INLINE_S_MAX else Catalogue(current.number, current.entries)  # without its cache
+        arguments = catalogue, rights, root_path_of(admitted.scope), self._has_keys
+        return await self._work.run(admitted, estimate_s, openapi.document_response, *arguments)
 
     async def check_change(self, rights: Rights, mutation: Mutation) -> None:
         """Raise `BadRequest` if the mutation changes an actor's session, and the member may not trim that (rule 6)."""
@@ -276,7 +284,12 @@ def _timed_out(results: str | None, seq: int | None) -> HttpResponse:
 
 
 async def _checked(
-    admitted: AdmittedRequest, target: _Target, pairs: list[tuple[str, str]], is_restricted: bool, catalogue: Catalogue
+    work: HeavyWork,
+    admitted: AdmittedRequest,
+    target: _Target,
+    pairs: list[tuple[str, str]],
+    is_restricted: bool,
+    catalogue: Catalogue,
 ) -> tuple[ClassDescription, dict[str, str]]:
     """Check the method, the member's rights and the arguments. Return the actor class and the encoded arguments."""
     request, described = admitted.request, catalogue.described(target.class_name)
@@ -286,15 +299,18 @@ async def _checked(
         if request.method != "POST":
             raise BadRequest(405, f"{target.last} is not read-only: use POST", (b"allow", b"POST"))
         check_member_may(admitted.rights, Mutation(target.session, APPEND))
-    encode: Callable[[], dict[str, str]]
+    encode: Callable[[bool], dict[str, str]]
     if request.method == "POST":
         encode = partial(encode_json, described, target.last, request.body)
     elif request.body:
         raise BadRequest(400, "a GET has its arguments in the query: use POST for a body")
     else:
         encode = partial(encode_texts, described, target.last, pairs)
-    is_small = len(request.body) + len(request.query) <= INLINE_BYTES_MAX
-    return described, encode() if is_small else await asyncio.to_thread(encode)
+    estimate_s = CHECK_PARSINGS * parsing_s(request.body or "".join([text for _, text in pairs]).encode())
+    if estimate_s <= INLINE_S_MAX:
+        with contextlib.suppress(MayBeSlow):
+            return described, await work.run(admitted, estimate_s, encode, True)
+    return described, await work.run(admitted, estimate_s + INLINE_S_MAX, encode, False)
 
 
 def _target_of(admitted: AdmittedRequest, form: str) -> _Target:

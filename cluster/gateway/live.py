@@ -105,17 +105,24 @@ class FollowedSession:
 
     def event(self, page: StreamPage, view: str) -> bytes:
         """Return the page as an SSE data event. The event is encoded once for all readers at the same offset."""
-        key = page.upto, len(page.messages), page.state.properties.revision
-        cached_key, event = self._events.get(view, (None, b""))
-        if cached_key != key:
+        if (event := self.cached_event(page, view)) is None:
             event = data_event(page, view)
-            self._events[view] = key, event
+            self._events[view] = _key_of(page), event
         return event
+
+    def cached_event(self, page: StreamPage, view: str) -> bytes | None:
+        """Return the page's `event`, if it is still known."""
+        key, event = self._events.get(view, (None, b""))
+        return event if key == _key_of(page) else None
 
     def _set_state(self, state: MutationResult) -> None:
         self.state = state
         for reader in self.readers:
             reader.wake()
+
+
+def _key_of(page: StreamPage) -> tuple[int, int, int]:
+    return page.upto, len(page.messages), page.state.properties.revision
 
 
 class Live:

@@ -45,7 +45,7 @@ from trilogue.actors.protocol.errors import (
 )
 from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE
 from trilogue.actors.protocol.format.records import messages_of
-from trilogue.actors.protocol.ids import POSITIONS, partition_of
+from trilogue.actors.protocol.ids import POSITIONS, check_session, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.retention_policy import policy_as_json
 from trilogue.actors.protocol.rights import Rights
@@ -62,6 +62,7 @@ from trilogue.cluster.gateway.actor_calls import ActorRoutes
 from trilogue.cluster.gateway.authentication import Admission, AdmittedRequest, Members, TokenPolicy, check_member_may
 from trilogue.cluster.gateway.disconnects import EARLY_BODY_BYTES_MAX, DisconnectWatch
 from trilogue.cluster.gateway.following import PatternResponse, follow_query_of
+from trilogue.cluster.gateway.heavy_work import INLINE_S_MAX, HeavyWork
 from trilogue.cluster.gateway.live import FollowedSession, Live, LiveReader
 from trilogue.cluster.gateway.responses import (
     RETRY_SOON,
@@ -95,6 +96,8 @@ PAGE_HEADERS: Final = (
 )
 LIST_HEADERS: Final = frozenset((b"content-encoding", b"prefer"))
 """Headers that may be repeated. Their values are joined into one list."""
+POSITION_S: Final = 5e-6
+"""The estimated time to check one read position."""
 STOPPING_S: Final = 120
 """For this many seconds after a stop signal, the gateway keeps ending streams, because the server may still accept new ones."""
 
@@ -170,7 +173,8 @@ class Gateway:
             raise
         self._tasks = Tasks(lambda name, error: logger.error("%s has ended", name, exc_info=error))
         self._live = Live(self._client, self._parts.mutations, self._tasks, limits)
-        self._actors: ActorRoutes = ActorRoutes(self._client, self._tasks, limits, self._members.has_keys)
+        self._work = HeavyWork(self._members.has_keys)
+        self._actors: ActorRoutes = ActorRoutes(self._client, self._tasks, self._work, limits, self._members.has_keys)
         self._loop = self._open_in = asyncio.get_running_loop()
         self._reporter = Reporter(self._parts.links.routes, limits, partial(self._status, url))
         self._tasks.spawn(self._maintain(), "the gateway's maintenance")
@@ -189,8 +193,9 @@ class Gateway:
             return
         self.end_streams()
         self._open_in = None
-        client, reporter = self._client, self._reporter
+        client, reporter, work = self._client, self._reporter, self._work
         await self._tasks.end(ClientClosed("this gateway is shutting down"))
+        await work.close()
         await reporter.report(STOPPED)
         with contextlib.suppress(Unsent):  # If calls remain unsent, their HTTP requests have already received a 503.
             await client.close()
@@ -313,6 +318,8 @@ class Gateway:
             return problem(403, "a gateway without a key serves only its own machine and origin: give it --key or --origin")
         rights = self._members.rights_of(headers, time.time())
         streams.check_not_reserved(name)
+        if scope["query_string"].count(b"&") >= responses.QUERY_PARAMETERS_MAX:
+            return problem(400, f"a query has {responses.QUERY_PARAMETERS_MAX} parameters at most")
         request = Request(method, name, scope["query_string"], headers)
         connection = DisconnectWatch(receive)
         try:
@@ -341,13 +348,15 @@ class Gateway:
         try:
             body = await _read_body(headers, connection.receive, declared, bytes_max)
             connection.start()
+            admitted = AdmittedRequest(request, rights, ticket.account, scope, connection, send)
             try:
-                body = responses.decoded(body, encoding, bytes_max)
+                decoding_s = responses.decoding_s(body, encoding)
+                body = await self._work.run(admitted, decoding_s, responses.decoded, body, encoding, bytes_max)
             except BadRequest:
                 self._admission.received(ticket, rights, bytes_max)  # Charge the maximum size for an undecodable body.
                 raise
             self._admission.received(ticket, rights, len(body))
-            admitted = AdmittedRequest(request._replace(body=body), rights, ticket.account, scope, connection, send)
+            admitted = admitted._replace(request=request._replace(body=body))
             with connection.calling(partial(self._admission.disconnected, ticket)):
                 # A live read may have begun its response, so it ends by itself (`_live_reader`).
                 async with connection.cancelling() if is_read and not is_live else contextlib.nullcontext():
@@ -379,7 +388,7 @@ class Gateway:
     # ------------------------------------------------------------------ writing
 
     async def _change(self, call: AdmittedRequest) -> HttpResponse:
-        mutation, producer = streams.change_of(call.request)
+        mutation, producer = await self._work.run(call, streams.change_s(call.request), streams.change_of, call.request)
         response = await self._mutate(call.rights, traces.with_trace(mutation, call.request, self._limits), producer)
         if response.status != 201:
             return response
@@ -388,11 +397,12 @@ class Gateway:
         return HttpResponse(201, [*response.headers, (b"location", location.encode())])
 
     async def _batch(self, call: AdmittedRequest) -> HttpResponse:
-        mutation, producer = batches.batch_of(call.request, self._limits)
+        estimate_s = 2 * responses.parsing_s(call.request.body)
+        mutation, producer = await self._work.run(call, estimate_s, batches.batch_of, call.request, self._limits)
         return await self._mutate(call.rights, traces.with_trace(mutation, call.request, self._limits), producer)
 
     async def _edit(self, call: AdmittedRequest) -> HttpResponse:
-        mutation = streams.edit_of(call.request)
+        mutation = await self._work.run(call, streams.change_s(call.request), streams.edit_of, call.request)
         may_trim = bool(call.rights.may("trim")(mutation.session))
         return await self._mutate(call.rights, mutation._replace(of_anyone=may_trim), "")
 
@@ -454,13 +464,10 @@ class Gateway:
         call.account.budget.spend(call.rights, self._loop.time(), requests=sessions // self._limits.http_request_sessions_max)
 
     async def _read(self, call: AdmittedRequest) -> HttpResponse:
-        positions, most = responses.value_of(call.request.body), self._limits.heads_sessions_max
-        if not isinstance(positions, dict) or len(positions) > most:
-            return problem(400, f'send up to {most} sessions with the last seq that was read in each: {{"kitchen": 17}}')
+        body, most = call.request.body, self._limits.heads_sessions_max
+        estimate_s = responses.parsing_s(body) + min(body.count(b":"), most) * POSITION_S
+        positions = await self._work.run(call, estimate_s, _positions_of, body, call.rights, most)
         self._charge(call, len(positions))
-        for session, seq in positions.items():
-            if seq is not None:
-                check_member_may(call.rights, Mutation(session))
         await self._parts.positions.read(call.rights.name, positions)
         return HttpResponse(204)
 
@@ -488,7 +495,8 @@ class Gateway:
             stores = self._parts.bulk.stores_of(partition_of(session, await self._parts.bulk.partitions()))
             edits, more = await self._parts.bulk.edits(stores, (session, query.revision))
             _, resume_after = more or (session, None)
-            return streams.edits_read(state, edits, resume_after)
+            estimate_s = streams.encoding_s(state, (one.body or b"" for one in edits), query.view)
+            return await self._work.run(call, estimate_s, streams.edits_read, state, edits, resume_after)
         if query.after > state.head:
             return problem(400, "this offset is past the session's end: begin again with offset=-1")
         if query.live == "sse":
@@ -499,7 +507,9 @@ class Gateway:
             page = await self._poll(call, query, page)
         if page.state.properties.life != state.properties.life:
             return streams.MISSING
-        return streams.read(request, query, page, streams.cursor_of(query, time.time(), random.random()))
+        cursor = streams.cursor_of(query, time.time(), random.random())
+        estimate_s = streams.encoding_s(page.state, (one.body for one in page.messages), query.view)
+        return await self._work.run(call, estimate_s, streams.read, request, query, page, cursor)
 
     async def _first_page(self, session: str, query: StreamReadQuery, state: MutationResult) -> StreamPage:
         after = {FIRST: state.properties.after, NOW: state.head}.get(query.after, query.after)
@@ -557,10 +567,10 @@ class Gateway:
         with (
             self._live_reader(call, self._limits.sse_ms / 1000) as reader,
             self._live.reading(call.request.name, page.state, reader) as followed,
-            contextlib.suppress(TrilogueError),
+            contextlib.suppress(TrilogueError, BadRequest),
         ):
             while (page.state.properties.life, page.state.properties.content_type) == (first.life, first.content_type):
-                events = (followed.event(page, query.view) if page.messages else b"") + streams.control_event(page, cursor)
+                events = await self._data_event(call, followed, page, query.view) + streams.control_event(page, cursor)
                 await send({"type": "http.response.body", "body": events, "more_body": True})
                 budget.spend(call.rights, self._loop.time(), size_bytes=len(events))
                 page, events = StreamPage(page.state, page.upto), b""  # Free the messages while waiting.
@@ -573,6 +583,17 @@ class Gateway:
                     break
                 page = await self._page(call.request.name, followed.state, page.upto, query.limit, followed)
         await send({"type": "http.response.body", "body": b""})
+
+    async def _data_event(self, call: AdmittedRequest, followed: FollowedSession, page: StreamPage, view: str) -> bytes:
+        if not page.messages:
+            return b""
+        if (event := followed.cached_event(page, view)) is not None:
+            return event
+        estimate_s = streams.encoding_s(page.state, (one.body for one in page.messages), view, is_event=True)
+        if estimate_s <= INLINE_S_MAX:
+            return await self._work.run(call, estimate_s, followed.event, page, view)
+        key = call.request.name, view, page.upto, len(page.messages), page.state.properties.revision
+        return await self._work.run(call, estimate_s, streams.data_event, page, view, key=key)
 
     async def _follow(self, call: AdmittedRequest) -> HttpResponse | None:
         query, budget = follow_query_of(call.request, self._limits), call.account.budget
@@ -597,6 +618,19 @@ class Gateway:
 def _listed(values: Sequence[str]) -> list[str]:
     """Return the values as a list. A single string counts as one value."""
     return [values] if isinstance(values, str) else [*values]
+
+
+def _positions_of(body: bytes, rights: Rights, sessions_max: int) -> dict[str, int | None]:
+    """Parse the body of `POST /v1/read`, and check the member's rights. Raises `BadRequest` or `UsageError`."""
+    positions, may_read = responses.value_of(body), rights.may("read")
+    if not isinstance(positions, dict) or len(positions) > sessions_max:
+        raise BadRequest(400, f'send up to {sessions_max} sessions with the last seq that was read in each: {{"kitchen": 17}}')
+    for session, seq in positions.items():
+        if seq is not None and not may_read(check_session(session)):
+            check_member_may(rights, Mutation(session))
+        if isinstance(seq, list | dict):
+            raise BadRequest(400, f"the seq of {session!r:.100} must be a whole number or null")
+    return positions
 
 
 async def _read_body(headers: dict[bytes, bytes], receive: Receive, declared: int | None, bytes_max: int) -> bytes:

@@ -50,7 +50,8 @@ class MessageRouter:
         message_type = message[0]
         if message_type in _USES:
             if connection.version >= _BULK_SINCE:  # An older client cannot declare bulk work, so it may be a heavy one.
-                self._users.used_at[connection] = self._now_s()
+                for heavy in self._users.used(connection, self._now_s()):
+                    heavy.send([MessageType.LIGHT_USER])
         elif message_type == MessageType.FEED:
             self._users.is_worker(connection)
         try:

@@ -289,6 +289,8 @@ class Caller:
         """Implement `call` and `store` within one span."""
         spans, bytes_max = tracing.spans, self._outbox.limits.body_bytes_max
         assert spans is not None
+        if self.acts_for_members or self._outbox.rights() is not None:
+            bytes_max -= len(marked(b""))  # The mark of a restricted call is added later.
         span, content = spans.begin_call(session, body, bytes_max)
 
         async def attempt(content: Content) -> Any:

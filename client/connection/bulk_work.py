@@ -22,11 +22,13 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import KIB
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.connection.routes import Routes
-from trilogue.client.outbox.bulk_window import MESSAGE_BYTES_MIN, SHARES, BulkWindow, cost_bytes
+from trilogue.client.outbox.bulk_window import MESSAGE_BYTES_MIN, BulkWindow, cost_bytes
 from trilogue.client.outbox.outbox import Outbox
 
 BULK_BYTES: Final = 128 * KIB
 BULK_MESSAGES: Final = BULK_BYTES // MESSAGE_BYTES_MIN
+PAGES_TARGET_S: Final = 0.016  # Longer than for writes, because no ack waits for a page to be synced.
+PAGE_SHARES: Final = 2
 FIRST_LOOK_S: Final = 0.1
 LOOK_S: Final = 0.25
 YIELDS_S: Final = 1.0
@@ -44,14 +46,14 @@ class BulkWork:
         connection_of: Callable[[int], Connection | None],
         pump: Callable[[], None],
     ) -> None:
-        self.pages = BulkWindow()
+        self.pages = BulkWindow(PAGES_TARGET_S, PAGE_SHARES)
         self._routes = routes
         self._outbox = outbox
         self._tasks = tasks
         self._connection_of = connection_of
         self._pump = pump
         self._loop = asyncio.get_running_loop()
-        self._page_turns = asyncio.Semaphore(SHARES)
+        self._page_turns = asyncio.Semaphore(PAGE_SHARES)
         self._is_watching = False
         self._asking: set[int] = set()  # The partitions whose response to BULK is due.
         self._read_at = -inf  # When the last large page arrived.
@@ -62,6 +64,12 @@ class BulkWork:
         if not self._is_watching:
             self._is_watching = True
             self._tasks.spawn(self._watch(), "trilogue-bulk-work")
+
+    def begin_yielding(self) -> None:
+        """Limit bulk work for the next `YIELDS_S`, because a partition has a light user."""
+        self._yields_until = self._loop.time() + YIELDS_S
+        self._set_yielding(True)
+        self.watch()
 
     def has_read(self, messages: int, size_bytes: int) -> None:
         """Record that a page of history has arrived."""
@@ -113,8 +121,7 @@ class BulkWork:
             else:
                 has_light_user = await self._routes.ask(self._routes.writers[partition].address, MessageType.BULK)
             if has_light_user is True:
-                self._yields_until = self._loop.time() + YIELDS_S
-                self._set_yielding(True)
+                self.begin_yielding()
         self._asking.discard(partition)
 
     def _set_yielding(self, is_yielding: bool) -> None:

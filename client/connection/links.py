@@ -40,7 +40,6 @@ from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.connection.bulk_work import BULK_BYTES, BULK_MESSAGES, BulkWork
 from trilogue.client.connection.routes import Route, Routes
 from trilogue.client.connection.state import ClientStateTracker
-from trilogue.client.outbox.bulk_window import SHARES
 from trilogue.client.outbox.outbox import Outbox
 from trilogue.client.outbox.partition_flow import PartitionFlow
 from trilogue.client.outbox.sender_queue import SenderQueue
@@ -476,6 +475,8 @@ class PartitionLink:
             case MessageType.GRANTED if self.on_granted is not None:
                 _, name, permits = message
                 self.on_granted(name, permits)
+            case MessageType.LIGHT_USER:
+                self._links.bulk.begin_yielding()
             case MessageType.OPEN:
                 _, partition, epoch, _, _ = message
                 self._on_open(connection, partition, epoch)
@@ -635,7 +636,7 @@ class Links:
             self.bulk.watch()
         flows: Iterable[PartitionFlow] = outbox.flows.values()
         if self.window.is_on:
-            flows = SHARES * sorted(flows, key=attrgetter("turn_at"))
+            flows = sorted(flows, key=attrgetter("turn_at"))
         for flow in flows:
             if flow.waiting:
                 self.link(flow.partition).pump()

@@ -3,12 +3,12 @@
 A light user's request waits behind whatever a heavy client has in flight, in every process that it crosses. The heavy client
 therefore keeps its backlog in its own process. Rules:
 
-1. The window applies to all partitions together, because they share the stores. It is spent in two *shares*, so that the client
-   prepares one request while the system serves another.
+1. The window applies to all partitions together, because they share the stores. A request takes at most one *share* of it.
+   Writes have a single share, because each request costs a sync. Reads have several, so that they overlap.
 2. The window shrinks while responses take longer than the target, and grows while they are faster. The target is `TARGET_S`.
    Where even the fastest recent response was slow, as on a distant network or a slow disk, it is `SLOWDOWN` times that one.
    The client's own work delays every response, so the window restarts from its minimum every `RESTART_S` to measure that.
-3. The window never falls below `WINDOW_BYTES_MIN`, and a message of any size is sent once nothing else is in flight. So a heavy
+3. A share never falls below `SHARE_BYTES_MIN`, and a message of any size is sent once nothing else is in flight. So a heavy
    client never starves.
 4. A message counts as at least `MESSAGE_BYTES_MIN`, because small messages cost time too.
 """
@@ -20,11 +20,10 @@ from typing import Final
 
 from trilogue.actors.protocol.limits import KIB, MIB
 
-TARGET_S: Final = 0.008
+TARGET_S: Final = 0.013
 SLOWDOWN: Final = 1.5
 RESTART_S: Final = 30.0
-SHARES: Final = 2
-WINDOW_BYTES_MIN: Final = 32 * KIB
+SHARE_BYTES_MIN: Final = 16 * KIB
 WINDOW_BYTES_MAX: Final = 4 * MIB
 MESSAGE_BYTES_MIN: Final = 512
 GAIN: Final = 0.1
@@ -39,18 +38,21 @@ def cost_bytes(messages: int, size_bytes: int) -> int:
 class BulkWindow:
     """The window of one kind of bulk work. It applies only while `is_on`."""
 
-    __slots__ = ("_fastest_s", "_restarts_at", "is_on", "size_bytes")
+    __slots__ = ("_bytes_min", "_fastest_s", "_restarts_at", "_shares", "_target_s", "is_on", "size_bytes")
 
-    def __init__(self) -> None:
+    def __init__(self, target_s: float = TARGET_S, shares: int = 1) -> None:
+        self._target_s = target_s
+        self._shares = shares
+        self._bytes_min = shares * SHARE_BYTES_MIN
         self.is_on = False
-        self.size_bytes = WINDOW_BYTES_MIN
+        self.size_bytes = self._bytes_min
         self._fastest_s = inf  # The fastest response since the last restart.
         self._restarts_at = -inf
 
     @property
     def share_bytes(self) -> int:
         """The size limit of one request."""
-        return self.size_bytes // SHARES
+        return self.size_bytes // self._shares
 
     @property
     def share_messages(self) -> int:
@@ -65,10 +67,10 @@ class BulkWindow:
         """Adapt the window to a response (rule 2). `is_limiting` is false if no work was waiting for the window."""
         if now >= self._restarts_at:
             self._restarts_at = now + RESTART_S
-            self.size_bytes = WINDOW_BYTES_MIN
+            self.size_bytes = self._bytes_min
             self._fastest_s = inf
         self._fastest_s = min(self._fastest_s, took_s)
-        target_s = max(TARGET_S, SLOWDOWN * self._fastest_s)
+        target_s = max(self._target_s, SLOWDOWN * self._fastest_s)
         slack = max(-1.0, 1 - took_s / target_s)
         if slack < 0 or is_limiting:
-            self.size_bytes = min(max(int(self.size_bytes * (1 + GAIN * slack)), WINDOW_BYTES_MIN), WINDOW_BYTES_MAX)
+            self.size_bytes = min(max(int(self.size_bytes * (1 + GAIN * slack)), self._bytes_min), WINDOW_BYTES_MAX)

@@ -11,6 +11,7 @@ TASKS_PER_TURN_MIN: Final = 16  # With fewer, the cost of writing each turn's co
 TASKS_PER_TURN_MAX: Final = 64
 SHARED_S: Final = 5.0
 SHARED_TURN_MS: Final = 2
+BRIEF_COMMIT_BYTES_MAX: Final = 16_384
 
 
 class Turns:

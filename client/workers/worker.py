@@ -84,7 +84,7 @@ from trilogue.client.workers.permits import Permits
 from trilogue.client.workers.read_only_calls import ReadOnlyServer
 from trilogue.client.workers.recovery import recover
 from trilogue.client.workers.sends import Sends
-from trilogue.client.workers.turns import SHARED_TURN_MS, Turns
+from trilogue.client.workers.turns import BRIEF_COMMIT_BYTES_MAX, SHARED_TURN_MS, Turns
 
 logger = logging.getLogger("trilogue.client.handlers.worker")  # Programs configure the handlers' loggers by name.
 T = TypeVar("T")
@@ -557,8 +557,10 @@ class _PartitionWorker:
 
     def new_call(self, effect: CallHandlerEffect) -> HandlerCall:
         call = HandlerCall(effect, self)
-        # A call that blocks the loop gets only the time of one turn, unless its party has the worker to itself.
-        if self._turns.is_shared(effect.handled.party_key) and not effect.handled.suspends:
+        # A call that blocks the loop gets only the time of one turn, unless its party has the worker to itself. A large
+        # commit takes longer than such a turn, so more commits would only add to the delay.
+        handled = effect.handled
+        if self._turns.is_shared(handled.party_key) and not handled.suspends and handled.commit_bytes <= BRIEF_COMMIT_BYTES_MAX:
             call.limits = self._brief_limits
         return call
 

@@ -121,6 +121,7 @@ def test_cluster_exports_exactly_the_public_names() -> None:
         "ImportReport",
         "read_only",
         "retried",
+        "internal",
     }
     assert set(importlib.import_module("trilogue.cluster").__all__) == names
 

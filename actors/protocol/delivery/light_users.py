@@ -7,12 +7,13 @@ flight while there is one (``client.outbox.bulk_window``). Rules:
 2. A connection is not a light user for `BULK_S` after it has declared bulk work. So a client does not yield to itself, and
    several heavy clients do not slow each other down.
 3. A worker is never a light user. Its load only follows that of other clients.
+4. A heavy client that was told of no light user is notified as soon as one appears.
 """
 
 from __future__ import annotations
 
-from collections.abc import Hashable
-from typing import Final
+from collections.abc import Collection, Hashable
+from typing import Any, Final
 
 LIGHT_S: Final = 10.0
 BULK_S: Final = 2.0
@@ -22,8 +23,17 @@ class LightUsers:
     """The recent activity of one SessionActor's connections."""
 
     def __init__(self) -> None:
-        self.used_at: dict[Hashable, float] = {}  # The caller notes each request here, which spares the hot path a call.
+        self._used_at: dict[Hashable, float] = {}
         self._bulk_until: dict[Hashable, float] = {}
+        self._unaware: set[Hashable] = set()  # The heavy clients of rule 4.
+
+    def used(self, connection: Hashable, now_s: float) -> Collection[Any]:
+        """Record that the connection has sent or read something, and return the connections to notify (rule 4)."""
+        self._used_at[connection] = now_s
+        if not self._unaware or now_s <= self._bulk_until.get(connection, 0.0):
+            return ()
+        unaware, self._unaware = self._unaware, set()
+        return [other for other in unaware if now_s <= self._bulk_until[other]]
 
     def is_worker(self, connection: Hashable) -> None:
         """Record that the connection belongs to a worker (rule 3)."""
@@ -33,9 +43,13 @@ class LightUsers:
         """Record that the connection's client does bulk work, and return whether there is a light user."""
         bulk_until = self._bulk_until
         bulk_until[connection] = max(now_s + BULK_S, bulk_until.get(connection, 0.0))
-        return any(at > now_s - LIGHT_S and at > bulk_until.get(other, 0.0) for other, at in self.used_at.items())
+        if any(at > now_s - LIGHT_S and at > bulk_until.get(other, 0.0) for other, at in self._used_at.items()):
+            return True
+        self._unaware.add(connection)
+        return False
 
     def lost(self, connection: Hashable) -> None:
         """Forget a closed connection."""
-        self.used_at.pop(connection, None)
+        self._unaware.discard(connection)
+        self._used_at.pop(connection, None)
         self._bulk_until.pop(connection, None)

@@ -73,6 +73,8 @@ class MessageType(IntEnum):
     ENDED = 16
     # [subscription, session]: the session has a new revision. Since version 5
     CHANGED = 17
+    # []: a light user has appeared since the response to BULK. Since version 9
+    LIGHT_USER = 181
 
     # ---------------------------------------------------------------- a client to a SessionActor
 

@@ -89,7 +89,11 @@ BUGS = {
     ),
     "a timer is kept after it fires": Bug(2, HandlerCall, "run", "self.timers.drop(self._effect.timer)", "pass"),
     "a timer comes before a message with steps": Bug(
-        4783, Dispatcher, "_next_events", "commit.steps or (commit.claim is not None and commit.steps_timer)", "False"
+        130,
+        Dispatcher,
+        "_next_events",
+        "return commit.steps_timer, runs[:1]",
+        "return commit.steps_timer or min(commit.timers, default=''), runs[:1]",
     ),
     "a step is not stored": Bug(2, HandlerCall, "keep", "not await self.host.keep(self.handled, self._result())", "False"),
     "sends of a failed event leave": Bug(

@@ -85,6 +85,21 @@ async def test_the_window_is_lifted_when_the_light_user_has_left():
         actors[0].release()
 
 
+@in_loop
+async def test_a_heavy_client_yields_as_soon_as_it_is_notified_of_a_light_user():
+    async with systems({}) as (client, actors):
+        await begin_bulk_work(client, actors)
+        actors[0].holding = True
+        for connection in actors[0].server.connections:
+            connection.send([MessageType.LIGHT_USER])
+        await client.heads([ROOMS[0]])  # Its response follows the notification.
+        for _ in range(4000):
+            client.post(ROOMS[0], b"")
+        await until(lambda: submitted(actors[0]), "the first messages are submitted")
+        assert submitted(actors[0])[0] <= 400
+        actors[0].release()
+
+
 @pytest.mark.parametrize("has_light_user", [False, True])
 @pytest.mark.parametrize("options", [{"limit": 3000}, {"last": 3000}], ids=["first", "last"])
 @in_loop
@@ -134,6 +149,19 @@ async def test_a_client_is_a_light_user_for_some_seconds_after_a_request_unless_
         await USES[use](other)
     await asyncio.sleep(0.1)
     assert not await has_light_user(system)
+
+
+@in_system
+async def test_a_heavy_client_is_notified_once_when_a_light_user_appears(system):
+    heard = []
+    address = await system.session_actors[0].ready()
+    heavy = await connect(address, TOKEN, on_message=lambda _, message: heard.append(message[0]), on_closed=lambda *_: None)
+    assert not await heavy.request(MessageType.BULK)
+    for room in 2 * ROOMS:
+        await system.client.send(room, b"")
+    assert await heavy.request(MessageType.BULK)
+    assert heard.count(MessageType.LIGHT_USER) == 1
+    heavy.close()
 
 
 @in_system

@@ -70,6 +70,8 @@ from trilogue.client.reading.following import PatternSubscription
 from trilogue.client.reading.subscriptions import Subscription
 from trilogue.client.sync import SyncClient, SyncPatternSubscription, SyncSubscription
 from trilogue.client.tracing import disable_tracing, enable_tracing
+from trilogue.client.values.collections.durable_dict import DurableDict
+from trilogue.client.values.collections.durable_list import DurableList
 
 __all__ = [
     "Client",
@@ -97,6 +99,8 @@ __all__ = [
     "SyncActorMethod",
     "CallHandle",
     "SyncCallHandle",
+    "DurableList",
+    "DurableDict",
     "CallFailed",
     "CallTimeout",
     "NoResult",

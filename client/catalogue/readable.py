@@ -15,15 +15,16 @@ from typing import Any, Final
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, unpack_call
 from trilogue.client.calls.outcomes import JSON
 from trilogue.client.values.arrays import as_lists, load_array
-from trilogue.client.values.value_format import ARRAY, DECLARED, INPUT, OVERLAY, Mark, split
+from trilogue.client.values.collections.references import DURABLE_CLASSES, State, unpack_state
+from trilogue.client.values.value_format import ARRAY, DECLARED, INPUT, OVERLAY, Mark
 
 _NO_MARK: Final[Mark] = (None, None, None)
 _KINDS: Final = {CALL: "", SEND: "one-way ", SCHEDULE: "schedule ", UNSCHEDULE: "unschedule "}
 
 
-def readable(packed: bytes) -> Any:
+def readable(packed: State) -> Any:
     """Return an encoded state or result with only JSON's types."""
-    return _readable(*split(packed))
+    return _readable(*unpack_state(packed))
 
 
 def result_json(outcome: bytes) -> bytes:
@@ -48,6 +49,9 @@ def call_text(body: bytes) -> str | None:
 def _readable(data: Any, mark: Mark) -> Any:
     tag, detail, marks = mark or _NO_MARK
     kind = type(data)
+    if kind in DURABLE_CLASSES:
+        items, detail, marks = data._inlined()
+        return _readable(items, (None, detail, marks))
     if tag == ARRAY:
         return _readable(as_lists(load_array(data, detail)), None)
     if tag in (DECLARED, INPUT):

@@ -1,11 +1,12 @@
-"""Forgets a session: deletes its messages, and its commits and results in every group. No worker is needed. Rules:
+"""Forgets a session: deletes its messages, and its commits, states and results in every group. No worker is needed. Rules:
 
 1. Each group's commit is first replaced by an empty, paused one, the *hold*. After the hold, no commit can build on the old
    state. The hold also keeps workers from reading the session while its messages are deleted.
 2. Before the hold replaces a commit, that commit's sends are stored. They are committed, so they must not be lost. If the
    commit moves results to the results session, that message is also stored first. Otherwise a slow worker could store it after
    the deletion.
-3. Messages, results and commits are *deleted* (``protocol.sequencing.mutations``), which makes the stores erase their bodies.
+3. Messages, results, chunks and commits are *deleted* (``protocol.sequencing.mutations``), which makes the stores erase their
+   bodies. The next chunk's number is taken first, so that a slow worker cannot add a chunk afterwards (``state_io``).
 4. A last commit ends the hold. Its state is empty, and its cursor is the session's last deleted seq. Commit numbers do not
    restart. The handler's sender id is derived from a commit number, so no sender id is reused.
 5. If anything else commits between the hold and the last commit, or a new group appears, everything is repeated.
@@ -25,6 +26,7 @@ from trilogue.actors.protocol.sequencing.mutations import ANY, DELETE, Mutation,
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.durable.commits import FORGETTING, GroupSessionNames, HandlerCommit, Parked, Send, commit_of, pack
 from trilogue.client.durable.partition_io import PartitionAccess
+from trilogue.client.durable.state_log import states_of
 from trilogue.client.parts import ClientParts
 
 running_session: ContextVar[str | None] = ContextVar("running_session", default=None)
@@ -59,10 +61,13 @@ async def delete_past(parts: ClientParts, names: GroupSessionNames, session: str
         await parts.history.trim(session, cursor + 1)
     commits = names.commits(session)
     results = names.results(session)
-    heads = await parts.history.heads([results])
-    # Read the commits' head second. If it is unchanged, no result in that session is newer than the forgetting.
+    states = states_of(names, session)
+    heads = await parts.history.heads([results, states])
+    # Read the commits' head second. If it is unchanged, nothing in those sessions is newer than the forgetting.
     if (await parts.history.heads([commits]))[commits] == number:
         await parts.mutations.once(Mutation(results, DELETE, if_head=heads[results]), "operator")
+        if heads[states]:
+            await parts.mutations.once(Mutation(states, DELETE, if_head=heads[states]), "operator")
         await parts.mutations.once(Mutation(commits, DELETE, if_head=number), "operator")
 
 
@@ -93,6 +98,7 @@ class _Forgetting:
         upto = await self._delete(session)
         for group, one in names.items():
             await self._delete(one.results(session))
+            await self._delete_chunks(states_of(one, session), may_grow=group in holds)
             await self._delete(one.commits(session), holds.get(group, ANY))
         for group, number in holds.items():
             if not await access.write_next(names[group].commits(session), number + 1, pack(HandlerCommit(upto))):
@@ -123,6 +129,12 @@ class _Forgetting:
         # List the session as parked, so that the group's status shows the hold if forgetting is interrupted.
         await access.note(names.parked, session.encode())
         return number + 1
+
+    async def _delete_chunks(self, states: str, *, may_grow: bool) -> None:
+        access = self.access
+        while may_grow and not await access.write_next(states, (await access.heads([states]))[states] + 1, b""):
+            pass  # A worker is writing a snapshot. It stops at the snapshot's end, or when this write gets a number first.
+        await self._delete(states)
 
     async def _send(self, sender: str, send: Send) -> None:
         """Store a commit's send under its recorded numbers, as a worker does. A send that its target refuses is dropped."""

@@ -8,41 +8,54 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
 
-from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
+from trilogue.client.durable.state_log import is_manifest
+from trilogue.client.values.collections.references import Attacher, Separator, SplitState, State, data_of, root_of, unpack_state
 from trilogue.client.values.value_format import BadValue, Memory, join, pack_exact, split
 
 if TYPE_CHECKING:
     from trilogue.client.values.codec import ValueCodec
+    from trilogue.client.values.collections.base import Codecs, DurableCollection
     from trilogue.client.values.shortcuts import Shortcut
     from trilogue.client.values.state_watch import CallWatch, StateWatch
 
+STATE_BYTES_MAX: Final = 256 << 20
+MISSING_CHUNKS: Final = (
+    "the state cannot be loaded: a part of its change log was deleted. Restore a backup, or forget the session"
+)
 _unpack = msgpack.unpackb
 
 
 class StateCodec:
     """Loads and saves the state of one session. Each handler call has its own instance.
 
-    `warn` receives a key and a text for each probable mistake in the state's classes.
+    `warn` receives a key and a text for each probable mistake in the state's classes. Unless `splits` is set, `save` writes
+    the durable collections in full, as lists and dicts.
     """
 
-    __slots__ = ("_kind", "_memory", "_owners", "_warn", "_watch")
+    __slots__ = ("_base", "_kind", "_memory", "_owners", "_splits", "_warn", "_watch")
 
-    def __init__(self, kind: type, warn: Callable[[str, str], None] | None = None) -> None:
+    def __init__(self, kind: type, warn: Callable[[str, str], None] | None = None, splits: bool = False) -> None:
+        self._splits = splits
+        self._base: SplitState | None = None  # The last loaded or saved state, if it has collections.
         self._warn = warn
         self._kind = kind
         self._memory: Memory | None = None
         self._owners: dict[Any, Any] | None = None  # None if the state has no unknown fields
         self._watch: CallWatch | None = None
 
-    def load(self, packed: bytes) -> Any:
+    def load(self, packed: State) -> Any:
         """Decode a commit's state, or create a new state if `packed` is empty. A `UsageError` names the invalid field."""
         kind, state = self._kind, None
         try:
-            if packed and (0x80 <= packed[0] <= 0x8F or packed[0] == 0xDE):  # A plain msgpack map has no type annotations.
+            if isinstance(packed, SplitState):
+                self._base = packed
+                state = self._load_quickly(packed)
+            elif packed and (0x80 <= packed[0] <= 0x8F or packed[0] == 0xDE):  # A plain msgpack map has no type annotations.
                 data = _unpack(packed, strict_map_key=False)
                 if kind is dict:
                     return data
@@ -52,23 +65,28 @@ class StateCodec:
         except Exception:
             pass  # Fall back to the full codec, which also reports errors.
         if state is None:
+            if isinstance(packed, bytes) and is_manifest(packed):
+                raise UsageError(MISSING_CHUNKS)
             try:
                 state = self._load(packed) if packed else kind()
             except BadValue as error:
                 raise UsageError(f"the state cannot be loaded: {error}") from error.__cause__
         if self._warn is not None and kind is not dict and (self._memory is not None or _watch_of(kind).is_needed):
             has_attributes = self._memory.has_attributes if self._memory else not packed and _watch_of(kind).has_initializers
-            self._watching(len(packed)).loaded(state, has_attributes)
+            self._watching(len(root_of(packed))).loaded(state, has_attributes)
         return state
 
-    def save(self, state: Any) -> tuple[bytes, Any]:
-        """Return the bytes to commit, and the state that the next event sees. A `UsageError` names the unstorable field."""
-        saved = None
+    def save(self, state: Any) -> tuple[State, Any]:
+        """Return the serialized state, and the state that the next event sees. A `UsageError` names the unstorable field."""
+        saved: tuple[State, Any] | None = None
+        packed: State
         try:
-            if self._kind is dict:
+            if self._base is not None:
+                saved = self._save_quickly(state) if self._splits and self._owners is None else None
+            elif self._kind is dict:
                 packed = _pack_plain(state)
                 return packed, _unpack(packed, strict_map_key=False)
-            if self._owners is None:
+            elif self._owners is None:
                 dump, load, unset = shortcut = _shortcut_of(self._kind)
                 if unset is None:
                     packed = pack_exact(dump(state))
@@ -81,28 +99,47 @@ class StateCodec:
         except Exception:
             pass  # Fall back to the full codec, which also reports errors.
         packed, following = saved or self._save(state)
+        self._base = None if isinstance(packed, bytes) else _within_limit(packed)
         has_attributes = saved is None and self._memory is not None and self._memory.has_attributes
         if self._warn is not None and (has_attributes or self._watch is not None):
             load_again = partial(StateCodec(self._kind).load, packed)
-            self._watching(len(packed)).saved(state, following, has_attributes, load_again)
+            self._watching(len(root_of(packed))).saved(state, following, has_attributes, load_again)
         return packed, following
 
-    def _save(self, state: Any) -> tuple[bytes, Any]:
-        memory = self._memory = self._memory or Memory()
+    def _load_quickly(self, state: State) -> Any:
+        data, mark = unpack_state(state, _untyped())
+        return data if self._kind is dict and mark is None else _shortcut_of(self._kind).decode(data, mark)
+
+    def _save_quickly(self, state: Any) -> tuple[State, Any]:
+        dump, _, unset = _shortcut_of(self._kind)
+        separator = Separator(self._base)
+        packed = separator.state(join(dump(state), unset and unset.mark_of(state), pack=separator.pack))
+        return packed, self._load_quickly(packed)
+
+    def _save(self, state: Any) -> tuple[State, Any]:
+        memory = self._memory = self._memory or Memory(items=_untyped())
+        separator = Separator(self._base, trusts_views=True) if self._splits else None
+        memory.pack_root = None if separator is None else separator.pack
         try:
             if self._owners:
                 from trilogue.client.values.unknown_fields import pass_on_unknown_fields
 
                 pass_on_unknown_fields(self._owners, state, memory)
-            packed = _codec_of(self._kind).dump(state, memory)
+            root = _codec_of(self._kind).dump(state, memory)
+            packed = root if separator is None else separator.state(root)
             return packed, self._load(packed)
         except (BadValue, RecursionError) as error:
             raise UsageError(f"the state cannot be kept: {error}") from error.__cause__
 
-    def _load(self, packed: bytes) -> Any:
-        memory = self._memory = self._memory or Memory()
+    def _load(self, packed: State) -> Any:
+        memory = self._memory = self._memory or Memory(items=_untyped())
         memory.unknown, self._owners = {}, None
-        state = _codec_of(self._kind).load(packed, memory)
+        codec = _codec_of(self._kind)
+        if isinstance(packed, bytes):
+            state = codec.load(packed, memory)
+        else:
+            memory.pack_root = Separator(packed).pack  # The decoder encodes some values again, and must not copy collections.
+            state = codec.decode(*codec.split(packed.root, Attacher(packed, memory.items)), memory)
         if memory.unknown:
             from trilogue.client.values.unknown_fields import owners_in
 
@@ -116,17 +153,63 @@ class StateCodec:
         return self._watch
 
 
-def has_changed(kind: type, state: Any, committed: bytes) -> bool:
+def _within_limit(state: SplitState) -> SplitState:
+    if state.size_bytes > STATE_BYTES_MAX:
+        text = f"the state would take {state.size_bytes:,} bytes, but the limit is {STATE_BYTES_MAX >> 20} MiB"
+        raise MessageTooLarge(f"{text}: remove items, or divide them among several actors")
+    return state
+
+
+def largest_fields(state: State) -> list[str]:
+    """Return the names of the fields or keys that take most of a state's root, the largest first."""
+    data, _ = split(root_of(state))
+    sizes = {repr(name)[:100]: len(pack_exact(one)) for name, one in data.items()} if type(data) is dict else {"the state": 1}
+    return [name for name in sorted(sizes, key=sizes.__getitem__, reverse=True) if 8 * sizes[name] >= max(sizes.values())][:4]
+
+
+def are_same(kind: type, one: State, other: State) -> bool:
+    """Return whether two serialized states have the same contents, wherever their collections are stored."""
+    if isinstance(one, bytes) and isinstance(other, bytes):
+        return one == other
+    try:
+        return pack_exact(data_of(one)) == pack_exact(data_of(other)) and in_full(kind, one) == in_full(kind, other)
+    except UsageError:
+        return False
+
+
+def in_full(kind: type, state: State) -> bytes:
+    """Return a state serialized with its collections in place. Raises `UsageError`."""
+    codec = StateCodec(kind)
+    packed, _ = codec.save(codec.load(state))
+    assert isinstance(packed, bytes)
+    return packed
+
+
+def views_in(kind: type, state: SplitState) -> list[DurableCollection]:
+    """Return the durable collections of a state, with the types that its class declares. Raises `UsageError`."""
+    codec, attacher, memory = _codec_of(kind), Attacher(state, _untyped()), Memory(items=_untyped())
+    memory.pack_root = Separator(state).pack
+    codec.decode(*codec.split(state.root, attacher), memory)
+    return attacher.views
+
+
+def has_changed(kind: type, state: Any, committed: State) -> bool:
     """Return whether `state` differs from the committed state from which it was loaded.
 
     Different bytes alone do not prove a change, because another version of the class may have written the committed state.
     """
-    if (packed := StateCodec(kind).save(state)[0]) == committed:
+
+    def saved(one: Any) -> State:
+        codec = StateCodec(kind, splits=isinstance(committed, SplitState))
+        codec._base = committed if isinstance(committed, SplitState) else None
+        return codec.save(one)[0]
+
+    if (packed := saved(state)) == committed:
         return False
     from trilogue.client.values.equality import are_equal
 
     first = StateCodec(kind).load(committed)
-    if are_equal(first, state) or StateCodec(kind).save(first)[0] == packed:
+    if are_equal(first, state) or saved(first) == packed:
         return False
     return are_equal(first, StateCodec(kind).load(committed))  # Two loads differ if a default is new each time, such as a UUID.
 
@@ -143,6 +226,13 @@ def check_state_class(kind: type, warn: Callable[[str], None] | None = None) -> 
 
         for text in mistakes_in_definition(kind, state, following, partial(StateCodec(kind).load, packed)):
             warn(text)
+
+
+@cache
+def _untyped() -> Codecs:
+    from trilogue.client.values.item_codec import UNTYPED
+
+    return UNTYPED
 
 
 @cache

@@ -43,6 +43,7 @@ from trilogue.client.calls.one_way import ActorCall
 from trilogue.client.calls.outcomes import ARE_EQUAL, JSON, Failure, describe_error
 from trilogue.client.calls.parties import OWN, Party, StoredEvent, party_of_timer
 from trilogue.client.durable.commits import Parked, pack
+from trilogue.client.durable.state_log import commit_bytes_of
 from trilogue.client.durable.states import StateCodec, has_changed
 from trilogue.client.handlers import scheduled_calls
 from trilogue.client.handlers.context import EPOCH, Context
@@ -53,6 +54,7 @@ from trilogue.client.handlers.resources import Resources, resource_in
 from trilogue.client.handlers.retries import DEFAULT_RETRY, DeadLetter, RetryPolicy, is_expected, needs_newer_code
 from trilogue.client.handlers.running_call import FailureAnswer, RunningCall
 from trilogue.client.handlers.tracebacks import traceback_of
+from trilogue.client.values.collections.references import State
 from trilogue.client.values.value_format import PRIMITIVES
 
 logger = logging.getLogger(__name__)
@@ -148,7 +150,7 @@ class ActorRunner:
         before_bytes = timers.size_bytes
         scheduled_calls.apply(timers, call, party, at_us, at_us)
         # The other half is kept free, because a full commit would make the calls of all other parties fail.
-        bytes_max = (running.limits.commit_bytes_max - len(running.committed_state)) // 2
+        bytes_max = (running.limits.commit_bytes_max - commit_bytes_of(running.committed_state, running.limits)) // 2
         if party.is_restricted and timers.size_bytes > max(bytes_max, before_bytes):
             text = f"the schedules of {running.session!r} would take {timers.size_bytes:,} bytes"
             raise MessageTooLarge(f"{text}, and a token with rights may fill {bytes_max:,}: cancel some schedules")
@@ -236,7 +238,7 @@ class ActorRunner:
 
     # ------------------------------------------------------------------ read-only calls
 
-    async def read(self, session: str, state: bytes, body: bytes, resources: Resources, caller: Party) -> bytes:
+    async def read(self, session: str, state: State, body: bytes, resources: Resources, caller: Party) -> bytes:
         """Run a read-only call on a copy of this committed state, and return its outcome.
 
         `body` may instead hold two calls to compare. The outcome then says whether their arguments are equal.
@@ -325,7 +327,7 @@ def _check_restricted(method: MethodInterface, sender: str) -> None:
         raise Forbidden(refusal)
 
 
-def _check_unchanged(method: MethodInterface, state: Any, committed: bytes) -> None:
+def _check_unchanged(method: MethodInterface, state: Any, committed: State) -> None:
     if has_changed(method.cls, state, committed):
         raise UsageError(f"{method.label} is read-only, but has changed the state: remove @read_only")
 

@@ -14,7 +14,10 @@ from trilogue.actors.protocol.ids import check_writable
 
 SECONDS_MAX: Final = 365 * 86_400
 MISTAKE_ATTEMPTS_MAX: Final = 3
-_LACKS: Final = re.compile("has no public method|got an unexpected (argument|field)")
+_LACKS: Final = re.compile(
+    r"has no public method|got an unexpected (argument|field)"
+    r"|state: the stored bytes cannot be read \(FormatError"  # Release 0.2.0 says this about a state in a change log.
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +90,7 @@ def is_expected(error: BaseException) -> bool:
 
 
 def needs_newer_code(reason: str) -> bool:
-    """Return whether a call has failed because its worker lacks a method, a parameter or a field that the caller knows.
+    """Return whether a call has failed because its worker lacks a method, a parameter, a field or the format of the state.
 
     This reads the error's text, because that is all that a parked session keeps.
     """

@@ -19,6 +19,7 @@ from trilogue.client.handlers.retries import RetryPolicy
 from trilogue.client.handlers.steps.attempt import StepLog
 from trilogue.client.handlers.steps.awaited_calls import AwaitedCalls
 from trilogue.client.handlers.timer_table import TimerTable
+from trilogue.client.values.collections.references import State
 
 
 class FailureAnswer(NamedTuple):
@@ -43,7 +44,7 @@ class MethodRunner(Protocol):
     def answer_failure(
         self, session: str, event: StoredEvent, failure: Parked, error: BaseException | None
     ) -> FailureAnswer | None: ...
-    async def read(self, session: str, state: bytes, body: bytes, resources: Resources, caller: Party) -> bytes: ...
+    async def read(self, session: str, state: State, body: bytes, resources: Resources, caller: Party) -> bytes: ...
 
 
 class RunningCall(Protocol):
@@ -71,7 +72,7 @@ class RunningCall(Protocol):
     sends_bytes: int  # The size of `sends` and `results`.
 
     @property
-    def committed_state(self) -> bytes:
+    def committed_state(self) -> State:
         """The serialized state before the current event."""
 
     def now_us(self) -> int:

@@ -19,13 +19,13 @@ from trilogue.client.calls.outcomes import ERROR
 from trilogue.client.calls.parties import OWN
 from trilogue.client.durable.commits import HandlerCommit
 from trilogue.client.durable.partition_io import PartitionAccess
-from trilogue.client.durable.states import StateCodec
+from trilogue.client.durable.states import StateCodec, are_same
 from trilogue.client.handlers.resources import Resources
 from trilogue.client.handlers.running_call import MethodRunner
 from trilogue.client.management.equality import different_fields
 from trilogue.client.management.replay import Refusal, Replay
 from trilogue.client.management.replayed_answers import ReplayedAnswers
-from trilogue.client.values.value_format import split
+from trilogue.client.values.collections.references import State, data_of
 from trilogue.client.workers.effects import HandledSession
 
 _STABLE_VALUES: Final = "take times and random values from ctx.now, ctx.random and ctx.uuid()"
@@ -52,23 +52,23 @@ class ActorReplay:
         self._second_answers = new_answers()
         self._second_replay = Replay(access, handled, after, resources, self._second_answers)
 
-    async def advance(self, commit: HandlerCommit, number: int) -> bytes:
-        """Replay up to commit `number`. Return the state to keep, or raise `Refusal`."""
+    async def advance(self, commit: HandlerCommit, number: int, stored: State) -> State:
+        """Replay up to commit `number`, whose state is `stored`. Return the state to keep, or raise `Refusal`."""
         try:
             state = await self._replay.advance(commit, number)
         except Refusal:
             if (changed := self._changed_answer()) is not None:  # This is the probable cause of the later failure.
                 raise Refusal(changed) from None
             raise
-        if state == commit.state:
-            return state
+        if self._are_same(stored, state):
+            return stored
         await self._answers.compare_replies(commit, number)
-        reason = self._changed_answer() or self._lost_answer(commit.state, state)
-        reason = reason or await self._unstable_value(commit, number, state)
+        reason = self._changed_answer() or self._lost_answer(stored, state)
+        reason = reason or await self._unstable_value(commit, number, stored, state)
         if reason is None:
             return state
-        if self._changed_fields(commit.state, state, ignores_added=False) == []:
-            return commit.state
+        if self._changed_fields(stored, state, ignores_added=False) == []:
+            return stored
         raise Refusal(reason)
 
     def _changed_answer(self) -> str | None:
@@ -77,21 +77,21 @@ class ActorReplay:
             return None
         return f"{self._answers.changed}: keep the answers of past calls, and {_STABLE_VALUES}"
 
-    def _lost_answer(self, stored: bytes, state: bytes) -> str | None:
+    def _lost_answer(self, stored: State, state: State) -> str | None:
         """Apply rule 2."""
         if self._answers.lost is None or (fields := self._changed_fields(stored, state, ignores_added=True)) == []:
             return None
         change = "the stored state cannot be loaded" if fields is None else f"this one would change {fields[0]!r}"
         return f"the answer to its {self._answers.lost} is no longer stored, so a rebuild may only add fields, but {change}"
 
-    async def _unstable_value(self, commit: HandlerCommit, number: int, state: bytes) -> str | None:
+    async def _unstable_value(self, commit: HandlerCommit, number: int, stored: State, state: State) -> str | None:
         """Apply rule 3."""
         if not (self._readers or self._answers.has_sent or self._answers.lost):
             return None
         second = await self._second_replay.advance(commit, number)
-        fields = [] if second == state else different_fields(self._load(state), self._load(second))
+        fields = [] if self._are_same(second, state) else different_fields(self._load(state), self._load(second))
         if fields and self._answers.outputs == self._second_answers.outputs:
-            fields = _replaced(fields, commit.state, state)
+            fields = _replaced(fields, stored, state)
             if fields and not await self._may_read_difference(state, second):
                 return None
         if not fields:
@@ -99,7 +99,7 @@ class ActorReplay:
         text = f"its field {fields[0]!r} gets another value in each replay, and a caller may have the original"
         return f"{text}: {_STABLE_VALUES}"
 
-    async def _may_read_difference(self, first: bytes, second: bytes) -> bool:
+    async def _may_read_difference(self, first: State, second: State) -> bool:
         """Return whether a read-only method may tell two states apart. Only plain methods without parameters are tried."""
         for method in self._readers:
             body = pack_call(CALL, method.name, {})
@@ -112,23 +112,26 @@ class ActorReplay:
                 return True
         return False
 
-    def _changed_fields(self, stored: bytes, state: bytes, *, ignores_added: bool) -> list[str] | None:
+    def _changed_fields(self, stored: State, state: State, *, ignores_added: bool) -> list[str] | None:
         """Return the fields in which `state` differs from `stored`, or None if the class cannot load `stored`."""
         try:
             old = self._load(stored)
         except UsageError:
             return None
-        data, _ = split(stored)
+        data = data_of(stored)
         return different_fields(old, self._load(state), data if ignores_added else None)
 
-    def _load(self, state: bytes) -> Any:
+    def _are_same(self, one: State, other: State) -> bool:
+        return are_same(self._handled.handler.state, one, other)
+
+    def _load(self, state: State) -> Any:
         return StateCodec(self._handled.handler.state).load(state)
 
 
-def _replaced(fields: list[str], stored: bytes, state: bytes) -> list[str]:
+def _replaced(fields: list[str], stored: State, state: State) -> list[str]:
     """Return those of the new state's `fields` that may replace a stored value, because they are stored or were renamed."""
-    old, _ = split(stored)
-    new, _ = split(state)
+    old = data_of(stored)
+    new = data_of(state)
     if type(old) is dict and type(new) is dict and old.keys() <= new.keys() and {*fields} <= new.keys():
         return [name for name in fields if name in old]
     return fields

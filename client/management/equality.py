@@ -11,6 +11,8 @@ from collections.abc import Iterable, Mapping
 from itertools import repeat
 from typing import Any
 
+from trilogue.client.values.collections.durable_list import DurableList
+
 
 def are_equal(old: Any, new: Any, stored: Any = None) -> bool:
     """Return whether two values have equal contents.
@@ -22,7 +24,7 @@ def are_equal(old: Any, new: Any, stored: Any = None) -> bool:
     if isinstance(old, Mapping) and isinstance(new, Mapping):
         items = _stored_items([*stored.values()] if type(stored) is dict else None, len(old))
         return old.keys() == new.keys() and all(map(are_equal, old.values(), map(new.get, old), items))
-    if isinstance(old, list | tuple | deque) and isinstance(new, list | tuple | deque):
+    if isinstance(old, list | tuple | deque | DurableList) and isinstance(new, list | tuple | deque | DurableList):
         return len(old) == len(new) and all(map(are_equal, old, new, _stored_items(stored, len(old))))
     if isinstance(old, bool) != isinstance(new, bool) or getattr(old, "shape", ()) != getattr(new, "shape", ()):
         return False

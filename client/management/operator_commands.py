@@ -25,6 +25,8 @@ from trilogue.client.durable.commits import (
 )
 from trilogue.client.durable.parked_list import review_parked
 from trilogue.client.durable.partition_io import PartitionAccess, all_partitions, partition_for, workers_of
+from trilogue.client.durable.state_io import current_state
+from trilogue.client.durable.state_log import all_states
 from trilogue.client.durable.states import StateCodec
 from trilogue.client.durable.trimming import trim_all
 from trilogue.client.handlers.group import Group
@@ -55,6 +57,7 @@ async def remove(client: Client, group: str) -> int:
     await free_class_names(client, group)
     for access, names in reversed(partitions):  # Partition 0 goes last, so that `groups` lists the group until the end.
         removed += await trim_all(access, names.all_commits)
+        await trim_all(access, all_states(names))
         await trim_all(access, names.all_results)
         await trim_all(access, names.all_alarms)
         heads = await access.heads([names.checkpoints, names.parked, names.takeovers, names.workers])
@@ -88,7 +91,8 @@ async def state(client: Client, group: Group, session: str, after: int, timeout_
         if traceback:
             error.add_note(parked.reason)
         raise error
-    return StateCodec(handler.state).load(commit.state)
+    _, stored = await current_state(access, names, session, commit)
+    return StateCodec(handler.state).load(stored)
 
 
 def _is_stuck(commit: HandlerCommit) -> bool:

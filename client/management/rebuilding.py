@@ -19,6 +19,17 @@ from trilogue.actors.protocol.errors import Unavailable
 from trilogue.client.client import Client, parts_of
 from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit, commit_of, pack
 from trilogue.client.durable.partition_io import PartitionAccess, workers_of
+from trilogue.client.durable.state_io import read_state, write_chunks
+from trilogue.client.durable.state_log import (
+    StoredState,
+    inline,
+    is_manifest,
+    manifest_of,
+    snapshot,
+    states_of,
+    trimmed_before,
+)
+from trilogue.client.durable.states import are_same, in_full
 from trilogue.client.durable.trails import trail_of
 from trilogue.client.handlers.group import Handler
 from trilogue.client.handlers.resources import Resources, opened, test_replacements
@@ -27,6 +38,7 @@ from trilogue.client.management.listing import Selection, pages
 from trilogue.client.management.replay import Refusal, Replay
 from trilogue.client.management.replayed_answers import ReplayedAnswers
 from trilogue.client.management.sent_replies import SentReplies
+from trilogue.client.values.collections.references import State
 from trilogue.client.workers.effects import HandledSession
 
 SESSIONS_AT_ONCE_MAX: Final = 16
@@ -118,19 +130,40 @@ class _SessionRebuild:
         after = trail_of(commit.trail).after
         if self._replay is None or self._replay.after != after:
             self._replay = self._new_replay(after)
-        state = await self._replay.advance(commit, number)
-        if state == commit.state:
+        if (stored := await read_state(access, self._names, handled.session, commit.state)) is None:
+            raise _Busy("a worker keeps committing it")
+        if isinstance(self._replay, ActorReplay):
+            state = await self._replay.advance(commit, number, stored.state)
+        else:
+            state = await self._replay.advance(commit, number)
+        if state is stored.state or are_same(handled.handler.state, state, stored.state):
             return False
         if commit.claim is not None and commit.claim.worker in await workers_of(access, self._names):
             raise _Busy("its handler is running")
-        rebuilt = pack(commit._replace(state=state))
+        new = await self._stored_form(state, commit, number)
+        rebuilt = pack(commit._replace(state=new.packed))
         if len(rebuilt) > max(access.limits.commit_bytes_max, len(body or b"")):
             raise Refusal(f"its commit would take {len(rebuilt):,} bytes with the new state, which is too many")
         is_stored = await access.write_next(handled.name, number + 1, rebuilt)
         await access.wake(self._names, handled.session)
         if not is_stored:
             raise _Busy("a worker keeps committing it")
+        if seq := trimmed_before(manifest_of(commit.state), new.manifest):
+            await access.history.trim(states_of(self._names, handled.session), seq)
         return True
+
+    async def _stored_form(self, state: State, commit: HandlerCommit, number: int) -> StoredState:
+        """Write the new state's chunks, if it needs any. Only workers know when they may begin a session's first change log."""
+        access, handled = self._access, self._handled
+        if isinstance(state, bytes):
+            return inline(state)
+        if not is_manifest(commit.state) and state.size_bytes <= access.limits.commit_bytes_max:
+            return inline(in_full(handled.handler.state, state))
+        write, last_seq = snapshot(state, access.limits), manifest_of(commit.state).last_seq
+        seqs = await write_chunks(access, self._names, handled.session, number, last_seq, write.chunks or ())
+        if seqs is None:
+            raise _Busy("a worker keeps committing it")
+        return write.stored(seqs)
 
     def _new_replay(self, after: int) -> Replay | ActorReplay:
         handled = self._handled

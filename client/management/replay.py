@@ -24,6 +24,7 @@ from trilogue.client.durable.trails import TIMERS_MAX, Trail, digest_with, trail
 from trilogue.client.handlers.resources import Resources
 from trilogue.client.management.replayed_answers import ReplayedAnswers
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.client.values.collections.references import SplitState, State
 from trilogue.client.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession, PendingRun
 from trilogue.client.workers.handler_call import HandlerCall
 
@@ -52,7 +53,8 @@ class Replay:
         self._access = access
         self._handled = handled
         self._answers = answers
-        self._done = HandlerCommit(after)  # The cursor, state and timers so far.
+        self._done = HandlerCommit(after)  # The cursor and the timers so far.
+        self._state: State = b""
         self._timers_done = 0
         self._digest = 0
         self._now_us = 0
@@ -62,7 +64,7 @@ class Replay:
         self._steps: dict[tuple[int, str, int], Mapping[str, bytes]] = {}  # By (cursor, timer, due_us).
         self._steps_upto = 0  # The last commit whose steps are in `_steps`.
 
-    async def advance(self, commit: HandlerCommit, number: int) -> bytes:
+    async def advance(self, commit: HandlerCommit, number: int) -> State:
         """Replay up to `commit`, which has this number and a trail. Return the state, or raise `Refusal`."""
         assert commit.trail is not None
         trail = trail_of(commit.trail)
@@ -78,7 +80,7 @@ class Replay:
         await self._replay_messages(commit.cursor, trail)
         if self._digest != trail.more_skipped:
             raise Refusal("the messages that fail now are not the ones that failed or were skipped originally")
-        return self._done.state
+        return self._state
 
     async def _replay_timer(self, name: str, due_us: int) -> None:
         timers = dict(self._done.timers)
@@ -135,7 +137,7 @@ class Replay:
         self._needs_steps = False
         key = self._done.cursor, timer, at_us if timer else 0
         commit = self._done._replace(steps=self._steps.get(key, {}))
-        effect = CallHandlerEffect(self._handled, commit, timer, [run] if run else (), Claiming.NEVER)
+        effect = CallHandlerEffect(self._handled, commit, timer, [run] if run else (), Claiming.NEVER, 0, self._state, True)
         result = await HandlerCall(effect, self).run()
         if (task := asyncio.current_task()) is not None and task.cancelling():  # `run` has swallowed the cancellation.
             raise asyncio.CancelledError
@@ -146,7 +148,10 @@ class Replay:
             raise Refusal(f"its {f'timer {timer!r}' if timer else f'message {commit.cursor + 1}'} {self._refusal}")
         if result.failure is not None:
             return result.failure.reason.splitlines()[-1]
-        self._done = HandlerCommit(result.cursor, result.state, result.timers)
+        self._done = HandlerCommit(result.cursor, timers=result.timers)
+        self._state = result.state
+        if isinstance(result.state, SplitState):
+            result.state.forget_changes()
         if self._answers is not None:
             await self._answers.replayed(run, result)
         return None

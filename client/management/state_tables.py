@@ -22,9 +22,11 @@ from pydantic_core import to_json
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.client import Client
+from trilogue.client.durable.state_io import current_state
 from trilogue.client.durable.states import StateCodec
-from trilogue.client.management.listing import Selection, pages
+from trilogue.client.management.listing import PAGE_BYTES, Selection, pages
 from trilogue.client.values.arrays import as_lists, is_numpy, is_numpy_scalar
+from trilogue.client.values.collections.references import DURABLE_CLASSES, State
 from trilogue.client.values.hints import Hint, Option, annotations_of, is_record, variables_of
 from trilogue.client.values.scalars import SCALARS
 
@@ -50,6 +52,8 @@ class Column(NamedTuple):
 
 
 def _plain(value: Any) -> Any:
+    if type(value) in DURABLE_CLASSES:
+        return value._plain_copy()
     return as_lists(value) if is_numpy(type(value)) else repr(value)
 
 
@@ -92,15 +96,25 @@ async def batches(client: Client, selection: Selection) -> AsyncGenerator[pa.Rec
 
 
 async def _rows(client: Client, selection: Selection) -> AsyncGenerator[Rows, None]:
-    def load(session: str, packed: bytes) -> Any:
+    def load(session: str, packed: State) -> Any:
         try:
             return StateCodec(selection.handler.state).load(packed)
         except UsageError as error:
             raise UsageError(f"session {session!r}: {error}") from error.__cause__
 
     async with aclosing(pages(client, selection)) as found:
-        async for page in found:
-            yield [(selection.id_of(session), load(session, commit.state)) for session, commit in page.commits.items()]
+        async for access, names, commits in found:
+            rows, size_bytes = [], 0
+            for session, commit in commits.items():
+                _, state = await current_state(access, names, session, commit)
+                if state:  # Otherwise the session was forgotten meanwhile.
+                    rows.append((selection.id_of(session), load(session, state)))
+                    size_bytes += len(state) if isinstance(state, bytes) else state.size_bytes
+                if size_bytes > PAGE_BYTES:
+                    yield rows
+                    rows, size_bytes = [], 0
+            if rows:
+                yield rows
 
 
 class _BatchBuilder:
@@ -145,6 +159,7 @@ def _inferred(states: list[Any]) -> dict[str, pa.Array]:
 
 def _inferred_array(values: list[Any]) -> pa.Array:
     values = [value.item() if is_numpy_scalar(type(value)) else value for value in values]
+    values = [_plain(value) if type(value) in DURABLE_CLASSES else value for value in values]
     kinds = {type(value) for value in values if value is not None}
     with suppress(*_UNFIT):
         if len(kinds) == 1 and (column := _SCALARS.get(next(iter(kinds)))) is not None:

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -15,7 +15,7 @@ import msgpack
 from trilogue.client.values.decoder import Decoder
 from trilogue.client.values.encoder import Encoder
 from trilogue.client.values.hints import Hint
-from trilogue.client.values.value_format import BadValue, Mark, Memory, join, split
+from trilogue.client.values.value_format import BadValue, Mark, Memory, join, pack_exact, split
 
 
 class ValueCodec:
@@ -26,7 +26,7 @@ class ValueCodec:
     """
 
     def __init__(self, hint: Any = Any, name: str = "value", *, msgpack_compatible: bool = False) -> None:
-        self.hint = Hint(hint)
+        self.hint = hint if isinstance(hint, Hint) else Hint(hint)
         self._name = name
         self._msgpack_compatible = msgpack_compatible
 
@@ -50,10 +50,10 @@ class ValueCodec:
         data, mark = self.split(packed)
         return self.decode(data, mark, memory or Memory())
 
-    def split(self, packed: bytes) -> tuple[Any, Mark]:
+    def split(self, packed: bytes, ext_hook: Callable[[int, bytes], Any] = msgpack.ExtType) -> tuple[Any, Mark]:
         """Return the data and the type annotation of a serialized value, or raise `BadValue`."""
         try:
-            return split(packed)
+            return split(packed, ext_hook)
         except (ValueError, TypeError, zlib.error, msgpack.UnpackException) as error:
             raise BadValue(f"the stored bytes cannot be read ({error!r})").within(self._name) from None
 
@@ -71,7 +71,7 @@ class ValueCodec:
         if encoder.needs_overlay:
             encoder.omits_unset = True
             data, mark = encoder.encode(value, self.hint)
-        return join(data, mark, sealed=self._msgpack_compatible and not encoder.is_msgpack)
+        return join(data, mark, sealed=self._msgpack_compatible and not encoder.is_msgpack, pack=memory.pack_root or pack_exact)
 
     @contextmanager
     def naming(self) -> Iterator[None]:

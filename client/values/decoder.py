@@ -20,6 +20,7 @@ import pydantic
 
 from trilogue.client.values.arrays import is_array, is_numpy, is_numpy_scalar, load_array, load_numpy
 from trilogue.client.values.classes import class_named, set_attributes
+from trilogue.client.values.collections.references import DURABLE, DURABLE_CLASSES
 from trilogue.client.values.conversion import as_numpy, converted, validated
 from trilogue.client.values.encoder import (
     BASES,
@@ -99,6 +100,8 @@ class Decoder:
         if mark is None:
             if type(data) in hint.exact or hint.is_any:
                 return data
+            if type(data) in DURABLE_CLASSES:
+                return self._attached(data, hint)
             if hint.is_custom:
                 self._keep_unknown(value := validated(data, hint), data, None, hint)
                 return value
@@ -118,6 +121,8 @@ class Decoder:
 
     def _exactly(self, data: Any, mark: Mark, hint: Hint) -> Any:
         tag, detail, marks = mark or _NO_MARK
+        if (hint.durable or detail) and (found := _durable_option(data, tag, detail, hint)) is not None:
+            return self._collection(data, detail, marks, found)
         cls = hint.implied.get(type(data)) if tag is None else self._class(tag, hint)
         option = None if cls is None else hint.by_class.get(cls) or hint.option_for(cls)
         if cls is None or option is None:
@@ -131,6 +136,21 @@ class Decoder:
         if hint.checks or hint.literals:
             check(value, hint, option)
         return value
+
+    def _attached(self, view: Any, hint: Hint) -> Any:
+        """Give a stored collection its declared type. If that is no longer a durable collection, decode all its items."""
+        if (option := hint.by_class.get(type(view))) is not None:
+            view._read_as(self._memory.items.declared(option.parts))
+            return view
+        data, detail, marks = view._inlined()
+        return self.decode(data, ["dict" if detail else None, detail, marks] if detail or marks else None, hint)
+
+    def _collection(self, data: Any, detail: Any, marks: Any, option: Option) -> Any:
+        """Build a durable collection from the stored form of a list or a dict."""
+        cls: Any = option.cls
+        if self._memory.items is None:
+            return cls(self._build(cls._plain, data, detail, marks, option))
+        return cls._from_data(data, detail, marks, self._memory.items.declared(option.parts))
 
     def _unwrapped(self, data: Any, tag: str, detail: Any, hint: Hint) -> Any:
         """Decode a value whose tag names no class. A mismatch is final, because pydantic must not see its raw data."""
@@ -430,6 +450,17 @@ class Decoder:
                 if encoder.encode(getattr(value, name), record.hints[name]) == encoded:
                     continue
             set_attributes(value, {name: Decoder(self._memory).decode(*encoded, record.hints[name])})
+
+
+def _durable_option(data: Any, tag: str | None, detail: Any, hint: Hint) -> Option | None:
+    """Return the durable collection that this stored value becomes, or None."""
+    details = detail if type(detail) is dict else {}
+    plain = dict if "pairs" in details else type(data)
+    if plain not in DURABLE or (tag is not None and tag not in _BY_TAG):
+        return None
+    if "durable" in details and (hint.is_any or DURABLE[plain] in hint.by_class):
+        return hint.by_class.get(DURABLE[plain]) or Option(DURABLE[plain])
+    return hint.durable.get(plain)
 
 
 def _revalidated(given: Any, hint: Hint, field: _Field | None) -> Any:

@@ -14,6 +14,7 @@ import pydantic
 
 from trilogue.client.values.arrays import are_equal_arrays, dump_array, is_array, is_numpy, is_numpy_scalar
 from trilogue.client.values.classes import attributes_of, name_of
+from trilogue.client.values.collections.references import DURABLE, DURABLE_CLASSES
 from trilogue.client.values.conversion import as_numpy, converted, validated
 from trilogue.client.values.equality import are_equal
 from trilogue.client.values.hints import (
@@ -144,6 +145,8 @@ class Encoder:
         cls = type(value)
         if cls in hint.exact and not self._is_careful:
             return value, None
+        if cls in DURABLE_CLASSES or cls in hint.durable:
+            return self._collection(value, hint)
         if hint.is_any:
             if cls is Raw:
                 return value.data, value.mark
@@ -182,6 +185,26 @@ class Encoder:
         if tag is None:
             self._memory.classes[tag := name_of(cls)] = cls
         return data, [tag, detail, marks]
+
+    def _collection(self, value: Any, hint: Hint) -> Encoded:
+        """Encode a durable collection, or a list or a dict where a durable collection is declared."""
+        view = value if type(value) in DURABLE_CLASSES else DURABLE[type(value)](value)
+        option = hint.by_class.get(type(view)) or (UNDECLARED if hint.is_any else None)
+        if option is None:
+            return self.encode(view._plain_copy(), hint)
+        if self._memory.items is None:
+            data, detail, marks = self._contents(view._plain_copy(), view._plain, option)
+        else:
+            view = view._written_as(self._memory.items.declared(option.parts))
+            if self._memory.pack_root is not None:
+                if self._is_careful:
+                    view._flush()  # Raise an item's error here, where it gets the collection's path.
+                return view, None
+            data, detail, marks = view._inlined()
+            self.is_msgpack &= not (detail or marks)
+        if view._plain not in hint.durable:
+            detail = {**(detail or {}), "durable": True}
+        return data, None if detail is None and not marks else [None, detail, marks]
 
     def _array(self, value: Any, hint: Hint, option: Option) -> Encoded:
         self.is_msgpack = False
@@ -338,7 +361,7 @@ class Encoder:
         detail: dict[str, Any] = {}
         marks: dict[Any, Mark] = {}
         outer, self.needs_overlay = self.needs_overlay, False
-        output = self._serialized(value, record.whole) if record.has_serializers else None
+        output = self._serialized(value, record.whole) if record.has_serializers and not self._splits(value, record) else None
         if output is not None:
             data = output[0]
         else:
@@ -364,6 +387,16 @@ class Encoder:
                     data[name] = raw.data
                     marks |= {} if raw.mark is None else {name: raw.mark}
         return data, detail or None, marks or None
+
+    def _splits(self, value: Any, record: RecordSchema) -> bool:
+        """Whether a class's own serializers are bypassed, because they would write its durable collections in full."""
+        if self._memory.pack_root is None or not any(hint.durable for hint in record.hints.values()):
+            return False
+        try:
+            self._fields(record.fields_of(value), record.hints)
+        except BadValue:
+            return False
+        return True
 
     def _record_detail(self, value: Any, record: RecordSchema) -> dict[str, Any]:
         detail: dict[str, Any] = {}

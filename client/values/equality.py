@@ -10,6 +10,7 @@ from typing import Any
 import pydantic
 
 from trilogue.client.values.arrays import are_equal_arrays, is_array
+from trilogue.client.values.collections.references import DURABLE_CLASSES
 
 
 def are_equal(one: Any, other: Any) -> bool:
@@ -21,6 +22,8 @@ def are_equal(one: Any, other: Any) -> bool:
             return True
     if type(one) is not type(other):
         return False
+    if type(one) in DURABLE_CLASSES:
+        return (pairs := one._pairs_with(other)) is not None and all(are_equal(*pair) for pair in pairs)
     if isinstance(one, list | tuple | deque):
         return len(one) == len(other) and all(map(are_equal, one, other))
     if isinstance(one, OrderedDict):

@@ -19,6 +19,7 @@ from pydantic.fields import FieldInfo
 from pydantic_core import to_jsonable_python
 
 from trilogue.client.values.arrays import is_array, is_numpy
+from trilogue.client.values.collections.references import DURABLE, DURABLE_CLASSES
 from trilogue.client.values.scalars import SCALARS
 from trilogue.client.values.value_format import PRIMITIVES, unpack_plain
 
@@ -72,6 +73,10 @@ class Hint:
         if self.is_ambiguous:  # A class occurs twice, as in list[int] | list[date]. The items then need type annotations.
             repeated = (cls for cls, count in Counter(one.cls for one in self.options).items() if count > 1)
             self.by_class |= {cls: Option(cls) for cls in repeated if cls in COLLECTIONS}
+        self.durable = {
+            plain: self.by_class[cls] for plain, cls in DURABLE.items() if cls in self.by_class and plain not in self.by_class
+        }
+        """`list` or `dict` -> the durable collection that the hint declares in its place."""
         primitives = PRIMITIVES if self.is_open else PRIMITIVES & self.by_class.keys()
         self.exact = frozenset() if self.checks or self.literals or self.is_custom else primitives
         """Values of these types are stored as they are, without a check."""
@@ -107,7 +112,12 @@ class Hint:
         others = [cls for cls in self.by_class if cls not in PRIMITIVES]
         if data_type is int and float in self.by_class:
             return float
-        if len(others) != 1 or data_type is type(None) or (is_numpy(others[0]) and not _is_native(others[0])):
+        if (
+            len(others) != 1
+            or others[0] in DURABLE_CLASSES
+            or data_type is type(None)
+            or (is_numpy(others[0]) and not _is_native(others[0]))
+        ):
             return None
         if inspect.isabstract(others[0]) and others[0].__module__ == abc.__name__:
             return data_type if issubclass(data_type, others[0]) else None
@@ -141,7 +151,7 @@ class Hint:
             parts = tuple(Hint(one, variables, depth) for one in arguments if one is not ...)
             self.options.append(Option(cls, parts, cls is tuple and bool(parts) and ... not in arguments, source))
             has_schema = hasattr(cls, "__get_pydantic_core_schema__") and not is_record(cls) and not issubclass(cls, Enum)
-            if has_schema or not (is_record(cls) or _is_native(cls)):
+            if cls not in DURABLE_CLASSES and (has_schema or not (is_record(cls) or _is_native(cls))):
                 self.is_custom = self.is_open = True
 
     def _add_annotated(self, base: Any, metadata: tuple[Any, ...], variables: Variables, depth: int) -> None:

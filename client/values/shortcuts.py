@@ -11,6 +11,7 @@ from enum import Enum
 from typing import Any, Final, NamedTuple
 
 from trilogue.client.values.classes import attributes_of
+from trilogue.client.values.collections.references import DURABLE_CLASSES, Declared
 from trilogue.client.values.hints import Hint, Option, is_record
 from trilogue.client.values.models import RecordSchema, record_of
 from trilogue.client.values.scalars import SCALARS
@@ -69,6 +70,8 @@ def shortcut_for(hint: Hint, depth: int = 0) -> Shortcut:
     cls = option.cls
     if cls in (list, set, frozenset):
         return _collection(option, depth)
+    if cls in DURABLE_CLASSES:
+        return _durable(option)
     if cls is dict and not hasattr(option.source, "__total__"):
         return _dict(option, depth)
     if is_record(cls):
@@ -118,6 +121,18 @@ def _collection(option: Option, depth: int) -> Shortcut:
         converter(list, option.cls, items.load),
         items.unset and _unset_in_items(items.unset, False),
     )
+
+
+def _durable(option: Option) -> Shortcut:
+    def codecs_for(view: Any) -> Any:
+        codecs = view._codecs
+        return codecs.declared(option.parts) if type(view) is option.cls else _miss(view)
+
+    def load(view: Any) -> Any:
+        view._read_as(codecs_for(view))
+        return view
+
+    return Shortcut(lambda view: Declared(view._written_as(codecs_for(view))), load)
 
 
 def _dict(option: Option, depth: int) -> Shortcut:

@@ -9,6 +9,9 @@ There are three layouts:
     sealed      the byte 0xc1, which msgpack never uses, then ``[data, mark]``. A reader that does not support marks fails
                 instead of losing types
 
+A durable collection (``collections``) that is stored within a value has the form of a list or a dict. If its hint does not
+declare its class, its detail has the key "durable", which release 0.2.0 ignores.
+
 Three tags name no class. Release 0.2.0 refuses a value that has one of them:
 
     ndarray     a numpy array (``arrays``)
@@ -19,6 +22,7 @@ Three tags name no class. Release 0.2.0 refuses a value that has one of them:
 from __future__ import annotations
 
 import zlib
+from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -77,9 +81,15 @@ class Memory:
     It caches classes by their stored names. It also keeps *unknown fields*: stored fields that a class no longer defines.
     """
 
-    __slots__ = ("classes", "has_attributes", "package", "sorts_sets", "tags_all", "unknown")
+    __slots__ = ("classes", "has_attributes", "items", "pack_root", "package", "sorts_sets", "tags_all", "unknown")
 
-    def __init__(self, *, sorts_sets: bool = False, package: str | None = None, tags_all: bool = False) -> None:
+    def __init__(
+        self, *, sorts_sets: bool = False, package: str | None = None, tags_all: bool = False, items: Any = None
+    ) -> None:
+        self.items = items
+        """If the value is part of a state: the `Codecs` with which its durable collections decode their items when used."""
+        self.pack_root: Callable[[Any], bytes] | None = None
+        """If set, the encoder leaves durable collections in the data, and this function packs that."""
         self.sorts_sets = sorts_sets
         """Whether the items of sets are sorted, so that equal values have equal bytes in all processes."""
         self.package = package
@@ -115,34 +125,50 @@ def unpack_mark(stored: Mark) -> Mark:
     return unpack_plain(zlib.decompressobj().decompress(stored, _MARK_BYTES_MAX)) if type(stored) is bytes else stored
 
 
-def join(data: Any, mark: Mark, *, sealed: bool = False) -> bytes:
+def join(data: Any, mark: Mark, *, sealed: bool = False, pack: Callable[[Any], bytes] = pack_exact) -> bytes:
     """Serialize data with its type annotation, if any.
 
     With an annotation, plain msgpack can read the result only if `data` is a non-empty dict and `sealed` is false.
     """
     packed: bytes
     if mark is None:
-        packed = pack_exact(data)
+        packed = pack(data)
     elif sealed or type(data) is not dict or not data:
-        packed = SEALED + pack_exact([data, pack_mark(mark)])
+        packed = SEALED + pack([data, pack_mark(mark)])
     else:
-        entries = pack_exact(data)
+        entries = pack(data)
         header_bytes = 1 if len(data) < 16 else 3 if len(data) < 1 << 16 else 5
         shadow = pack_exact(next(iter(data))) + pack_exact(pack_mark(mark))
         packed = _MAP32 + (len(data) + 1).to_bytes(4) + shadow + entries[header_bytes:]
     return packed
 
 
-def split(packed: bytes) -> tuple[Any, Mark]:
+def split(packed: bytes, ext_hook: Callable[[int, bytes], Any] = msgpack.ExtType) -> tuple[Any, Mark]:
     """Return the data and the type annotation of a serialized value in any layout."""
     first = packed[:1]
     if first == SEALED:
-        data, mark = unpack_plain(packed[1:])
+        data, mark = msgpack.unpackb(packed[1:], strict_map_key=False, ext_hook=ext_hook)
         return data, unpack_mark(mark)
-    data = msgpack.unpackb(packed, strict_map_key=False)
+    data = msgpack.unpackb(packed, strict_map_key=False, ext_hook=ext_hook)
     if first != _MAP32 or int.from_bytes(packed[1:5]) == len(data):
         return data, None
     reader = msgpack.Unpacker(strict_map_key=False, read_size=len(packed))  # The default buffer of 1 MiB is slow to create.
     reader.feed(packed[5:])
     reader.skip()
     return data, unpack_mark(reader.unpack())
+
+
+def with_mark_packed(packed: bytes, pack: Callable[[Mark], Mark]) -> bytes:
+    """Return an equivalent serialized value whose type annotation is stored as `pack` returns it."""
+    if packed[:1] not in (SEALED, _MAP32):
+        return packed
+    is_sealed = packed[:1] == SEALED
+    reader = msgpack.Unpacker(strict_map_key=False, read_size=len(packed), max_buffer_size=len(packed))
+    start = 2 if is_sealed else 5
+    reader.feed(packed[start:])
+    reader.skip()  # The data, or the first key.
+    before = start + reader.tell()
+    if not is_sealed and split(packed)[1] is None:
+        return packed
+    mark: bytes = pack_exact(pack(unpack_mark(reader.unpack())))
+    return packed[:before] + mark + packed[start + reader.tell() :]

@@ -49,6 +49,8 @@ session with new messages begins.
 24. A failing timer is skipped once a later message cancels its schedule.
 25. After a commit that forgets the session, nothing runs until the session's past is deleted.
 26. An actor that begins with imported calls is paused before they run (``imports``).
+
+Rules 27 to 29, about states in change logs, are in ``state_keeper``.
 """
 
 from __future__ import annotations
@@ -82,6 +84,7 @@ from trilogue.client.durable.commits import (
     commit_of,
     pack,
 )
+from trilogue.client.durable.state_log import INLINE_BYTES_MAX, MANIFEST, StoredState
 from trilogue.client.handlers.retries import DEFAULT_RETRY, DeadLetter
 from trilogue.client.workers.backlog import Arrival, Backlog
 from trilogue.client.workers.effects import (
@@ -95,12 +98,14 @@ from trilogue.client.workers.effects import (
     Effect,
     HandledSession,
     LoadCommitEffect,
+    LoadStateEffect,
     PendingRun,
     ReadFramesEffect,
     ReadMessagesEffect,
     ResumeCallEffect,
     TrimSessionEffect,
     WarnEffect,
+    WriteChunksEffect,
     WriteRunEffect,
     named_run,
 )
@@ -108,6 +113,7 @@ from trilogue.client.workers.imports import displaced_writes, pause_before
 from trilogue.client.workers.next_commits import commit_after, has_run_cancelled, passing_deleted, starting_after
 from trilogue.client.workers.partition_progress import NEVER, PartitionProgress
 from trilogue.client.workers.pending_events import failed_event, messages_of, policy_of, runs_after, runs_up_to
+from trilogue.client.workers.state_keeper import StateKeeper
 
 RUN_OVERHEAD_BYTES: Final = 400
 MESSAGE_OVERHEAD_BYTES: Final = 48
@@ -162,6 +168,7 @@ class Dispatcher:
         self._limits = limits
         self._unseen_after = NEVER  # No worker has seen the frames after this one (rule 7).
         self.backlog = Backlog(limits)
+        self.states = StateKeeper(names, limits)
         self.progress = PartitionProgress(self, names, patterns, limits)
 
     # ------------------------------------------------------------------ the partition
@@ -182,7 +189,7 @@ class Dispatcher:
         self._unseen_after = max(frame, self.progress.frame or 0)
 
     def cached_state(self, session: str, number: int) -> bytes | None:
-        """Return the session's state in commit `number` or a later one, or None if no such commit is in memory."""
+        """Return the `state` field of the session's commit `number` or a later one, or None if no such commit is in memory."""
         handled = self.busy.get(session) or self._idle.get(session)
         return handled.commit.state if handled is not None and handled.commit is not None and handled.number >= number else None
 
@@ -290,6 +297,7 @@ class Dispatcher:
 
     def _make_idle(self, handled: HandledSession) -> None:
         del self.busy[handled.session]
+        handled.stored = handled.next_stored = None
         self._end_turn(handled)
         self.progress.has_changed = True
         if self.is_owner and not handled.is_new:
@@ -414,7 +422,14 @@ class Dispatcher:
                 self._commit(handled, commit.passing_cancelled(cancelled_outcome(commit.cancelled[seq]), handled.number + 1))
                 return
             runs = runs_up_to(runs, seq - 1)
-        effect = _new(CallHandlerEffect, (handled, commit, timer, runs, Claiming.ON_DEMAND, 0))
+        state = self.states.state_of(handled, commit.state) if commit.state.startswith(MANIFEST) else commit.state
+        if state is None:
+            self._end_turn(handled)
+            self._await(handled, LoadStateEffect(handled, commit.state))
+            return
+        effect = _new(
+            CallHandlerEffect, (handled, commit, timer, runs, Claiming.ON_DEMAND, 0, state, self.states.splits(state))
+        )
         if commit.claim is not None or self.is_careful or commit.cursor < handled.singly_upto:
             effect = self._guarded(effect)
             if effect.deaths >= DEATHS_MAX:
@@ -464,9 +479,18 @@ class Dispatcher:
             # The commit was trimmed. The buffered messages may have been trimmed too, so read them again from a store.
             if number:
                 handled.waiting, handled.waiting_bytes = [], 0
+        if not commit.state:
+            self.states.cache.drop(handled.session)
         if before is None or before.cursor != handled.commit.cursor:
             handled.tries = 0
         handled.delay_ms = 0
+        self._responded(handled)
+
+    def state_loaded(self, handled: HandledSession, stored: StoredState | None) -> None:
+        """Handle the result of a `LoadStateEffect`, which is None if the commit is outdated."""
+        handled.stored = stored
+        if stored is None:
+            handled.commit = None
         self._responded(handled)
 
     def read(self, effect: ReadMessagesEffect, runs: Sequence[Sequence[Any]], deleted_upto: int = 0) -> None:
@@ -720,7 +744,15 @@ class Dispatcher:
         require(last.cursor <= cursor <= handled.head, "a call's cursor lies between the last cursor and the head")
         if cursor > last.cursor or (result.failure is None and waiter is None):
             handled.tries = 0
-        commit = commit_after(last, result, handled.number + 1)
+        state = result.state
+        if type(state) is not bytes or len(state) > INLINE_BYTES_MAX or handled.stored is not None:
+            stored = result.stored or self.states.prepare(handled, last.state, b"" if result.forgets else state)
+            if isinstance(stored, WriteChunksEffect):
+                handled.results.insert(0, result)
+                self._await(handled, stored)
+                return
+            handled.next_stored, state = stored, stored.packed
+        commit = commit_after(last, result, state, handled.number + 1)
         if result.failure is not None:
             self._fail(handled, last, commit, result)
         elif waiter is None:
@@ -736,6 +768,15 @@ class Dispatcher:
             claim = Claim(self._worker, self._token, handled.called_us, deaths, handled.expired_claim == handled.number)
             parked = last.parked if cursor == last.cursor else None
             self._commit(handled, commit._replace(parked=parked, claim=claim), sends, waiter)
+
+    def chunks_written(self, effect: WriteChunksEffect, seqs: Sequence[int] | None) -> None:
+        """Handle the seqs of the stored chunks, which are None if the commit is outdated."""
+        handled = effect.handled
+        if seqs is None:
+            self._supersede(handled)
+        else:
+            handled.results[0] = handled.results[0]._replace(stored=effect.write.stored(seqs))
+        self._responded(handled)
 
     def _count_echo(
         self, handled: HandledSession, after: int, commit: HandlerCommit, sends: Sequence[tuple[str, Content]]
@@ -816,6 +857,8 @@ class Dispatcher:
         if is_stored:
             if write.what.state == CLEARED and handled.commit is not None and handled.commit.state not in (CLEARED, b""):
                 self.effects.append(TrimSessionEffect(write.session, write.first_n))
+            if handled.next_stored is not None and handled.commit is not None:
+                self.effects += self.states.committed(handled, handled.commit.state, write.what.state)
             handled.number = write.first_n
             handled.commit = write.what
             handled.unsent = write.what.writes(self._names, handled.session)

@@ -10,6 +10,8 @@ from trilogue.actors.protocol.format.handler_sessions import Results
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.format.records import Run
 from trilogue.client.durable.commits import Claim, HandlerCommit, Parked, Send, Timers
+from trilogue.client.durable.state_log import LogWrite, StoredState
+from trilogue.client.values.collections.references import State
 
 _RUN_FIELDS: Final = len(Run._fields)
 
@@ -37,7 +39,7 @@ class CallResult(NamedTuple):
     """
 
     cursor: int
-    state: bytes
+    state: State
     timers: Timers
     steps: Mapping[str, bytes]
     steps_timer: str
@@ -51,6 +53,7 @@ class CallResult(NamedTuple):
     is_outdated: bool = False  # True if the event failed because it names a method or a parameter that this code lacks.
     awaited_positions: Collection[int] = ()  # The positions in `sends` of calls that the unfinished event awaits.
     forgets: bool = False  # True if the last finished event has forgotten the session.
+    stored: StoredState | None = None  # The dispatcher sets this once it has written the state's chunks.
 
 
 class Claiming(Enum):
@@ -72,6 +75,9 @@ class HandledSession:
         self.number = self.commit_bytes = 0
         # The cached commit (message `number` of session `name`), or None if not loaded.
         self.commit: HandlerCommit | None = None
+        # While the session is busy: the state of a commit that has a manifest, and that of the commit being written.
+        self.stored: StoredState | None = None
+        self.next_stored: StoredState | None = None
         self.is_new = False  # True if no commit is stored, and `commit` only holds the starting cursor.
         self.is_stale = False  # True if the commit must be reloaded, because a wake-up has fired since it was loaded.
         self.fired_us = 0  # Due time of the latest timer wake-up that has fired.
@@ -134,11 +140,29 @@ class CallHandlerEffect(NamedTuple):
     runs: Sequence[PendingRun]
     claiming: Claiming = Claiming.ON_DEMAND
     deaths: int = 0  # Number of workers that have died during this event.
+    state: State | None = None  # The state, unless the commit itself holds it.
+    splits: bool = False  # True if the call may keep the state's collections apart.
 
     @property
     def timer_body(self) -> bytes:
         """The body of the timer's event."""
         return self.commit.timer_body(self.timer)
+
+
+class LoadStateEffect(NamedTuple):
+    """Load the state of the manifest `packed`. Respond with `Dispatcher.state_loaded`."""
+
+    handled: HandledSession
+    packed: bytes
+
+
+class WriteChunksEffect(NamedTuple):
+    """Write chunks for the commit after `number`, whose last chunk is `last_seq`. Respond with `Dispatcher.chunks_written`."""
+
+    handled: HandledSession
+    number: int
+    last_seq: int
+    write: LogWrite
 
 
 class CancelCallEffect(NamedTuple):
@@ -226,6 +250,8 @@ Effect = (
     LoadCommitEffect
     | ReadMessagesEffect
     | CallHandlerEffect
+    | LoadStateEffect
+    | WriteChunksEffect
     | CancelCallEffect
     | CheckCommitEffect
     | DeletePastEffect

@@ -30,7 +30,8 @@ from trilogue.client import tracing
 from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.calls.unfinished import Expression
 from trilogue.client.durable.commits import Parked, pack
-from trilogue.client.durable.states import StateCodec
+from trilogue.client.durable.state_log import commit_bytes_of
+from trilogue.client.durable.states import StateCodec, largest_fields
 from trilogue.client.handlers.context import SEND_OVERHEAD_BYTES, Context
 from trilogue.client.handlers.event import Event, EventWithHeaders
 from trilogue.client.handlers.resources import Resources
@@ -40,6 +41,7 @@ from trilogue.client.handlers.steps.attempt import StepLog
 from trilogue.client.handlers.steps.awaited_calls import RECORD_NAME, AwaitedCalls
 from trilogue.client.handlers.timer_table import TimerTable
 from trilogue.client.handlers.tracebacks import traceback_of
+from trilogue.client.values.collections.references import State
 from trilogue.client.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
 
 # A call with more messages than this always gets an asyncio task. That is cheaper than checking each for an async method.
@@ -144,7 +146,7 @@ class HandlerCall:
         self.outcome: CallResult | None = None  # The return value of `run`.
         self._effect = effect
         # What the finished events have produced.
-        self._done_state = commit.state
+        self._done_state: State = commit.state if effect.state is None else effect.state
         self._done_sends: list[tuple[str, Content]] = []  # Also has the sends that leave with an awaited call.
         self._done_forgets = False
         # What the current event has recorded.
@@ -160,7 +162,7 @@ class HandlerCall:
         now_us = self.host.now_us
         function = handler.function
         context = Context(self)
-        codec = StateCodec(handler.state, self.host.warn)
+        codec = StateCodec(handler.state, self.host.warn, self._effect.splits)
         spans, span = tracing.spans, None
         end_us = now_us() + 1000 * self.limits.call_ms
         try:
@@ -213,14 +215,17 @@ class HandlerCall:
                 self.warn(expression.mistake, expression.mistake)
         self.expressions.clear()
 
-    def _finish_event(self, state: bytes) -> bool:
+    def _finish_event(self, state: State) -> bool:
         """Add the current event to the next commit, and return whether that commit should take no further event (rule 5)."""
         limits, timers = self.limits, self.timers
-        size = len(state) + self.sends_bytes + (timers.size_bytes if timers.is_used else 0)
+        state_bytes = len(state) if type(state) is bytes else commit_bytes_of(state, limits)
+        size = state_bytes + self.sends_bytes + (timers.size_bytes if timers.is_used else 0)
         sends = len(self._done_sends) + len(self.sends)
         is_full = 2 * size > limits.commit_bytes_max or 2 * sends > limits.commit_sends_max
         if is_full:
             self._check_room(size, sends)
+            if 2 * state_bytes > limits.commit_bytes_max:
+                self._warn_of_size(state)
         self.cursor = self.event.seq or self.cursor
         self._done_state = state
         self._done_forgets = self.forgets
@@ -231,6 +236,17 @@ class HandlerCall:
         if timers.is_used:
             timers.finish_event()
         return (is_full and self.sends_bytes > 0) or self.forgets
+
+    def _warn_of_size(self, state: State) -> None:
+        handler = self.handled.handler
+        text = f"the plain fields of {self.session!r} take over half of their limit of {self.limits.commit_bytes_max:,} bytes"
+        fields = ", ".join(largest_fields(state))
+        self.warn(f"large state {handler.pattern}", f"{text}, mostly in {fields}: {self._advice_on_size}")
+
+    @property
+    def _advice_on_size(self) -> str:
+        advice = "declare the fields that grow as DurableList or DurableDict"
+        return advice if self._effect.splits else f"{advice}, and upgrade all workers and machines"
 
     def end(self, reason: str | None = None, attempts_max: int | None = None) -> CallResult:
         """Abort the current event and return the results to commit. With a `reason`, the event counts as failed."""
@@ -244,7 +260,7 @@ class HandlerCall:
         return self._result(failure)._replace(attempts_max=attempts_max)
 
     @property
-    def committed_state(self) -> bytes:
+    def committed_state(self) -> State:
         """The serialized state before the current event."""
         return self._done_state
 
@@ -322,7 +338,7 @@ class HandlerCall:
     def send_early(self, sends: Sequence[tuple[str, Content]], awaited_positions: Sequence[int], record_bytes: int) -> None:
         """See `AwaitingHost`."""
         steps_bytes = sum(len(record) for name, record in self._steps.items() if name != RECORD_NAME)
-        size = len(self._done_state) + self.timers.size_bytes + steps_bytes + record_bytes
+        size = commit_bytes_of(self._done_state, self.limits) + self.timers.size_bytes + steps_bytes + record_bytes
         sends_bytes = sum(len(session) + len(content) + SEND_OVERHEAD_BYTES for session, content in (*self._done_sends, *sends))
         self._check_room(size + sends_bytes, len(self._done_sends) + len(sends))
         self._awaited_positions += [len(self._done_sends) + position for position in awaited_positions]
@@ -362,7 +378,9 @@ class HandlerCall:
 
     def record_steps(self, records: Mapping[str, bytes]) -> None:
         """See `StepHost`."""
-        self._check_room(len(self._done_state) + self.sends_bytes + self.timers.size_bytes + len(pack(records)), 0)
+        self._check_room(
+            commit_bytes_of(self._done_state, self.limits) + self.sends_bytes + self.timers.size_bytes + len(pack(records)), 0
+        )
         self._steps = records
 
     async def keep(self, event: Event) -> None:
@@ -393,7 +411,7 @@ class HandlerCall:
         return result._replace(forgets=True) if self._done_forgets else result
 
     def _events(self) -> Iterator[Event]:
-        handled, commit, timer, runs, _, _ = self._effect
+        handled, commit, timer, runs, _, _, _, _ = self._effect
         if timer:
             due_us, body = commit.timers[timer]
             yield Event(handled.session, 0, handled.sender, body, False, timer, due_us)
@@ -413,9 +431,8 @@ class HandlerCall:
         limits = self.limits
         if size_bytes > limits.commit_bytes_max:
             text = f"state, timers, steps, sends and results take {size_bytes:,} bytes"
-            raise MessageTooLarge(
-                f"{text}, but a commit holds {limits.commit_bytes_max:,}: keep large things in a session, or elsewhere"
-            )
+            advice = f"{self._advice_on_size}, and keep other large things in a session, or elsewhere"
+            raise MessageTooLarge(f"{text}, but a commit holds {limits.commit_bytes_max:,}: {advice}")
         if sends > limits.commit_sends_max:
             text = f"{sends:,} sends exceed the limit of {limits.commit_sends_max:,} per commit"
             raise MessageTooLarge(f"{text}: send the others from a timer")

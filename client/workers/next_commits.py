@@ -12,9 +12,9 @@ from trilogue.client.workers.effects import (
 )
 
 
-def commit_after(last: HandlerCommit, result: CallResult, number: int) -> HandlerCommit:
-    """Build commit `number` from the one before it and a call's result. It has no sends yet."""
-    cursor, state, timers, steps, steps_timer = result.cursor, result.state, result.timers, result.steps, result.steps_timer
+def commit_after(last: HandlerCommit, result: CallResult, state: bytes, number: int) -> HandlerCommit:
+    """Build commit `number` from the one before it, a call's result and its stored `state`. It has no sends yet."""
+    cursor, timers, steps, steps_timer = result.cursor, result.timers, result.steps, result.steps_timer
     trail = last.trail if last.state else (last.cursor,)
     if steps_timer and timers is not last.timers:  # The timer's event has finished.
         trail = with_timer(trail, cursor, steps_timer, last.timer_due_us(steps_timer))

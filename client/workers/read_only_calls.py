@@ -17,16 +17,19 @@ from trilogue.client.calls.outcomes import describe_error
 from trilogue.client.calls.parties import UNKNOWN, Party
 from trilogue.client.durable.commits import GroupSessionNames, commit_of
 from trilogue.client.durable.partition_io import PartitionAccess, retry_forever
+from trilogue.client.durable.state_log import is_manifest
 from trilogue.client.handlers.group import Group, Handler
 from trilogue.client.handlers.resources import Resources
+from trilogue.client.values.collections.references import State
 from trilogue.client.workers.imports import awaits_decision
 from trilogue.client.workers.permits import Permits
+from trilogue.client.workers.state_loader import StateLoader
 
 
 class ReadOnlyServer:
     """Runs one partition's read-only calls.
 
-    `cached_state(session, number)` returns the session's state in commit `number` or a later commit, if it is in memory.
+    `cached_state(session, number)` returns the `state` field of the session's commit `number` or a later one, if in memory.
     """
 
     def __init__(
@@ -38,7 +41,9 @@ class ReadOnlyServer:
         cached_state: Callable[[str, int], bytes | None],
         permits: Permits,
         resources: Resources,
+        states: StateLoader,
     ) -> None:
+        self._states = states
         self._group = group
         self._names = names
         self._access = access
@@ -68,16 +73,27 @@ class ReadOnlyServer:
         bytes_max = self._access.limits.commit_bytes_max
         if handler is None or handler.runner is None:
             return _refusal(f"the worker of {self._group.name} has no actor class for {session!r}: deploy the code that has it")
-        state = self._cached_state(session, number) if number else b""
-        if state is None or (number and not state):
-            [(_, commit)] = await retry_forever(partial(self._access.newest, [self._names.commits(session)]))
-            if commit is not None and awaits_decision(commit_of(commit)):
-                return _refusal(f"{session!r} has no state until its imported calls have run: see `trilogue handlers status`")
-            state = b"" if commit is None else commit_of(commit).state
+        if (state := await self._state(handler, session, number) if number else b"") is None:
+            return _refusal(f"{session!r} has no state until its imported calls have run: see `trilogue handlers status`")
         outcome = await handler.runner.read(session, state, body, self._resources, caller)
         if len(outcome) > bytes_max:
             return _refusal(f"the result takes {len(outcome):,} bytes, but {bytes_max:,} are allowed: return it in parts")
         return outcome
+
+    async def _state(self, handler: Handler, session: str, number: int) -> State | None:
+        """Return the state of commit `number` or a later one, or None if the actor's imported calls await a decision."""
+        packed = self._cached_state(session, number)
+        while True:
+            if not packed:
+                [(_, commit)] = await retry_forever(partial(self._access.newest, [self._names.commits(session)]))
+                if commit is not None and awaits_decision(commit_of(commit)):
+                    return None
+                packed = b"" if commit is None else commit_of(commit).state
+            if not is_manifest(packed):
+                return packed
+            if (stored := await self._states.load(self._access, self._names, session, handler.state, packed)) is not None:
+                return stored.state
+            packed = None
 
 
 def _refusal(text: str) -> bytes:

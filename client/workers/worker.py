@@ -48,6 +48,7 @@ from trilogue.client.durable.commits import WRITER, Claim, GroupSessionNames
 from trilogue.client.durable.forgetting import delete_past
 from trilogue.client.durable.parked_list import retry_parked, review_parked
 from trilogue.client.durable.partition_io import PartitionAccess, retry_forever
+from trilogue.client.durable.state_io import write_chunks
 from trilogue.client.handlers.group import Group
 from trilogue.client.handlers.resources import Resources, opened
 from trilogue.client.handlers.retries import is_expected, needs_newer_code
@@ -69,11 +70,13 @@ from trilogue.client.workers.effects import (
     LoadAlarmsEffect,
     LoadCheckpointEffect,
     LoadCommitEffect,
+    LoadStateEffect,
     ReadFramesEffect,
     ReadMessagesEffect,
     ResumeCallEffect,
     TrimSessionEffect,
     WarnEffect,
+    WriteChunksEffect,
     WriteRunEffect,
 )
 from trilogue.client.workers.group_start import begin_group, retention_warnings
@@ -84,6 +87,7 @@ from trilogue.client.workers.permits import Permits
 from trilogue.client.workers.read_only_calls import ReadOnlyServer
 from trilogue.client.workers.recovery import recover
 from trilogue.client.workers.sends import Sends
+from trilogue.client.workers.state_loader import StateLoader
 from trilogue.client.workers.turns import BRIEF_COMMIT_BYTES_MAX, SHARED_TURN_MS, Turns
 
 logger = logging.getLogger("trilogue.client.handlers.worker")  # Programs configure the handlers' loggers by name.
@@ -113,6 +117,9 @@ class HandlerWorker:
         self.isolation = Isolation()
         self.notices = Notices(group, slot.worker)
         self.replaced_resources: Resources = {}  # The values that a test provides instead of setting them up.
+        self.states = StateLoader(self.tasks)
+        # The partitions in which a SessionActor or a worker of the group may be of an earlier release.
+        self.outdated_partitions: set[int] = set()
         self._error: BaseException | None = None
         self._has_noted_outage = False
 
@@ -244,6 +251,8 @@ class _PartitionWorker:
         self._dispatcher = self._dispatcher_class(
             names, group.patterns, group.handler_of, limits, worker.slot.worker, worker.token
         )
+        self._dispatcher.states.cache = worker.states.cache
+        self._dispatcher.states.may_log = lambda: not worker.outdated_partitions
         self.resources = worker.resources
         self._loop = asyncio.get_running_loop()
         self._context = copy_context()  # No call may inherit another call's context variables.
@@ -268,7 +277,14 @@ class _PartitionWorker:
         self._reads = [_Batcher(self._tasks, self._read, limits.records_sessions_max) for _ in (False, True)]
         self._trims = _Batcher(self._tasks, self._trim, limits.trims_at_once_max)
         read_only = ReadOnlyServer(
-            group, names, self._access, self._tasks, self._dispatcher.cached_state, worker.permits, worker.resources
+            group,
+            names,
+            self._access,
+            self._tasks,
+            self._dispatcher.cached_state,
+            worker.permits,
+            worker.resources,
+            worker.states,
         )
         self._access.links.link(names.partition).on_asked = read_only.asked
         self._tasks.spawn(self._follow(), f"trilogue-feed-{names.partition}")
@@ -469,6 +485,8 @@ class _PartitionWorker:
             self._checks.add(effect.handled.session, effect)
         elif isinstance(effect, WarnEffect):
             self.warn(*effect)
+        elif isinstance(effect, LoadStateEffect | WriteChunksEffect):
+            self._tasks.spawn(self._do_for_state(effect), "trilogue-state")
         else:
             self._tasks.spawn(self._do_async(effect), "trilogue-answer")
 
@@ -501,6 +519,16 @@ class _PartitionWorker:
         else:
             found = await retry_forever(partial(self._access.alarms, self._names, *effect))
             self._now().progress.alarms_loaded(effect, *found)
+
+    async def _do_for_state(self, effect: LoadStateEffect | WriteChunksEffect) -> None:
+        access, names, handled = self._access, self._names, effect.handled
+        if isinstance(effect, LoadStateEffect):
+            stored = await self._worker.states.load(access, names, handled.session, handled.handler.state, effect.packed)
+            self._now().state_loaded(handled, stored)
+        else:
+            chunks = effect.write.chunks or ()
+            seqs = await write_chunks(access, names, handled.session, effect.number, effect.last_seq, chunks, retry_forever)
+            self._now().chunks_written(effect, seqs)
 
     async def _load(self, loads: list[LoadCommitEffect]) -> int:
         heads = await self._access.heads(one.handled.session for one in loads if one.with_head)

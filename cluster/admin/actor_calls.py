@@ -19,6 +19,9 @@ from trilogue.client.client import parts_of
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.client.durable.commits import GroupSessionNames, check_group, commit_of
 from trilogue.client.durable.partition_io import PartitionAccess
+from trilogue.client.durable.state_io import current_state
+from trilogue.client.durable.state_log import is_manifest
+from trilogue.client.durable.states import MISSING_CHUNKS
 from trilogue.client.management import operator_commands
 from trilogue.cluster.admin.messages import default_sender
 from trilogue.cluster.locate import LocatedSystem, check_system_responds, client_of
@@ -77,17 +80,21 @@ async def state(system: LocatedSystem, name: str, actor_id: str | None, group: s
         parts = parts_of(client)
         count = await parts.links.partitions()
         partition = partition_of(session, count)
-        names = [GroupSessionNames(one, partition, count).commits(session) for one in groups]
-        newest = await PartitionAccess(parts, partition).newest(names)
-    commits = {one: commit_of(body) for one, (_, body) in zip(groups, newest, strict=True) if body}
-    found = [(one, commit) for one, commit in commits.items() if commit.state]
+        access = PartitionAccess(parts, partition)
+        names = [GroupSessionNames(one, partition, count) for one in groups]
+        newest = await access.newest([one.commits(session) for one in names])
+        commits = [(one, commit_of(body)) for one, (_, body) in zip(names, newest, strict=True) if body]
+        states = [(one.group, *await current_state(access, one, session, commit)) for one, commit in commits]
+    found = [(one, commit, stored) for one, commit, stored in states if stored]
     if not found:
         searched = f" in {' or '.join(groups)}" if groups else ""
         raise TrilogueError(f"{session!r} has no stored state{searched}: nothing has changed it yet, or it was deleted")
     if len(found) > 1:
-        raise UsageError(f"{session!r} has a state in each of {', '.join(one for one, _ in found)}: choose one with --group")
-    [(group, commit)] = found
-    return {"session": session, "group": group, "seq": commit.cursor, "state": readable(commit.state)}
+        raise UsageError(f"{session!r} has a state in each of {', '.join(one for one, _, _ in found)}: choose one with --group")
+    [(group, commit, stored)] = found
+    if isinstance(stored, bytes) and is_manifest(stored):
+        raise TrilogueError(MISSING_CHUNKS)
+    return {"session": session, "group": group, "seq": commit.cursor, "state": readable(stored)}
 
 
 async def classes(system: LocatedSystem, only: str | None) -> list[ClassDescription]:

@@ -26,6 +26,8 @@ CLIENT_NAMES = {
     "SyncActorMethod",
     "CallHandle",
     "SyncCallHandle",
+    "DurableList",
+    "DurableDict",
     "RetentionPolicy",
     "RetentionRule",
     "Rights",

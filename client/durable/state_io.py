@@ -1,0 +1,115 @@
+"""Reads and writes the chunks of change logs (``state_log``). Rules:
+
+1. Chunks are numbered like commits, so a writer knows the seq of each one that it has stored.
+2. If a writer does not know the session's last seq, or finds its number taken, it reads that seq. It continues only if its
+   commit is still the newest after that. So once forgetting has replaced the commit and taken a number, no chunk can follow.
+3. A reader that misses a chunk has an outdated commit, unless that commit is still the newest.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from typing import Any, Final
+
+from trilogue.actors.protocol.errors import TrilogueError, Unavailable
+from trilogue.actors.protocol.sequencing.conditional_writes import Written
+from trilogue.client.durable.commits import WRITER, GroupSessionNames, HandlerCommit, commit_of
+from trilogue.client.durable.partition_io import PartitionAccess
+from trilogue.client.durable.state_log import LogReader, StoredState, inline, is_manifest, states_of
+from trilogue.client.reading.bulk import SeqRange
+from trilogue.client.values.collections.references import State
+
+READ_CHUNKS_MAX: Final = 512
+TURN_BYTES: Final = 128 << 10  # A reader lets the event loop run after it has applied this much.
+Attempts = Callable[[Callable[[], Awaitable[Any]]], Awaitable[Any]]
+"""Runs a request. A worker passes `retry_forever`."""
+
+
+def _once(request: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
+    return request()
+
+
+async def write_chunks(
+    access: PartitionAccess,
+    names: GroupSessionNames,
+    session: str,
+    number: int,
+    last_seq: int,
+    chunks: Iterable[bytes],
+    attempts: Attempts = _once,
+) -> list[int] | None:
+    """Write chunks for the commit after `number`, and return their seqs. Return None if there is a newer commit.
+
+    `last_seq` is that of the last chunk that commit `number` lists, or 0.
+    """
+    states, commits = states_of(names, session), names.commits(session)
+    head: int | None = last_seq or None
+    seqs = []
+    for chunk in chunks:
+        while head is None or not await _write(access, names.partition, states, head + 1, chunk):
+            head = (await attempts(partial(access.heads, [states])))[states]
+            if (await attempts(partial(access.heads, [commits])))[commits] > number:
+                return None
+        head += 1
+        seqs.append(head)
+    return seqs
+
+
+async def _write(access: PartitionAccess, partition: int, states: str, number: int, chunk: bytes) -> bool:
+    """Return whether this write has certainly stored the chunk."""
+    done: asyncio.Future[Written | TrilogueError] = asyncio.get_running_loop().create_future()
+    access.writes.post(partition, states, WRITER, number, [chunk], lambda one: None if done.done() else done.set_result(one))
+    outcome = await done
+    if isinstance(outcome, Written):
+        return not outcome.code and not outcome.duplicate
+    if isinstance(outcome, Unavailable):
+        return False
+    raise outcome
+
+
+async def read_state(
+    access: PartitionAccess, names: GroupSessionNames, session: str, packed: bytes, attempts: Attempts = _once
+) -> StoredState | None:
+    """Load the state of a commit whose `state` field is `packed`. Return None if the commit is outdated.
+
+    If chunks of the newest commit are missing, the state is the manifest itself, which `StateCodec` refuses to load.
+    """
+    if not is_manifest(packed):
+        return inline(packed)
+    reader = LogReader(packed)
+    if await _read_chunks(access, states_of(names, session), reader, attempts) and (stored := reader.finish()):
+        return stored
+    [(_, body)] = await attempts(partial(access.newest, [names.commits(session)]))
+    return inline(packed) if body and commit_of(body).state == packed else None
+
+
+async def _read_chunks(access: PartitionAccess, states: str, reader: LogReader, attempts: Attempts) -> bool:
+    applied_bytes = 0
+    for seq, last in reader.manifest.ranges:
+        while seq <= last:
+            [runs] = await attempts(partial(access.read, [SeqRange(states, seq - 1, min(last, seq - 1 + READ_CHUNKS_MAX))]))
+            if not runs:
+                return False
+            for run in runs:
+                if run.first_seq != seq:
+                    return False
+                seq += len(run.bodies)
+                for chunk in run.bodies:
+                    reader.add(chunk)
+                    applied_bytes += len(chunk)
+                    if applied_bytes >= TURN_BYTES:
+                        applied_bytes = 0
+                        await asyncio.sleep(0)
+    return True
+
+
+async def current_state(
+    access: PartitionAccess, names: GroupSessionNames, session: str, commit: HandlerCommit
+) -> tuple[HandlerCommit, State]:
+    """Return `commit` or a later one, and its state. Raises `Unavailable`."""
+    while (stored := await read_state(access, names, session, commit.state)) is None:
+        [(_, body)] = await access.newest([names.commits(session)])
+        commit = commit_of(body) if body else HandlerCommit(0)
+    return commit, stored.state

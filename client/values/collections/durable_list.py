@@ -1,0 +1,260 @@
+"""`DurableList`.
+
+Each item has a *slot*: its index in the stored list, or a higher number if it is new. The view is a sequence of slots, in
+which the stored ones always ascend.
+"""
+
+from __future__ import annotations
+
+import operator
+import sys
+from collections.abc import Callable, Iterable, Iterator, MutableSequence, Sequence
+from typing import Any, Self, SupportsIndex, TypeVar, final, overload
+
+from trilogue.client.values.collections.base import Codecs, DurableCollection, Flushed, split_all
+from trilogue.client.values.collections.paged import Rope
+from trilogue.client.values.collections.stored import EMPTY_LIST, SPLICE, Edit, StoredList
+from trilogue.client.values.value_format import PRIMITIVES, join
+
+T = TypeVar("T")
+
+
+@final
+class DurableList(DurableCollection, MutableSequence[T]):
+    """A list for a state that grows: a call costs only as much as the items that it reads or changes.
+
+    It behaves as a `list`, and equals a `list` with equal items. Changing an item in place is stored too. A slice is a plain
+    `list`. All changes commit with the event, and an exception discards them. A state may hold 256 MiB in its collections.
+    Reading an item that no longer fits its declared type raises `UsageError`.
+    """
+
+    __slots__ = ("_appended", "_next_slot", "_slots", "_stored")
+    _plain = list
+
+    def __init__(self, items: Iterable[T] = (), /) -> None:
+        self._codecs = None
+        self._attach(Flushed(EMPTY_LIST, (), EMPTY_LIST))
+        self.extend(items)
+
+    def _attach(self, base: Flushed) -> None:
+        super()._attach(base)
+        assert isinstance(base.stored, StoredList)
+        self._stored = base.stored.items
+        self._next_slot = length = self._stored.length
+        self._slots: Rope[int] = Rope([range(length)] if length else [])
+        self._appended = 0  # How many of the newest slots follow `_slots`. This makes `append` cheap.
+
+    # ------------------------------------------------------------------ reading
+
+    def __len__(self) -> int:
+        return self._slots.length + self._appended
+
+    @overload
+    def __getitem__(self, index: SupportsIndex, /) -> T: ...
+
+    @overload
+    def __getitem__(self, index: slice, /) -> list[T]: ...
+
+    def __getitem__(self, index: SupportsIndex | slice, /) -> T | list[T]:
+        if isinstance(index, slice):
+            return [*map(self._get, range(len(self))[index])]
+        return self._get(self._checked(index))
+
+    def __iter__(self) -> Iterator[T]:
+        index = 0
+        while index < len(self):
+            yield self._get(index)
+            index += 1
+
+    def __reversed__(self) -> Iterator[T]:
+        index = len(self) - 1
+        while 0 <= index < len(self):
+            yield self._get(index)
+            index -= 1
+
+    def __contains__(self, value: object, /) -> bool:
+        return value in map(self._peek, range(len(self)))
+
+    def index(self, value: Any, start: int = 0, stop: int = sys.maxsize, /) -> int:
+        """Return the first index of `value`, or raise `ValueError`."""
+        for index in range(len(self))[start:stop]:
+            if (item := self._peek(index)) is value or item == value:
+                return index
+        raise ValueError(f"{value!r} is not in the list")
+
+    def count(self, value: Any, /) -> int:
+        """Return how many items equal `value`."""
+        return operator.countOf(map(self._peek, range(len(self))), value)
+
+    def __add__(self, other: list[T] | DurableList[T]) -> list[T]:
+        return [*self, *other] if isinstance(other, list | DurableList) else NotImplemented
+
+    def __radd__(self, other: list[T]) -> list[T]:
+        return [*other, *self] if isinstance(other, list) else NotImplemented
+
+    def _checked(self, index: SupportsIndex) -> int:
+        at, length = operator.index(index), len(self)
+        if not -length <= at < length:
+            raise IndexError("list index out of range")
+        return at % length
+
+    def _slot_at(self, index: int) -> int:
+        slots = self._slots
+        return slots.at(index) if index < slots.length else self._next_slot - self._appended + index - slots.length
+
+    def _get(self, index: int) -> T:
+        slot = self._slot_at(index)
+        value: T
+        if slot in self._values:
+            value = self._values[slot]
+        elif type(value := self._load(0, self._stored.at(slot), index)) not in PRIMITIVES:
+            self._remember(slot, value)
+        return value
+
+    def _peek(self, index: int) -> Any:
+        """Return an item that the handler will not see, and that therefore needs no comparison at the commit."""
+        slot = self._slot_at(index)
+        return self._values[slot] if slot in self._values else self._load(0, self._stored.at(slot), index)
+
+    # ------------------------------------------------------------------ changing
+
+    def append(self, value: T, /) -> None:
+        """Add an item at the end."""
+        self._values[self._next_slot] = value
+        self._next_slot += 1
+        self._appended += 1
+
+    def insert(self, index: SupportsIndex, value: T, /) -> None:
+        """Add an item before `index`."""
+        start, _, _ = slice(operator.index(index), None).indices(len(self))
+        self._splice(start, start, [value])
+
+    @overload
+    def __setitem__(self, index: SupportsIndex, value: T, /) -> None: ...
+
+    @overload
+    def __setitem__(self, index: slice, value: Iterable[T], /) -> None: ...
+
+    def __setitem__(self, index: SupportsIndex | slice, value: Any, /) -> None:
+        if not isinstance(index, slice):
+            self._values[self._slot_at(self._checked(index))] = value
+            return
+        values = [*value]
+        indices = range(len(self))[index]
+        if len(values) == len(indices):
+            self._values.update(zip(map(self._slot_at, indices), values, strict=True))
+        elif indices.step == 1:
+            self._splice(indices.start, indices.start + len(indices), values)
+        else:
+            raise ValueError(f"attempt to assign sequence of size {len(values)} to extended slice of size {len(indices)}")
+
+    def __delitem__(self, index: SupportsIndex | slice, /) -> None:
+        if not isinstance(index, slice):
+            self._splice(at := self._checked(index), at + 1, ())
+        elif (indices := range(len(self))[index]).step == 1:
+            self._splice(indices.start, indices.start + len(indices), ())
+        else:
+            for at in sorted(indices, reverse=True):
+                self._splice(at, at + 1, ())
+
+    def clear(self) -> None:
+        """Remove all items, without decoding them."""
+        memory = self._memory
+        self._attach(Flushed(EMPTY_LIST, (), EMPTY_LIST))
+        self._memory = memory
+
+    def reverse(self) -> None:
+        """Reverse the items in place."""
+        self._refill(self[::-1])
+
+    def sort(self, *, key: Callable[[T], Any] | None = None, reverse: bool = False) -> None:
+        """Sort the items in place, as `list.sort` does."""
+        items: list[Any] = [*self]
+        items.sort(key=key, reverse=reverse)
+        self._refill(items)
+
+    def _refill(self, items: list[T]) -> None:
+        self.clear()
+        self.extend(items)
+
+    def _splice(self, start: int, stop: int, values: Sequence[T]) -> None:
+        slots = self._slots
+        if self._appended:
+            slots = slots.spliced(slots.length, slots.length, range(self._next_slot - self._appended, self._next_slot))
+            self._appended = 0
+        if self._values:
+            for slot in slots.between(start, stop):
+                self._values.pop(slot, None)
+        new = range(self._next_slot, self._next_slot + len(values))
+        self._values.update(zip(new, values, strict=True))
+        self._next_slot = new.stop
+        self._slots = slots.spliced(start, stop, new)
+
+    # ------------------------------------------------------------------ for the value codec
+
+    def _flush(self) -> Flushed:
+        edits = [*self._replacements(), *self._insertions_and_deletions()]
+        origin, earlier, stored = self._base
+        return Flushed(origin, [*earlier, *edits], stored.edited(edits)) if edits else self._base
+
+    def _replacements(self) -> Iterator[Edit]:
+        """Yield an edit for each run of stored items that have changed."""
+        start, run = 0, list[bytes]()
+        for slot in sorted(slot for slot in self._values if slot < self._stored.length):
+            if (packed := self._dump(0, self._values[slot], slot, slot)) != self._stored.at(slot):
+                if run and slot > start + len(run):
+                    yield SPLICE, start, len(run), run
+                    run = []
+                start = start if run else slot
+                run.append(packed)
+        if run:
+            yield SPLICE, start, len(run), run
+
+    def _insertions_and_deletions(self) -> Iterator[Edit]:
+        stored_length = self._stored.length
+        index = next_stored = 0  # In the result, and in the stored list.
+        new: list[bytes] = []
+        for slots in self._slot_ranges():
+            if slots.start >= stored_length:
+                new += [self._dump(0, self._values[slot], at) for at, slot in enumerate(slots, index + len(new))]
+                continue
+            if new or slots.start > next_stored:
+                yield SPLICE, index, slots.start - next_stored, new
+            index += len(new) + len(slots)
+            next_stored, new = slots.stop, []
+        if new or stored_length > next_stored:
+            yield SPLICE, index, stored_length - next_stored, new
+
+    def _slot_ranges(self) -> Iterator[range]:
+        """Yield all slots in order. Each range has only stored slots, or only new ones."""
+        for page in self._slots.pages:
+            if type(page) is range:
+                yield page
+            else:
+                yield from (range(slot, slot + 1) for slot in page)
+        yield range(self._next_slot - self._appended, self._next_slot)
+
+    @classmethod
+    def _from_data(cls, data: list[Any], detail: Any, marks: Any, codecs: Codecs) -> Self:
+        """Reverse `_inlined`, without decoding the items."""
+        items = [join(one, marks.get(at) if marks else None) for at, one in enumerate(data)]
+        edits = [(SPLICE, 0, 0, items)] if items else []
+        return cls._of(Flushed(EMPTY_LIST, edits, EMPTY_LIST.edited(edits)), codecs)
+
+    def _inlined(self) -> tuple[Any, Any, Any]:
+        stored = self._flush().stored
+        assert isinstance(stored, StoredList)
+        data, marks = split_all(stored.items)
+        return data, None, marks
+
+    def _plain_copy(self) -> list[T]:
+        return [*map(self._peek, range(len(self)))]
+
+    def _pairs_with(self, other: Self) -> Iterable[tuple[Any, Any]] | None:
+        if len(self) != len(other):
+            return None
+        indices: Iterable[int] = range(len(self))
+        is_unmoved = self._next_slot == other._next_slot == len(self) == self._stored.length
+        if is_unmoved and self._stored is other._stored and self._codecs == other._codecs:
+            indices = self._values.keys() | other._values.keys()
+        return ((self._peek(index), other._peek(index)) for index in indices)

@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format.handler_sessions import COMMITS, STATES
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import (
     HIDDEN,
@@ -149,7 +150,9 @@ class Rights:
                 return matches(session)
             if session.startswith(POSITIONS):
                 return not self._sender_refusal(session.removeprefix(POSITIONS))
-            return what == "read" and matcher(tuple(one for one in patterns if one.startswith(RESERVED)))(session)
+            # A commit may hold only a part of its state, so the right to read it covers the rest.
+            names = (session, COMMITS + session.removeprefix(STATES)) if session.startswith(STATES) else (session,)
+            return what == "read" and any(map(matcher(tuple(one for one in patterns if one.startswith(RESERVED))), names))
 
         return is_allowed
 

@@ -22,8 +22,7 @@ from zlib import crc32
 
 import msgpack
 
-from trilogue.actors.protocol.format.handler_sessions import name_in_partition, plain_name
-from trilogue.actors.protocol.ids import RESERVED
+from trilogue.actors.protocol.format.handler_sessions import STATES, name_in_partition, plain_name
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.durable.byte_delta import delta_bytes, delta_of, patched
 from trilogue.client.durable.commits import GroupSessionNames, pack, unpack
@@ -40,7 +39,6 @@ from trilogue.client.values.collections.references import (
 from trilogue.client.values.collections.stored import DictBuilder, ListBuilder, in_parts, item_sizes
 from trilogue.client.values.value_format import SEALED, pack_mark, with_mark_packed
 
-STATES: Final = f"{RESERVED}states/"
 MANIFEST: Final = SEALED + SEALED
 ROOT: Final = -1
 INLINE_BYTES_MAX: Final = 4_096

@@ -9,6 +9,8 @@ The backup is a data directory with one store. Rules:
 3. Each partition's replicas are the backup's store and a placeholder. Nothing is acked until a real store replaces the
    placeholder.
 4. `cluster.json` is written last. A directory without that file is an interrupted backup.
+5. A compacted frame may lack what a later frame has superseded, such as an actor's state. So after a *round* that has copied
+   one, another round copies the frames that were committed meanwhile.
 """
 
 from __future__ import annotations
@@ -17,14 +19,14 @@ import asyncio
 import uuid
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from trilogue.actors.journal.identity import open_identity
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.journal.media.files import FilesMedium
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import Corrupt, DirectoryInUse, TrilogueError, Unavailable
-from trilogue.actors.protocol.format.compacted_frame import header_of
+from trilogue.actors.protocol.format.compacted_frame import header_of, is_compacted
 from trilogue.actors.protocol.format.marks import BACKUP_WRITER, EPOCH_STEP
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
@@ -46,6 +48,7 @@ from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Bars
 
 BACKUP_STORE, VACANT_STORE = store_name(1), store_name(2)
+ROUNDS_MAX: Final = 32
 
 
 async def write_backup(system: LocatedSystem, to: Path, bars: Bars) -> dict[str, Any]:
@@ -81,10 +84,26 @@ async def write_backup(system: LocatedSystem, to: Path, bars: Bars) -> dict[str,
 
 
 async def _frames(system: LocatedSystem, status: SystemStatus, partition: int) -> AsyncIterator[tuple[list[bytes], int]]:
-    """Yield (page of committed frames, total frame count) for the partition. If a store fails, continue from another store."""
-    owner = status["partitions"][partition]["address"]
-    upto, holders = await ask(owner, system.trust, MessageType.HOLDERS, partition)
+    """Yield (page of committed frames, total frame count) for the partition."""
     index, crc = 1, 0
+    for number in range(ROUNDS_MAX):
+        status = await gather(system) if number else status  # The partition may have moved during a long round.
+        owner = status["partitions"][partition]["address"]
+        has_compacted = False
+        async for frames, upto in _round(system, owner, partition, index, crc):
+            has_compacted = has_compacted or any(map(is_compacted, frames))
+            index, crc = index + len(frames), header_of(frames[-1], DEFAULT_LIMITS.frame_bytes_max).header_crc
+            yield frames, upto
+        if not has_compacted:
+            return
+    raise Unavailable(f"partition {partition} is compacted faster than it can be copied: try again under less load")
+
+
+async def _round(
+    system: LocatedSystem, owner: str, partition: int, index: int, crc: int
+) -> AsyncIterator[tuple[list[bytes], int]]:
+    """Yield the committed frames from `index` on, which must follow `crc`. If a store fails, continue from another store."""
+    upto, holders = await ask(owner, system.trust, MessageType.HOLDERS, partition)
     problem: Exception = Unavailable(f"no store has all of partition {partition} yet: try again later")
     for holder in holders:
         try:

@@ -18,6 +18,7 @@ from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RESERVED, partiti
 
 COMMITS: Final = f"{RESERVED}commits/"
 RESULTS: Final = f"{RESERVED}results/"
+STATES: Final = f"{RESERVED}states/"
 CLASS_NAMES: Final = f"{RESERVED}class-names"
 """Each partition has a session of this name (`name_in_partition`). Its newest message lists the system's actor classes."""
 PLAIN_NAME_BYTES_MAX: Final = 160

@@ -31,6 +31,8 @@ CHAT_PARTITIONS = 4
 CHAT_SECONDS = 6
 NEIGHBOURS_SECONDS = 8
 CALL_WORKLOADS = ("lone", "callers", "read-only", "new-actors")
+GROWING_CHAT = "growing-chat"
+GROWING_CHAT_TURNS = 100_000
 PEERS = ("trilogue", "nats", "kafka", "redis")
 PEER_CONFIGURATIONS = ("default", "syncing")
 PEER_WORKLOADS = ("lone", "callers", "new-sessions", "history", "pipelined", "failover")
@@ -201,17 +203,26 @@ def peers(
 @_benchmark("scenarios.calls", without=("seed", "address"))
 def calls(
     restate: Annotated[Path | None, _file("Also run the workloads on one node of this restate-server binary.")] = None,
-    workloads: Annotated[str | None, _names("Run only these workloads", CALL_WORKLOADS)] = None,
+    workloads: Annotated[str | None, _names("Run only these workloads", (*CALL_WORKLOADS, GROWING_CHAT))] = None,
     seconds: WorkloadSeconds = 6,
     processes: Annotated[int, _count("Client processes that share the callers.", limits.CALLER_PROCESSES_MAX)] = 1,
     partitions: Annotated[int, _count("Number of partitions.", PARTITIONS_MAX)] = CHAT_PARTITIONS,
+    turns: Annotated[
+        int | None, _count(f"Turns that fill the chat of {GROWING_CHAT} (default: {GROWING_CHAT_TURNS:,}).", limits.TURNS_MAX)
+    ] = None,
 ) -> Overrides:
     """Measure the rate and latency of calls to durable actors. The actors are counters, and every returned value is checked.
 
     Four closed loops: 1 caller, 64 callers on 64 actors, read-only calls to those actors, and 256 callers on 10,000 new actors.
     Restate runs in a network namespace that has only loopback, because it checks for updates when it starts.
+
+    The workload `growing-chat` runs only if --workloads names it, and takes several minutes. It compares calls to an almost
+    empty chat with calls to a long one, and measures how long a new worker takes to load the long one.
     """
-    return {"workloads": _chosen("--workloads", workloads, CALL_WORKLOADS)}
+    chosen = [*CALL_WORKLOADS] if workloads is None else _chosen("--workloads", workloads, (*CALL_WORKLOADS, GROWING_CHAT))
+    if turns is not None and GROWING_CHAT not in chosen:
+        raise UsageError(f"--turns applies only to the workload {GROWING_CHAT}: add --workloads {GROWING_CHAT}")
+    return {"workloads": chosen, "turns": turns or GROWING_CHAT_TURNS}
 
 
 @_benchmark("scenarios.scale", without=("address",))

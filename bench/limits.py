@@ -16,6 +16,7 @@ READER_PROCESSES_MAX: Final = 256
 KILLS_MAX: Final = 500
 NODES_MAX: Final = 16
 REPLICAS_MAX: Final = 4
+TURNS_MAX: Final = 1_000_000  # they fit the 256 MiB of one actor
 
 # the system
 COPIES: Final = 3

@@ -21,6 +21,7 @@ from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.bench import limits
 from trilogue.bench.harness.private_network import private_network
 from trilogue.bench.harness.redis_process import HOST
+from trilogue.bench.load.chats import Chats, Turn
 from trilogue.bench.load.counters import Counters
 from trilogue.bench.load.subprocesses import BenchSubprocess, Parent
 from trilogue.bench.peers.peer import is_program, missing_library, server, wait_until
@@ -55,7 +56,7 @@ class Restate:
 
     @contextmanager
     def deployed(self, directory: Path) -> Iterator[dict[str, list[int]]]:
-        """Run the counter service and a Restate node with its data in `directory`.
+        """Run the service and a Restate node with its data in `directory`.
 
         Yield the PIDs of both, by role, once calls succeed.
         """
@@ -112,3 +113,24 @@ async def connect() -> AsyncIterator[Counters]:
                 return int(await response.read())
 
         yield Counters(lambda name: invoke(name, "add", data=b"1", headers=JSON), lambda name: invoke(name, "value"))
+
+
+@asynccontextmanager
+async def connect_chats() -> AsyncIterator[Chats]:
+    """Connect to the chats through Restate's ingress. Its worker keeps no state, so a new one has nothing to load."""
+    import aiohttp
+
+    async with aiohttp.ClientSession(raise_for_status=True) as http:
+
+        async def invoke(name: str, handler: str, argument: object) -> Any:
+            async with http.post(f"{INGRESS}/Chat/{name}/{handler}", json=argument) as response:
+                return await response.json()
+
+        async def turns_from(name: str, handler: str, argument: object) -> list[Turn]:
+            return [Turn(**turn) for turn in await invoke(name, handler, argument)]
+
+        yield Chats(
+            say=lambda name, turn: turns_from(name, "say", vars(turn)),
+            page=lambda name, first: turns_from(name, "page", first),
+            extend=lambda name, turns: invoke(name, "extend", [vars(turn) for turn in turns]),
+        )

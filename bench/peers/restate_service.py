@@ -1,10 +1,11 @@
-"""The counter of `bench calls` as a virtual object of Restate's Python SDK. Only Granian's worker imports this module."""
+"""The actors of `bench calls` as virtual objects of Restate's Python SDK. Only Granian's worker imports this module."""
 
 from typing import Any
 
 import restate
 
 from trilogue.bench.harness.redis_process import end_with_the_parent
+from trilogue.bench.load.chats import PAGE_TURNS, RECENT_TURNS
 
 
 async def add(ctx: restate.ObjectContext, amount: int) -> int:
@@ -19,10 +20,39 @@ async def value(ctx: restate.ObjectSharedContext) -> int:
     return await ctx.get("count") or 0
 
 
+async def say(ctx: restate.ObjectContext, turn: dict[str, str]) -> list[dict[str, str]]:
+    """Append a turn to the chat, and return the last ones."""
+    count = await extend(ctx, [turn])
+    return [*await _turns(ctx, max(0, count - RECENT_TURNS), count - 1), turn]
+
+
+async def extend(ctx: restate.ObjectContext, turns: list[dict[str, str]]) -> int:
+    """Store each turn under a key of its own, and return the chat's length."""
+    count: int = await ctx.get("count") or 0
+    for position, turn in enumerate(turns, count):
+        ctx.set(f"turn-{position}", turn)
+    ctx.set("count", count + len(turns))
+    return count + len(turns)
+
+
+async def page(ctx: restate.ObjectSharedContext, first: int) -> list[dict[str, str]]:
+    """Return the turns from the position `first`."""
+    return await _turns(ctx, first, min(first + PAGE_TURNS, await ctx.get("count") or 0))
+
+
+async def _turns(ctx: restate.ObjectContext | restate.ObjectSharedContext, first: int, end: int) -> list[Any]:
+    requested = [ctx.get(f"turn-{position}") for position in range(first, end)]  # all at once, to share the round trips
+    return [await turn for turn in requested]
+
+
 def application() -> Any:
     """Return the ASGI application."""
     end_with_the_parent()  # Without this, Granian's worker would survive a kill of its main process.
     counter = restate.VirtualObject("Counter")
     counter.handler()(add)
     counter.handler(kind="shared")(value)
-    return restate.app(services=[counter])
+    chat = restate.VirtualObject("Chat", state_preload=False)  # By default, each call would be sent the whole chat.
+    chat.handler()(say)
+    chat.handler()(extend)
+    chat.handler(kind="shared")(page)
+    return restate.app(services=[counter, chat])

@@ -18,6 +18,7 @@ from trilogue.bench import limits
 from trilogue.bench.harness.measure import Bench
 from trilogue.bench.harness.system import MeasuredSystem, scratch_directory
 from trilogue.bench.harness.trial import Measurement, Trial, combined, measurement_table
+from trilogue.bench.load import chats
 from trilogue.bench.load.callers import Shape
 from trilogue.bench.load.checker import Verdict
 from trilogue.bench.load.counters import CounterEndpoint
@@ -25,7 +26,9 @@ from trilogue.bench.load.subprocesses import BenchSubprocess
 from trilogue.bench.output import plots
 from trilogue.bench.output.report import BenchOutcome, figure, table_of
 from trilogue.bench.peers import on_restate
+from trilogue.bench.scenarios.growing_chat import GROWING_CHAT, ChatResults, chat_panel, chat_table
 from trilogue.bench.scenarios.loads import calls as counter
+from trilogue.bench.scenarios.loads import growing_chat
 
 WARM_UP: Final = Shape("warm-up", "warming up", "call", 8, 8)
 LONE: Final = Shape("lone", "1 caller", "call", 1, 1)
@@ -46,6 +49,7 @@ class CallResults:
     copies: int
     measurements: Mapping[Shape, Measurement]
     verdict: Verdict
+    chat: ChatResults | None
 
     @property
     def result_means(self) -> str:
@@ -64,6 +68,7 @@ class _Plan:
     shapes: Sequence[Shape]
     seconds: int
     processes: int
+    turns: int | None  # None if the growing chat is not measured
 
     def on_trilogue(self, system: MeasuredSystem) -> CallResults:
         self.bench.progress.phase("starting the worker")
@@ -71,17 +76,26 @@ class _Plan:
             if (pid := next(worker.reports(limits.STUCK_S), None)) is None:
                 raise Unavailable(f"the worker was not ready within {limits.STUCK_S:.0f} s")
             measured = self._measure(partial(counter.connect, system.target), {"worker": [pid], **system.target.pids})
-        return CallResults("trilogue", RELEASE, system.target.copies, *measured)
+        chat = self._grow(partial(growing_chat.connect, system.target))
+        return CallResults("trilogue", RELEASE, system.target.copies, *measured, chat)
 
     def on_restate(self, restate: on_restate.Restate) -> CallResults:
         self.bench.progress.about = "Restate: "
         self.bench.progress.phase("starting the system")
         with scratch_directory(self.bench.options) as directory, restate.deployed(directory) as pids:
-            return CallResults("Restate", restate.version, 1, *self._measure(on_restate.connect, pids, restate.launcher))
+            measured = self._measure(on_restate.connect, pids, restate.launcher)
+            return CallResults("Restate", restate.version, 1, *measured, self._grow(on_restate.connect_chats, restate.launcher))
+
+    def _grow(self, endpoint: chats.ChatEndpoint, launcher: Sequence[str] = ()) -> ChatResults | None:
+        if self.turns is None:
+            return None
+        return ChatResults(self.turns, self.bench.run(chats.measure, endpoint, self.turns, self.seconds, launcher=launcher))
 
     def _measure(
         self, endpoint: CounterEndpoint, pids: Mapping[str, Sequence[int]], launcher: Sequence[str] = ()
     ) -> tuple[dict[Shape, Measurement], Verdict]:
+        if not self.shapes:
+            return {}, Verdict()
         bench = self.bench
         with ExitStack() as stack:
             trial = Trial(stack, endpoint, pids, bench.progress, seed=bench.seed, processes=self.processes, launcher=launcher)
@@ -89,13 +103,15 @@ class _Plan:
             return {shape: trial.run(shape, self.seconds) for shape in self.shapes}, trial.verify()
 
 
-def calls(bench: Bench, *, restate: Path | None, workloads: Collection[str], seconds: int, processes: int) -> BenchOutcome:
+def calls(
+    bench: Bench, *, restate: Path | None, workloads: Collection[str], seconds: int, processes: int, turns: int
+) -> BenchOutcome:
     """Run the named workloads on trilogue, and then on the Restate binary if one is given.
 
     Choosing the workload `read-only` also runs the workload `callers`, whose counters it reads.
     """
     shapes = [shape for shape in SHAPES if shape.name in workloads or (shape is CALLERS and READ_ONLY.name in workloads)]
-    plan = _Plan(bench, shapes, seconds, processes)
+    plan = _Plan(bench, shapes, seconds, processes, turns if GROWING_CHAT.name in workloads else None)
     with ExitStack() as stack:
         peer = None if restate is None else stack.enter_context(on_restate.isolated_restate(restate))
         with bench.system() as system:
@@ -104,22 +120,35 @@ def calls(bench: Bench, *, restate: Path | None, workloads: Collection[str], sec
             floor = floor.merged_with(bench.baseline(system.scratch))
             settings = {"seconds_each": seconds, "processes": processes, "workers": 1, **system.settings}
             verdict = Verdict()
-            run = combined([*ours.measurements.values()], verdict, floor, system.scratch, settings)
+            timed = [ours.chat.as_measurement()] if ours.chat and not shapes else [*ours.measurements.values()]
+            run = combined(timed, verdict, floor, system.scratch, settings)
         systems = [ours] if peer is None else [ours, plan.on_restate(peer)]
-    for one in systems:
-        verdict.add(one.verdict)
+    grown = {one.system: one.chat for one in systems if one.chat is not None}
+    for found in (*(one.verdict for one in systems), *(chat.sample.verdict for chat in grown.values())):
+        verdict.add(found)
     ratios = {} if peer is None else {shape: _ratios(*(one.measurements[shape] for one in systems)) for shape in shapes}
-    by_name = {shape.name: one for shape, one in ratios.items()}
-    result = run.result("calls", systems=[one.as_json() for one in systems], ratios=by_name)
-    first = CALLERS if CALLERS in shapes else shapes[0]
-    summary = f"{ours.measurements[first].per_s:,.0f} calls/s ({first.title})"
-    if ratios:
-        summary += f", {ratios[first]['operations_per_s']:.1f} × one Restate node"
+    result = run.result(
+        "calls",
+        systems=[one.as_json() for one in systems],
+        ratios={shape.name: one for shape, one in ratios.items()},
+        growing_chat=[{"system": name, **chat.as_json()} for name, chat in grown.items()],
+    )
     checked = sum(each.operations for one in systems for each in one.measurements.values())
-    tables = [part for one in systems for part in (_heading(one), measurement_table([*one.measurements.values()]))]
+    checked += sum(chat.sample.checked for chat in grown.values())
+    tables = [part for one in systems if shapes for part in (_heading(one), measurement_table([*one.measurements.values()]))]
     tables += [_ratio_table(ratios)] if ratios else []
+    tables += [chat_table(grown)] if grown else []
+    panels = [*(_panels(shapes, systems) if shapes else []), *([chat_panel(grown)] if grown else [])]
     read = f"{counted(checked, 'result')} checked"
-    return run.outcome(result, summary, read=read, tables=tables, panels=_panels(shapes, systems), widths=(1, 1), height=5.4)
+    return run.outcome(result, _summary(ours, ratios), read=read, tables=tables, panels=panels, widths=(1, 1, 1), height=5.4)
+
+
+def _summary(ours: CallResults, ratios: Ratios) -> str:
+    if ours.chat is not None and not ours.measurements:
+        return ours.chat.summary
+    first = CALLERS if CALLERS in ours.measurements else next(iter(ours.measurements))
+    summary = f"{ours.measurements[first].per_s:,.0f} calls/s ({first.title})"
+    return summary + (f", {ratios[first]['operations_per_s']:.1f} × one Restate node" if ratios else "")
 
 
 def _ratios(ours: Measurement, theirs: Measurement) -> dict[str, float]:

@@ -64,6 +64,23 @@ def test_the_calls_benchmark_runs_every_workload():
         assert result["ratios"]["callers"]["operations_per_s"] == pytest.approx(ours / theirs, rel=0.01)
 
 
+@pytest.mark.parametrize("others", [[], ["lone"]], ids=["alone", "after another workload"])
+def test_the_calls_benchmark_grows_a_chat_and_loads_it_after_kills(others):
+    restate = shutil.which("restate-server")
+    workloads = ",".join([*others, "growing-chat"])
+    result = bench(f"calls --workloads {workloads} --turns 1100" + (f" --restate {restate}" if restate else ""))
+    assert all([one["workload"] for one in system["workloads"]] == others for system in result["systems"])
+    ours, *theirs = result["growing_chat"]
+    assert [(one["system"], one["load_ms"]) for one in theirs] == ([("Restate", None)] if restate else [])
+    for one in (ours, *theirs):
+        assert one["turns"] == 1_100
+        assert one["calls_each"] >= 50
+        ratio = one["grown_latency_ms"]["p50"] / one["empty_latency_ms"]["p50"]
+        assert one["grown_p50_over_empty_p50"] == pytest.approx(ratio, abs=0.001)
+    assert ours["load_ms"]["max"] >= ours["load_ms"]["p50"] > 0
+    assert ours["load_over_empty_p50"] == pytest.approx(ours["load_ms"]["p50"] / ours["empty_latency_ms"]["p50"], abs=0.1)
+
+
 @pytest.mark.parametrize("peer", PEERS, ids=lambda peer: peer.name)
 def test_the_peers_benchmark_runs_every_supported_workload_in_each_configuration(peer):
     if advice := peer.missing():

@@ -63,6 +63,8 @@ from trilogue.cluster.files import PROGRAM, RayRun, RunFile
         ("chat --seconds 0", "--seconds"),
         ("chat --address 127.0.0.1:1 --partitions 2", "leave out --address"),
         ("calls --workloads history", "'history' is not one of lone, callers, read-only"),
+        ("calls --turns 10", "add --workloads growing-chat"),
+        ("calls --workloads growing-chat --turns 0", "--turns"),
         ("calls --restate nowhere", "is not an executable file"),
         ("peers --peers pulsar", "'pulsar' is not one of trilogue, nats"),
         ("peers --configurations fast", "--configurations"),

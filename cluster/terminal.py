@@ -17,6 +17,7 @@ import os
 import shlex
 import signal
 import sys
+import threading
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -132,6 +133,7 @@ class _Stop:
     """
 
     first_s: float | None = None
+    number = 0
     cancel: Callable[[], object] | None = None
 
 
@@ -140,14 +142,31 @@ def stop_once() -> None:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is not signal.SIG_IGN:
             signal.signal(number, _on_signal)
+    sys.unraisablehook = _on_unraisable
 
 
-def _on_signal(*_: object) -> None:
+def _on_unraisable(unraisable: Any) -> None:
+    """Repeat a signal whose exception Python had to discard, as it does in `__del__` and in the imports of some extensions."""
+    if unraisable.exc_type is not KeyboardInterrupt or _Stop.first_s is None:
+        sys.__unraisablehook__(unraisable)
+        return
+    # The delay lets this hook return first: an exception in it would be discarded too.
+    repeat = threading.Timer(SIGNAL_REPEAT_S, _repeat_signal)
+    repeat.daemon = True
+    repeat.start()
+
+
+def _repeat_signal() -> None:
+    _Stop.first_s = None
+    os.kill(os.getpid(), _Stop.number)
+
+
+def _on_signal(number: int, _frame: object) -> None:
     if _Stop.first_s is not None:
         if time.monotonic() - _Stop.first_s > DEFAULT_LIMITS.second_signal_ms / 1000:
             os._exit(INTERRUPTED)
         return
-    _Stop.first_s = time.monotonic()
+    _Stop.first_s, _Stop.number = time.monotonic(), number
     if _Stop.cancel is None:
         raise KeyboardInterrupt
     _Stop.cancel()
@@ -186,3 +205,6 @@ def reporting_interruption(doing: str, state: str | Callable[[], str] = "") -> I
     except KeyboardInterrupt:
         state = state if isinstance(state, str) else state()
         raise Interrupted(f"interrupted while {doing}" + (f"; {state}" if state else "")) from None
+
+
+SIGNAL_REPEAT_S: Final = 0.01

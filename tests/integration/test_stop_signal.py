@@ -1,8 +1,10 @@
-"""The kernel may deliver a process's signal to any of its threads, but Python handles it only in the main one."""
+"""A stop signal takes effect wherever it arrives."""
 
 from __future__ import annotations
 
 import signal
+import subprocess
+import sys
 import threading
 
 from local_system.waiting import eventually
@@ -13,6 +15,7 @@ DEADLINE_S = 60
 
 
 def test_a_running_app_stops_at_a_signal_that_another_thread_has_received() -> None:
+    """The kernel may deliver a process's signal to any of its threads, but Python handles it only in the main one."""
     app, has_returned, was_stuck = App("shop"), threading.Event(), threading.Event()
     app.on("order")(lambda event, ctx: None)
 
@@ -31,3 +34,25 @@ def test_a_running_app_stops_at_a_signal_that_another_thread_has_received() -> N
         has_returned.set()
         receiver.join()
     assert not was_stuck.is_set()
+
+
+SIGNAL_IN_A_FINALIZER = """
+import signal, time
+from trilogue.cluster.terminal import stop_once
+
+class Finalized:
+    def __del__(self):
+        signal.raise_signal(signal.SIGTERM)
+
+stop_once()
+try:
+    Finalized()
+    time.sleep(20)
+except KeyboardInterrupt:
+    print("stopped")
+"""
+
+
+def test_a_command_stops_at_a_signal_that_arrives_where_python_discards_exceptions() -> None:
+    done = subprocess.run([sys.executable, "-c", SIGNAL_IN_A_FINALIZER], capture_output=True, text=True, check=True)
+    assert (done.stdout, done.stderr) == ("stopped\n", "")

@@ -10,9 +10,10 @@ compute different results for the same call, as they would for a method that rea
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Collection, Iterator
 from typing import NamedTuple
+
+from state_space import Violation, reachable
 
 RESULTS_MAX = 2
 WORKERS = "AB"
@@ -31,10 +32,6 @@ RULES = {
 }
 
 Results = frozenset[tuple[int, str]]
-
-
-class Violation(Exception):
-    """A guarantee does not hold. `explore` adds the shortest sequence of steps that shows it as a note."""
 
 
 class Commit(NamedTuple):
@@ -210,21 +207,5 @@ def _check_replies(now: State) -> None:
 
 def explore(observer: Callable[[Model, State], Steps], calls: int, left_out: str = "") -> Collection[State]:
     """Visit and return all reachable states, breadth first. Raises `Violation`."""
-    model, queue = Model(calls, left_out), deque([State()])
-    reached: dict[State, tuple[str, State] | None] = {State(): None}
-    while queue:
-        now = queue.popleft()
-        try:
-            _check_replies(now)
-            for step, then in model.steps(now, observer):
-                if then not in reached:
-                    reached[then] = step, now
-                    queue.append(then)
-        except Violation as violation:
-            path = []
-            while (link := reached[now]) is not None:
-                step, now = link
-                path.append(step)
-            violation.add_note("after: " + "; ".join(reversed(path)))
-            raise
-    return reached.keys()
+    model = Model(calls, left_out)
+    return reachable(State(), lambda now: model.steps(now, observer), _check_replies)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from calls_model import RULES, WORKERS, Model, Violation, explore
+from calls_model import RULES, WORKERS, Model, explore
+from state_space import Violation
 
 CALLS = 3  # Enough to fill a commit, and to write another one after it.
 WITHOUT = {

@@ -9,7 +9,7 @@ builds the ``services``. They share one ``open_partition``, and each serves a fe
     readers             SUBSCRIBE, CREDIT, UNSUBSCRIBE
     list_and_seek       LIST, SEEK
     followers           FOLLOW
-    worker_feed         FEED, DISMISS
+    worker_feed         FEED, DISMISS, BLOCKED
     call_results        AWAIT
     read_only_calls     QUERY, ANSWER
 

@@ -1,10 +1,10 @@
-"""Relays calls of read-only methods to the worker that owns the partition. Nothing is written to the log. Rules:
+"""Relays calls of read-only methods to the worker that owns the actor's share. Nothing is written to the log. Rules:
 
 1. After a call arrives, the stores confirm that this SessionActor is still the writer. The SessionActor then reads the number
    of the durable actor's newest commit. The worker uses that commit or a later one. A read-only call therefore sees the effects
    of all calls that had returned before it began.
 2. Calls that arrive during such a confirmation wait, and share the next confirmation.
-3. If the worker is lost or gives up the partition, its calls are refused temporarily, and their clients retry.
+3. If the worker is lost or gives up the share, its calls are refused temporarily, and their clients retry.
 4. The worker learns who calls. For a token with rights, the SessionActor determines that, whatever the request claims.
 """
 
@@ -90,9 +90,9 @@ class ReadOnlyCalls:
             query.caller.refuse(query.request, Code.OVERLOADED, "the caller does not read its responses")
 
     def review(self) -> None:
-        """Refuse the calls whose worker no longer owns the partition (rule 3), and drop those whose caller is gone."""
+        """Refuse the calls whose worker no longer owns the share (rule 3), and drop those whose caller is gone."""
         for ticket, (worker, query) in [*self._relayed.items()]:
-            if query.caller.closed or worker is not self._worker_of(query.group):
+            if query.caller.closed or worker is not self._worker_of(query):
                 del self._relayed[ticket]
                 query.caller.refuse(query.request, Code.UNAVAILABLE, f"the worker of {query.group} has changed")
         if self._relayed:
@@ -117,13 +117,13 @@ class ReadOnlyCalls:
         name = f"{COMMITS}{query.group}/{plain_name(query.session)}"
         return name_in_partition(name, self._partition.number, self._partition.partitions)
 
-    def _worker_of(self, group: str) -> Connection | None:
-        """Return the connection to the group's worker that owns this partition, if there is one."""
-        return cast("Connection | None", self._partition.feeds.owner(group))
+    def _worker_of(self, query: _Query) -> Connection | None:
+        """Return the connection to the worker that owns the called actor's share, if there is one."""
+        return cast("Connection | None", self._partition.feeds.owner(query.group, query.session))
 
     def _relay(self, query: _Query, number: int) -> str:
         """Send the call to its worker and return "", or return why that is impossible now."""
-        worker = self._worker_of(query.group)
+        worker = self._worker_of(query)
         if worker is None:
             return f"{query.group} has no worker"
         if worker.version < SINCE[MessageType.QUERY]:

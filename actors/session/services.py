@@ -89,6 +89,7 @@ class PartitionServices:
                 MessageType.MARK: self._followers.mark,
                 MessageType.FEED: self._worker_feed.feed,
                 MessageType.DISMISS: self._worker_feed.dismiss,
+                MessageType.BLOCKED: self._worker_feed.blocked,
                 MessageType.QUERY: self._read_only_calls.query,
             },
         )

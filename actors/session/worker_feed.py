@@ -1,4 +1,4 @@
-"""Serves handler workers' FEED and DISMISS requests, as ``protocol.delivery.feeds`` directs."""
+"""Serves handler workers' FEED, DISMISS and BLOCKED requests, as ``protocol.delivery.feeds`` directs."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.delivery.feeds import FeedResponse, WorkerSlot
+from trilogue.actors.protocol.delivery.shares import SHARES_SINCE, pack_shares
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.runtime.process import aligned_delay_s, guarded
 from trilogue.actors.runtime.tasks import Timer
@@ -17,7 +18,7 @@ _FEED_TYPES = [[above, str, str, int, int] for above in (int, type(None))]
 
 
 class WorkerFeed:
-    """Sends one partition's newly committed runs to the workers that own it."""
+    """Sends one partition's newly committed runs to the workers that own their shares."""
 
     def __init__(self, partition: OpenPartition) -> None:
         self._partition = partition
@@ -33,7 +34,10 @@ class WorkerFeed:
             raise UnknownShape
         partition = self._partition
         slot = WorkerSlot(group, worker, place, places)
-        self._respond(self._feeds.ask(connection, request, slot, above, partition.log.committed, partition.now_ms()))
+        is_current = connection.version >= SHARES_SINCE
+        self._respond(
+            self._feeds.ask(connection, request, slot, above, partition.log.committed, partition.now_ms(), is_current)
+        )
 
     def dismiss(self, connection: Connection, request: int, arguments: list[Any]) -> None:
         """Serve DISMISS."""
@@ -44,19 +48,29 @@ class WorkerFeed:
             case _:
                 raise UnknownShape
 
+    def blocked(self, connection: Connection, request: int, arguments: list[Any]) -> None:
+        """Serve BLOCKED."""
+        match arguments:
+            case [str(group), str(worker), str(session)]:
+                self._feeds.blocked(group, worker, session, self._partition.now_ms())
+                connection.reply(request, None)
+            case _:
+                raise UnknownShape
+
     def committed(self, upto: int, runs: Sequence[Run]) -> None:
         """Add the runs of the frames up to `upto` to the feed. Call this only while the feed is in use (`Feeds.is_kept`)."""
         self._respond(self._feeds.committed(upto, runs, self._partition.now_ms()))
 
     def lost(self, connection: Connection) -> None:
-        """Hand the partition to other workers if its owners were on this closed connection."""
+        """Hand the shares of the workers on this closed connection to others."""
         self._respond(self._feeds.lost(connection, self._partition.now_ms()))
 
     def _tick(self) -> None:
         self._respond(self._feeds.tick(self._partition.now_ms()))
 
     def _respond(self, responses: list[FeedResponse]) -> None:
-        for connection, request, turn, upto, pages in responses:
-            connection.reply(request, [turn, upto, pages])
+        for connection, request, turn, upto, pages, shares, has_outdated in responses:
+            more = (pack_shares(shares), has_outdated) if connection.version >= SHARES_SINCE else ()
+            connection.reply(request, [turn, upto, pages, *more])
         if self._feeds.is_kept and not self._timer.is_set:
             self._timer.after(aligned_delay_s(self._partition.limits.feed_tick_ms / 1000))

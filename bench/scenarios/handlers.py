@@ -20,7 +20,7 @@ from trilogue.bench.scenarios.loads import handlers as group
 
 
 def handlers(bench: Bench, *, messages: int, sessions: int, probes: int, kills: int, seconds: int) -> BenchOutcome:
-    """Measure the same load with and without a handler group of two workers, one active and one standby."""
+    """Measure the same load with and without a handler group of two workers."""
     warm_up, progress = warm_up_count(messages), bench.progress
     settings = {"sessions": sessions, "body_bytes": BODY_BYTES, "workers": 2, "seed": bench.seed}
     plain, load = (evenly(warm_up + messages, sessions, BODY_BYTES, bench.seed, name) for name in ("plain/", group.PREFIX))
@@ -83,7 +83,7 @@ def _handlers_outcome(run: MeasuredRun[group.HandledReport], result: BenchResult
         ("when idle", *latency("_alone", "until a reader has its commit")),
         ("back to back", *latency("", "each message is sent right after the previous one")),
         ("with failures", f"{beside.p99:.2f} ms p99", f"one other session is parked, one slow; otherwise {one.p99:.2f}"),
-        ("a kill", f"{stall.p50:.0f} ms p50", f"longest {stall.max:.0f}; until the standby has handled a later message"),
+        ("a kill", f"{stall.p50:.0f} ms p50", f"longest {stall.max:.0f}; until the other has handled a later message"),
         ("restart", f"{own['restart_s']:.1f} s", "from `app.start` of two new actors to the first commit"),
         peak("worker", "a worker"),
         peak("session", "a SessionActor"),

@@ -2,10 +2,10 @@
 
     $trilogue/commits/GROUP/SESSION~K    the session's commits; the newest one holds its complete state
     $trilogue/results/GROUP/SESSION~K    {seq: outcome}: an actor's older results, which are no longer in its newest commit
-    $trilogue/checkpoints/GROUP~K        where the partition's next worker resumes
+    $trilogue/checkpoints/GROUP~K        where the next worker of each share resumes (``checkpoints``)
     $trilogue/alarms/GROUP/SPAN~K        [due_us, session]: check this session at that time. One session per ten minutes
     $trilogue/parked/GROUP~K             sessions that were parked, for `trilogue handlers status`
-    $trilogue/takeovers/GROUP~K          how many workers in a row took the partition and did not finish its backlog
+    $trilogue/takeovers/GROUP~K          the shares whose last worker did not finish their backlog
     $trilogue/workers/GROUP~K            each worker's patterns and warnings; only in partition 0
 
 K is the lowest number that puts the internal session in the same partition as the sessions that it describes. Retention removes
@@ -314,33 +314,6 @@ _NESTED: Final[list[tuple[int, Any]]] = [
     (HandlerCommit._fields.index("parked"), Parked),
     (HandlerCommit._fields.index("claim"), Claim),
 ]
-
-
-class Checkpoint(NamedTuple):
-    """A group's progress in a partition.
-
-    In the sessions that match `patterns`, all messages up to `frame` are handled. All timer wake-ups before the ten-minute
-    interval `span` have fired.
-
-    The exceptions are the sessions in `busy`, which may have unfinished work. `busy` maps each of them to the seq just before
-    the first message that the worker saw there.
-    """
-
-    frame: int
-    span: int
-    busy: Mapping[str, int | None]
-    patterns: Sequence[str]
-    begin: int  # The group ignores all frames up to this number.
-
-
-def checkpoint_of(body: bytes | None, now_us: int) -> Checkpoint:
-    """Deserialize a checkpoint. If the body is missing, return a checkpoint at frame 0.
-
-    The body can be missing because retention in an earlier release deleted checkpoints along with the handled messages.
-    """
-    if not body:
-        return Checkpoint(0, now_us // SPAN_US, {}, (), 0)
-    return Checkpoint._make(unpack(body)[: len(Checkpoint._fields)])
 
 
 def check_group(group: object) -> str:

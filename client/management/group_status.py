@@ -9,11 +9,8 @@ from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.client import Client, parts_of
-from trilogue.client.durable.commits import (
-    GroupSessionNames,
-    Parked,
-    checkpoint_of,
-)
+from trilogue.client.durable.checkpoints import checkpoint_of
+from trilogue.client.durable.commits import GroupSessionNames, Parked
 from trilogue.client.durable.parked_list import cursors_of, noted_as_parked
 from trilogue.client.durable.partition_io import PartitionAccess, all_partitions, workers_of
 from trilogue.client.reading.bulk import SeqRange
@@ -48,7 +45,7 @@ class GroupStatus(TypedDict):
     """The data of `trilogue handlers status --json`."""
 
     group: str
-    workers: dict[str, list[int]]  # The partitions that each worker owns.
+    workers: dict[str, list[int]]  # The partitions in which each worker owns shares.
     behind: Backlog
     parked: list[ParkedSession]
     warnings: list[str]

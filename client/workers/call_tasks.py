@@ -20,6 +20,8 @@ from trilogue.client.workers.effects import CallHandlerEffect, CallResult, Claim
 from trilogue.client.workers.handler_call import HandlerCall, Host
 from trilogue.client.workers.permits import Permit
 
+CALL_TASK: Final = "trilogue-call "
+"""A task that runs a call has this name, followed by the session."""
 SWEEP_S: Final = 0.5
 """A call that runs longer than this claims its session. A worker that lost the partition renews claims at this interval."""
 SUSPECTS_AT_ONCE_MAX: Final = 32
@@ -33,9 +35,8 @@ spawned: ContextVar[Callable[[asyncio.Task[Any], str], None] | None] = ContextVa
 class CallHost(Host, Protocol):
     """The services that a partition's worker provides to its running handler calls."""
 
-    @property
-    def is_owner(self) -> bool:
-        """Whether this worker owns the partition."""
+    def owns(self, handled: HandledSession) -> bool:
+        """Return whether this worker owns the session's share."""
 
     def new_call(self, effect: CallHandlerEffect) -> HandlerCall:
         """Create the call that `effect` asks for."""
@@ -125,7 +126,7 @@ class RunningCalls:
         one.permit = permit
         one.lacks_permit = permit is not None
         work = self._work(effect, one) if permit is None else self._run_permitted(effect, one, permit)
-        one.task = self._tasks.spawn(work, "trilogue-handler")
+        one.task = self._tasks.spawn(work, f"{CALL_TASK}{effect.handled.session}")
         if not self._sweep_timer.is_set:
             self._sweep_timer.after(SWEEP_S)
 
@@ -182,8 +183,8 @@ class RunningCalls:
             one.permit.release()
 
     def drop_unpermitted(self) -> None:
-        """Cancel the calls that wait for a permit, because their partition has moved to another worker."""
-        for one in [one for one in self._running.values() if one.lacks_permit]:
+        """Cancel the calls that wait for a permit, if their share has moved to another worker."""
+        for one in [one for one in self._running.values() if one.lacks_permit and not self._host.owns(one.call.handled)]:
             self._interrupt(one, None)
 
     def abandon(self) -> None:
@@ -205,7 +206,7 @@ class RunningCalls:
 
         While a call waits for its permit, it holds no `Isolation` slot and no claim, and its timeout has not started.
         """
-        if not self._host.is_owner:
+        if not self._host.owns(one.call.handled):
             self._finish(one, None)
             return
         await permit.acquire()
@@ -227,7 +228,7 @@ class RunningCalls:
         await self._slots.acquire()
         one.has_slot = True
         try:
-            if self._host.is_owner:
+            if self._host.owns(one.call.handled):
                 one.began_s = self._loop.time()
                 if claims_first:
                     await call.claim()

@@ -1,6 +1,6 @@
 """The state machine of a worker for one group and partition: decides which handlers to call and what to write.
 
-Pure: events are method calls, and outputs accumulate in `effects`. Several dispatchers may believe that they own the partition,
+Pure: events are method calls, and outputs accumulate in `effects`. Several dispatchers may believe that they own a share,
 and each of them may stop at any point. Work is then duplicated, but takes effect once. Rules:
 
 *Sessions*
@@ -34,7 +34,7 @@ session with new messages begins.
 
 17. Every commit that a call makes while it is still running has a claim. The call's last commit has none.
 18. If another worker has claimed a session, the session waits. The wait ends when the commit changes, when that worker is dead,
-    or after `feed_silent_ms`. To prevent this timeout, a worker that has lost the partition renews the claims of its running
+    or after `feed_silent_ms`. To prevent this timeout, a worker that has lost the share renews the claims of its running
     calls.
 19. A claim left by a dead worker counts as one *death* for the session. Any message that the dead worker's call may have
     received is then handled in a call of its own, which claims the session first. After `DEATHS_MAX` deaths without progress
@@ -63,6 +63,7 @@ from itertools import takewhile
 from typing import Any, Final
 from zlib import crc32
 
+from trilogue.actors.protocol.delivery.shares import ALL_SHARES, share_of
 from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, Content, unpack_headers
 from trilogue.actors.protocol.format.records import REPLACED, Run, headers_of
 from trilogue.actors.protocol.format.wire_messages import Code
@@ -158,7 +159,7 @@ class Dispatcher:
         self._token = token
         self.now_us = 0
         self.effects: list[Effect] = []
-        self.is_owner = False
+        self.shares = 0  # Those of the partition that this worker owns.
         self.busy: dict[str, HandledSession] = {}
         self.awaiting: set[HandledSession] = set()  # The busy sessions whose running calls await actors.
         self._idle: OrderedDict[str, HandledSession] = OrderedDict()  # In LRU order.
@@ -173,18 +174,25 @@ class Dispatcher:
 
     # ------------------------------------------------------------------ the partition
 
-    def set_owner(self, is_owner: bool) -> None:
-        """Gain or lose ownership of the partition. After a loss, running calls still commit, but no new call starts."""
-        if is_owner != self.is_owner:
-            self.is_owner = is_owner
-            self._idle.clear()
-            self._idle_bytes, self._unseen_after = 0, NEVER
-            self.progress.restart()
+    def set_shares(self, shares: int) -> None:
+        """Gain or lose shares. In a lost share, running calls still commit, but no new call starts."""
+        if shares == self.shares:
+            return
+        if shares & ~self.shares:
+            self._unseen_after = NEVER
+        self.shares = shares
+        self._idle = OrderedDict((session, one) for session, one in self._idle.items() if self.owns(session))
+        self._idle_bytes = sum(one.commit_bytes for one in self._idle.values())
+        self.progress.restart()
+
+    def owns(self, session: str) -> bool:
+        """Return whether this worker owns the session's share."""
+        return self.shares == ALL_SHARES or bool(self.shares >> share_of(session) & 1)
 
     def owns_since(self, frame: int) -> None:
         """Declare that handlers may run.
 
-        `frame` is the partition's last frame at the time when this worker gained it (rule 7).
+        `frame` is the partition's last frame at the time when this worker last gained a share (rule 7).
         """
         self._unseen_after = max(frame, self.progress.frame or 0)
 
@@ -264,7 +272,7 @@ class Dispatcher:
         if due_us == AT_ONCE and session in self.busy:
             self.busy[session].delay_ms = self._limits.operator_ms
             self.busy[session].must_check = True
-        if (handler := self._handler_for(session)) is not None:
+        if (handler := self.busy[session].handler if session in self.busy else self._handler_for(session)) is not None:
             handled = self.busy.get(session) or self._wake(session, handler)
             handled.is_stale, handled.fired_us = True, max(handled.fired_us, due_us)
             handled.begins_after = min((seq for seq in (begins_after, handled.begins_after) if seq is not None), default=None)
@@ -273,10 +281,10 @@ class Dispatcher:
     # ------------------------------------------------------------------ sessions in memory
 
     def _handler_for(self, session: str) -> Any:
-        """Return the session's handler, or None if it has none."""
+        """Return the session's handler, or None if it has none, or another worker owns it."""
         if (handled := self._idle.get(session)) is not None:
             return handled.handler
-        return None if session.startswith(HIDDEN) else self._handler_of(session)
+        return None if session.startswith(HIDDEN) or not self.owns(session) else self._handler_of(session)
 
     def _wake(self, session: str, handler: Any) -> HandledSession:
         """Mark the session busy, and give it its queued runs."""
@@ -300,7 +308,7 @@ class Dispatcher:
         handled.stored = handled.next_stored = None
         self._end_turn(handled)
         self.progress.has_changed = True
-        if self.is_owner and not handled.is_new:
+        if not handled.is_new and self.owns(handled.session):
             handled.waiting = []
             handled.waiting_bytes = 0
             handled.fired_us = 0
@@ -342,10 +350,10 @@ class Dispatcher:
             elif handled.is_called:
                 self._watch_call(handled)
                 return
-            elif self.is_owner and (commit is None or handled.is_stale):
+            elif (commit is None or handled.is_stale) and self.owns(handled.session):
                 self._await(handled, LoadCommitEffect(handled, handled.is_stale))
                 handled.is_stale = False
-            elif not self.is_owner or commit is None or not self._begin_next(handled, commit):
+            elif commit is None or not self.owns(handled.session) or not self._begin_next(handled, commit):
                 self._make_idle(handled)
                 return
 
@@ -577,11 +585,12 @@ class Dispatcher:
     def still_running(self, handled: HandledSession) -> None:
         """Call this regularly during a handler call.
 
-        While too many sessions are busy, no alarms fire (rule 16). This method then checks for a newer commit and renews the
-        call's claim.
+        No alarms fire in a lost share, or while too many sessions are busy (rule 16). This method then checks for a newer
+        commit. In a lost share, it also renews the call's claim.
         """
-        if handled.is_called and not self.progress.has_room:
-            handled.must_check, handled.must_renew = True, not self.is_owner
+        is_lost = not self.owns(handled.session)
+        if handled.is_called and (is_lost or not self.progress.has_room):
+            handled.must_check, handled.must_renew = True, is_lost
             self._advance(handled)
 
     def checked(self, effect: CheckCommitEffect, number: int, is_alive: bool) -> None:

@@ -10,13 +10,8 @@ from trilogue.actors.protocol.pattern_relations import covers, may_overlap
 from trilogue.actors.protocol.retention_policy import policy_in
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.client import Client, parts_of
-from trilogue.client.durable.commits import (
-    REMOVED,
-    SPAN_US,
-    Checkpoint,
-    GroupSessionNames,
-    pack,
-)
+from trilogue.client.durable.checkpoints import Checkpoint
+from trilogue.client.durable.commits import REMOVED, SPAN_US, GroupSessionNames, pack
 from trilogue.client.durable.partition_io import PartitionAccess, all_partitions
 from trilogue.client.durable.trimming import trim_all
 from trilogue.client.handlers.group import Group

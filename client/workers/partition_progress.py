@@ -9,9 +9,10 @@ This continues the rules of the ``dispatcher``:
 *Checkpoints*
 12. A checkpoint lists all *busy* sessions, which are those with unfinished work. A worker that resumes from it acts as if an
     alarm had fired for each of them. The checkpoint's frame precedes the backlog's runs and the gap.
-13. Checkpoints are numbered like commits. After a conflict the dispatcher resumes from the newest checkpoint.
-14. A span's alarms are trimmed once a checkpoint records that they have fired. This includes alarms that arrive after their
-    span has ended. The checkpoint's frame must have passed them.
+13. Checkpoints are numbered like commits. A worker with a part of the partition merges its progress into the newest one
+    (``durable.checkpoints``). If its shares change, or another worker has written their progress, it resumes from the newest.
+14. A span's alarms are trimmed once a checkpoint records that they have fired in all shares. This includes alarms that arrive
+    after their span has ended. The checkpoint's frame must have passed them.
 15. If the group has a new pattern, the log is scanned again from the group's starting frame.
 16. While more sessions are busy than a checkpoint can list, no checkpoint is written and no alarm fires. The dispatcher still
     consumes the feed, because each commit can then cover more messages. It pauses the feed once the checkpoint is overdue.
@@ -28,17 +29,11 @@ from collections.abc import Iterable, Sequence
 from heapq import heappop, heappush
 from typing import Any, Final, NamedTuple, Protocol
 
+from trilogue.actors.protocol.delivery.shares import ALL_SHARES
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.limits import Limits
-from trilogue.client.durable.commits import (
-    SPAN_US,
-    WRITER,
-    Checkpoint,
-    GroupSessionNames,
-    checkpoint_of,
-    pack,
-    unpack,
-)
+from trilogue.client.durable.checkpoints import CHECKPOINT_BYTES_MAX, Checkpoint, checkpoint_of
+from trilogue.client.durable.commits import SPAN_US, WRITER, GroupSessionNames, pack, unpack
 from trilogue.client.workers.backlog import Backlog, Party
 from trilogue.client.workers.effects import (
     Effect,
@@ -62,11 +57,14 @@ class Sessions(Protocol):
     """The dispatcher, as its `PartitionProgress` sees it."""
 
     now_us: int
-    is_owner: bool
+    shares: int
     effects: list[Effect]
     busy: dict[str, HandledSession]
     awaiting: set[HandledSession]
     backlog: Backlog
+
+    def owns(self, session: str) -> bool:
+        """Return whether this worker owns the session's share."""
 
     def begin_queued(self) -> None:
         """Begin some of the backlog's sessions, if it is their turn."""
@@ -91,7 +89,7 @@ class PartitionProgress:
         # checkpoints
         self.frame: int | None = None  # The last frame consumed from the feed, or None until a checkpoint is loaded.
         self.begin = 0  # The group ignores all frames up to this one.
-        self._checkpoints = 0  # The number of the newest checkpoint.
+        self._checkpoints = 0  # The number of the checkpoint that this worker has last resumed from or written.
         self._checkpoint_us = 0
         self.has_changed = False  # True if there was progress since the last checkpoint.
         # The checkpoint load or write that is in flight. Responses to any other are ignored.
@@ -105,7 +103,8 @@ class PartitionProgress:
         self._loading: LoadAlarmsEffect | None = None
         self._passed: list[TrimSessionEffect] = []
         self._held: list[TrimSessionEffect] = []  # Trims that wait for a checkpoint of frame `_held_frame`.
-        self._held_frame = 0
+        self._held_frame = self._held_span = 0
+        self._alarms_frame = 0  # All loaded alarms are in the frames up to this one.
         # the gap
         self._gap: range = range(0)  # The frames after `start`, up to `stop`.
         self._reading: ReadFramesEffect | None = None  # The read that is in flight. Responses to any other are ignored.
@@ -178,7 +177,7 @@ class PartitionProgress:
         if span != self._span:  # This is also true if the clock was set back.
             self._load_alarms(min(span, self._span + 1), span)
         elif self._checkpoint_due_us <= self._sessions.now_us:
-            self._write_checkpoint()
+            self._begin_checkpoint()
 
     @property
     def due_us(self) -> int:
@@ -208,21 +207,31 @@ class PartitionProgress:
     # ------------------------------------------------------------------ checkpoints
 
     def checkpoint_loaded(self, effect: LoadCheckpointEffect, number: int, body: bytes | None) -> None:
-        """Resume from the newest checkpoint, which `effect` has loaded."""
+        """Handle the newest checkpoint, which `effect` has loaded: resume from it, or write its successor."""
         if effect is not self._checkpointing:
             return
-        frame, span, busy, patterns, self.begin = checkpoint_of(body, self._sessions.now_us)
-        # Delay the next checkpoint. Otherwise two competing workers would keep rewriting the same list of busy sessions.
         self._checkpointing = None
+        newest = checkpoint_of(body, self._sessions.now_us)
+        parts = newest.parts_for(self._sessions.shares, number)
+        if self.frame is not None:
+            if any(part.number > self._checkpoints for part in parts):
+                self.restart()
+            elif self._may_checkpoint:
+                self._write_checkpoint(newest, number)
+            return
+        # Delay the next checkpoint. Otherwise two competing workers would keep rewriting the same list of busy sessions.
         self._checkpoints = number
         self._checkpoint_us = self._sessions.now_us
-        self.frame = frame if {*self._patterns} <= {*patterns} else self.begin
+        self.begin = newest.begin
+        self.frame = min(part.frame if {*self._patterns} <= {*part.patterns} else self.begin for part in parts)
+        span = min(part.span for part in parts)
         self._load_alarms(span, span)
-        for session, begins_after in busy.items():
-            self._sessions.fire_alarm(NEVER, session, begins_after)
+        for session, begins_after in newest.busy.items():
+            if self._sessions.owns(session):
+                self._sessions.fire_alarm(NEVER, session, begins_after)
 
     def restart(self) -> None:
-        """Forget all progress. If the worker owns the partition, resume from the newest checkpoint."""
+        """Forget all progress. If the worker owns any share, resume from the newest checkpoint."""
         self.frame = None
         self._loading = None
         self._checkpointing = None
@@ -232,7 +241,7 @@ class PartitionProgress:
         self._sessions.backlog.clear()
         self._span_name = ""
         self._span_head = 0
-        if self._sessions.is_owner:
+        if self._sessions.shares:
             self._checkpointing = LoadCheckpointEffect(self._names.checkpoints)
             self._sessions.effects.append(self._checkpointing)
 
@@ -242,19 +251,39 @@ class PartitionProgress:
             return NEVER
         return self._checkpoint_us + 1000 * self._limits.checkpoint_ms if self._checkpoint_us <= self._sessions.now_us else 0
 
-    def _write_checkpoint(self) -> None:
+    @property
+    def _may_checkpoint(self) -> bool:
+        """Whether all due alarms have fired, as they have when `tick` begins a checkpoint."""
+        has_due = bool(self._alarms) and self._alarms[0].due_us <= self._sessions.now_us
+        return self.has_room and self._loading is None and not has_due and self._sessions.now_us // SPAN_US == self._span
+
+    def _begin_checkpoint(self) -> None:
+        if self._sessions.shares == ALL_SHARES:
+            self._write_checkpoint(None, self._checkpoints)
+        else:
+            self._checkpointing = LoadCheckpointEffect(self._names.checkpoints)
+            self._sessions.effects.append(self._checkpointing)
+
+    def _write_checkpoint(self, newest: Checkpoint | None, number: int) -> None:
+        """Write the successor of checkpoint `number`. That is `newest`, which is None if this worker owns all shares."""
         assert self.frame is not None
-        busy = {session: handled.begins_after for session, handled in self._sessions.busy.items()}
-        frame, trims = self._begun_frame, list[TrimSessionEffect]()
+        sessions = self._sessions
+        busy = {session: handled.begins_after for session, handled in sessions.busy.items() if sessions.owns(session)}
+        checkpoint = Checkpoint(self._begun_frame, self._span, busy, self._patterns, self.begin)
+        if newest is not None:
+            checkpoint = newest.merged(checkpoint, sessions.shares, number)
+        self._checkpoint_us = sessions.now_us
+        if len(body := pack(checkpoint)) > CHECKPOINT_BYTES_MAX and newest is not None:
+            return  # The other workers list too many busy sessions. These shares keep their earlier progress for now.
         if not self._held:
-            self._held, self._held_frame, self._passed = self._passed, self.frame, []
-        if frame >= self._held_frame:
+            self._held, self._passed = self._passed, []
+            self._held_frame, self._held_span = max(self.frame, self._alarms_frame), self._span
+        trims: list[TrimSessionEffect] = []
+        if checkpoint.frame >= self._held_frame and checkpoint.span >= self._held_span:
             trims, self._held = self._held, []
-        body = pack(Checkpoint(frame, self._span, busy, self._patterns, self.begin))
-        self._checkpointing = WriteRunEffect(self._names.checkpoints, WRITER, self._checkpoints + 1, [body], None, trims)
+        self._checkpointing = WriteRunEffect(self._names.checkpoints, WRITER, number + 1, [body], None, trims)
         self.has_changed = False
-        self._checkpoint_us = self._sessions.now_us
-        self._sessions.effects.append(self._checkpointing)
+        sessions.effects.append(self._checkpointing)
 
     def checkpoint_written(self, write: WriteRunEffect, is_stored: bool) -> None:
         """Handle the outcome of writing a checkpoint."""
@@ -263,15 +292,23 @@ class PartitionProgress:
         if is_stored:
             self._checkpointing, self._checkpoints = None, write.first_n
             self._sessions.effects += write.what
-        else:
+        elif self._sessions.shares == ALL_SHARES:
             self.restart()
+        else:  # Most likely, the owner of other shares was faster.
+            self._held = self._held or write.what
+            self.has_changed = True
+            self._begin_checkpoint()
 
     # ------------------------------------------------------------------ alarms
 
-    def alarms_loaded(self, effect: LoadAlarmsEffect, span: int, runs: Iterable[Sequence[Any]]) -> None:
-        """Schedule the timer wake-ups that `effect` has loaded for the ten-minute interval `span`."""
+    def alarms_loaded(self, effect: LoadAlarmsEffect, span: int, runs: Iterable[Sequence[Any]], upto: int = 0) -> None:
+        """Schedule the timer wake-ups that `effect` has loaded for the ten-minute interval `span`.
+
+        They are in the frames up to `upto`. Only a worker with a part of the partition needs that, for the others' alarms.
+        """
         if effect is not self._loading:
             return
+        self._alarms_frame = max(self._alarms_frame, upto)
         if span < self._span:  # The clock was set back. Wake-ups that arrived during the load have not fired either.
             self._passed = []
         elif self._span_head and span > self._span:
@@ -294,7 +331,7 @@ class PartitionProgress:
         last = self._loading.last if self._loading is not None else self._span
         alarms = [_Alarm(*unpack(body)) for body in run.bodies]
         for alarm in alarms:
-            if alarm.due_us // SPAN_US <= last:
+            if alarm.due_us // SPAN_US <= last and self._sessions.owns(alarm.session):
                 heappush(self._alarms, alarm)
         next_seq = run.first_seq + len(alarms)
         if run.session == self._span_name:

@@ -21,6 +21,7 @@ from trilogue.client.durable.state_log import is_manifest
 from trilogue.client.handlers.group import Group, Handler
 from trilogue.client.handlers.resources import Resources
 from trilogue.client.values.collections.references import State
+from trilogue.client.workers.call_tasks import CALL_TASK
 from trilogue.client.workers.imports import awaits_decision
 from trilogue.client.workers.permits import Permits
 from trilogue.client.workers.state_loader import StateLoader
@@ -57,7 +58,7 @@ class ReadOnlyServer:
         """Start a read-only call that arrived in an ASKED message. The SessionActor limits how many such calls are pending."""
         items: list[Any] = [call, *UNKNOWN] if isinstance(call, bytes) else call
         body, *caller = items
-        self._tasks.spawn(self._answer(connection, ticket, session, number, body, Party._make(caller)), "trilogue-read-only")
+        self._tasks.spawn(self._answer(connection, ticket, session, number, body, Party._make(caller)), f"{CALL_TASK}{session}")
 
     async def _answer(self, connection: Connection, ticket: int, session: str, number: int, body: bytes, caller: Party) -> None:
         handler = self._group.handler_of(session)

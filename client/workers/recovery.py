@@ -1,17 +1,21 @@
-"""Detects that workers keep dying while they handle a partition's backlog, at no cost per message.
+"""Detects that workers keep dying while they handle a share's backlog, at no cost per message.
 
-When a worker takes a partition, it increments a stored counter before calling any handler. It resets the counter once the
-backlog is handled. So a worker that finds the counter above zero knows that its predecessor did not finish. Each call then
-claims its session before the handler runs (`is_careful`). If the worker crashes, the claim shows which session was running.
+When a worker gains shares, it marks them in the log before calling any handler. It clears the marks once the backlog is
+handled. So a worker that finds a mark on a gained share knows that its predecessor did not finish. Each call then claims its
+session before the handler runs (`is_careful`). If the worker crashes, the claim shows which session was running.
+
+The record is [count, packed marks]. An earlier release knows only the count, which is above zero if anything is marked.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from trilogue.actors.protocol.delivery.shares import ALL_SHARES, pack_shares, unpack_shares
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.client.durable.commits import GroupSessionNames, pack, unpack
 from trilogue.client.durable.partition_io import PartitionAccess, retry_forever
@@ -22,13 +26,16 @@ POLL_S: Final = 0.1
 
 
 async def recover(
-    access: PartitionAccess, names: GroupSessionNames, dispatcher: Dispatcher, backlog_upto: int, counted: asyncio.Event
+    access: PartitionAccess,
+    names: GroupSessionNames,
+    dispatcher: Dispatcher,
+    gained: int,
+    backlog_upto: int,
+    counted: asyncio.Event,
 ) -> None:
-    """Increment the stored takeover counter, then set `counted`. Reset the counter when frame `backlog_upto` is handled."""
-    [(number, body)] = await retry_forever(partial(access.newest, [names.takeovers]))
-    unfinished = unpack(body)[0] if body else 0
-    dispatcher.is_careful = unfinished > 0
-    await retry_forever(partial(access.write_next, names.takeovers, number + 1, pack([unfinished + 1])))
+    """Mark the worker's shares, then set `counted`. Clear the marks when frame `backlog_upto` is handled."""
+    _, before = await _change_marks(access, names, lambda marks: marks | dispatcher.shares)
+    dispatcher.is_careful |= bool(before & gained)
     counted.set()
     dispatcher.owns_since(backlog_upto)
     await asyncio.sleep(POLL_S)
@@ -38,9 +45,20 @@ async def recover(
     while backlog := [(handled, head) for handled, head in backlog if _may_kill_unnoticed(dispatcher, handled, head)]:  # noqa: ASYNC110
         await asyncio.sleep(POLL_S)
     dispatcher.is_careful = False
-    if await retry_forever(partial(access.write_next, names.takeovers, number + 2, pack([0]))):
-        with contextlib.suppress(TrilogueError):
-            await access.history.trim(names.takeovers, number + 2)
+    number, _ = await _change_marks(access, names, lambda marks: marks & ~dispatcher.shares)
+    with contextlib.suppress(TrilogueError):
+        await access.history.trim(names.takeovers, number)
+
+
+async def _change_marks(access: PartitionAccess, names: GroupSessionNames, change: Callable[[int], int]) -> tuple[int, int]:
+    """Store the changed marks. Return the number of that record, and the former marks."""
+    while True:
+        [(number, body)] = await retry_forever(partial(access.newest, [names.takeovers]))
+        count, *packed = unpack(body or pack([0]))
+        before = unpack_shares(packed[0]) if packed else ALL_SHARES if count else 0
+        record = pack([count + 1 if (marks := change(before)) else 0, pack_shares(marks)])
+        if await retry_forever(partial(access.write_next, names.takeovers, number + 1, record)):
+            return number + 1, before
 
 
 def _may_kill_unnoticed(dispatcher: Dispatcher, handled: HandledSession, head: int) -> bool:

@@ -1,4 +1,4 @@
-"""The worker polls all partitions for new messages, and executes the ``dispatcher``'s effects for the partitions that it owns.
+"""The worker polls all partitions for new messages, and executes the ``dispatcher``'s effects for the shares that it owns.
 Rules:
 
 1. Handlers run in the worker's event loop: plain functions inline, async functions as tasks.
@@ -6,7 +6,7 @@ Rules:
 2. Reads are retried until the system responds. Reads of the same kind are batched across sessions. Prompt sessions have
    batches of their own.
 3. A stopping worker starts no new call. It waits up to `worker_end_ms` for running calls and their commits and sends. It then
-   abandons calls that are still running. Its partitions move to other workers immediately. Only the sessions that it has
+   abandons calls that are still running. Its shares move to other workers immediately. Only the sessions that it has
    claimed must wait for it.
 4. Any internal error stops the worker. The next worker resumes from the stored state.
 """
@@ -33,6 +33,7 @@ from typing import Any, Final, Generic, TypeVar
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.feeds import FeedOwnership, WorkerSlot
 from trilogue.actors.protocol.delivery.permits import HOST_PARTITION
+from trilogue.actors.protocol.delivery.shares import ALL_SHARES, unpack_shares
 from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.records import Run, unpack_items
 from trilogue.actors.protocol.format.wire_messages import MessageType
@@ -120,6 +121,7 @@ class HandlerWorker:
         self.states = StateLoader(self.tasks)
         # The partitions in which a SessionActor or a worker of the group may be of an earlier release.
         self.outdated_partitions: set[int] = set()
+        self.inline_session: str | None = None  # The session whose non-async handler is running.
         self._error: BaseException | None = None
         self._has_noted_outage = False
 
@@ -178,6 +180,7 @@ class HandlerWorker:
         self.permits = Permits(group, links.link(HOST_PARTITION), self.token, links.limits, self.tasks, self.notices.warn)
         self.turns = Turns(links.limits.worker_turn_ms / 1000)
         self.outcomes = self._new_outcomes(parts)
+        self.outdated_partitions.update(range(count))
         partitions = [self._new_partition(one) for one in names]
         TaskWatcher.install(asyncio.get_running_loop())
         self.tasks.spawn(self.notices.publish(PartitionAccess(parts, 0), names[0]), "trilogue-notices")
@@ -268,8 +271,8 @@ class _PartitionWorker:
         self._progress = asyncio.Event()  # Set whenever effects have been executed.
         self._timer = Timer(self._schedule)
         self._calls = RunningCalls(self, self._tasks, worker.isolation)
-        self._owning: asyncio.Task[None] | None = None  # A task that runs while this worker owns the partition.
-        self._counted = asyncio.Event()  # Set once `recover` has incremented the partition's takeover counter.
+        self._owning: asyncio.Task[None] | None = None  # A task that runs while this worker owns any share.
+        self._counted = asyncio.Event()  # Set once `recover` has marked the gained shares.
         self._checks = _Batcher(self._tasks, self._check, limits.records_sessions_max)
         self._threads = asyncio.Semaphore(limits.step_threads_max)
         # These two are indexed by `HandledSession.is_prompt`.
@@ -294,7 +297,7 @@ class _PartitionWorker:
         names = self._names
         leave = partial(self._access.links.ask, names.partition, lambda _: None, MessageType.DISMISS, names.group, True)
         self._tasks.spawn(retry_forever(leave), "trilogue-leave")
-        self._set_owner(False, 0)
+        self._set_shares(0, 0)
         await self._until(lambda: not self._dispatcher.busy, self.limits.worker_end_ms)
         self._calls.abandon()
         await self._until(lambda: not self._dispatcher.busy, self.limits.settle_ms)
@@ -318,52 +321,58 @@ class _PartitionWorker:
     async def _follow(self) -> None:
         dispatcher, limits = self._dispatcher, self.limits
         while True:
-            if dispatcher.is_owner and dispatcher.progress.feed_after is None:
+            if dispatcher.shares and dispatcher.progress.feed_after is None:
                 await self._until(lambda: dispatcher.progress.feed_after is not None, limits.feed_tick_ms)
             above = dispatcher.progress.feed_after
-            ownership, upto, pages = await retry_forever(partial(self._poll_feed, above))
+            ownership, upto, pages, *more = await retry_forever(partial(self._poll_feed, above))
             if ownership == FeedOwnership.END or self._worker.stopped.is_set():
                 self._worker.stop()
                 return
-            self._set_owner(ownership == FeedOwnership.ON, upto)
+            shares, has_outdated = _shares_in(*more)
+            outdated = self._worker.outdated_partitions
+            (outdated.add if has_outdated else outdated.discard)(self._names.partition)
+            self._set_shares(shares if ownership == FeedOwnership.ON else 0, upto)
             if above is None or ownership == FeedOwnership.OFF:
                 continue
             if pages is None:
                 self._now().consume_feed(above, upto, None)
             else:
+                dispatcher.progress.has_changed |= bool(pages)
                 dispatcher.consume_feed(above, upto, chain.from_iterable(map(unpack_items, pages)))
                 self._context.run(self._run_effects)
                 # Send the queued writes now, so that the stores process them while the worker handles other partitions.
                 if not self._access.writes.send(self._names.partition):
                     await asyncio.sleep(0)  # Let async handlers commit before the next poll for messages.
 
-    def _set_owner(self, is_owner: bool, upto: int) -> None:
-        if is_owner != self._dispatcher.is_owner:
-            if self._owning is not None:
-                self._owning.cancel()
-            if is_owner:
-                self._counted.clear()
-                self._owning = self._tasks.spawn(self._own(upto), "trilogue-partition")
-            else:
-                self._counted.set()
-        self._now().set_owner(is_owner)
-        if not is_owner:
+    def _set_shares(self, shares: int, upto: int) -> None:
+        dispatcher = self._now()
+        gained, lost = shares & ~dispatcher.shares, dispatcher.shares & ~shares
+        if self._owning is not None and (gained or not shares):
+            self._owning.cancel()
+        if gained:
+            self._counted.clear()
+            self._owning = self._tasks.spawn(self._own(gained, upto), "trilogue-partition")
+        elif not shares:
+            self._counted.set()
+        dispatcher.set_shares(shares)
+        if lost:
             self._calls.drop_unpermitted()
 
-    async def _own(self, backlog_upto: int) -> None:
-        await recover(self._access, self._names, self._dispatcher, backlog_upto, self._counted)
+    async def _own(self, gained: int, backlog_upto: int) -> None:
+        await recover(self._access, self._names, self._dispatcher, gained, backlog_upto, self._counted)
         # This worker may have newer code. Look twice, because the former worker may still be parking a session.
         for delay_s in (0, REVIEW_FIRST_S):
             await asyncio.sleep(delay_s)
             await retry_forever(partial(retry_parked, self._access, self._names, needs_newer_code))
         while True:
             with contextlib.suppress(TrilogueError):  # The next loop iteration tries again.
-                await review_parked(self._access, self._names)
+                if self._dispatcher.shares & 1:  # One worker reviews the whole partition.
+                    await review_parked(self._access, self._names)
             await asyncio.sleep(REVIEW_S)
 
     async def _poll_feed(self, above: int | None) -> Any:
         link, slot = self._access.links.link(self._names.partition), self._worker.slot
-        if link.connection is None and (slot.place - link.partition) % slot.places and not self._dispatcher.is_owner:
+        if link.connection is None and (slot.place - link.partition) % slot.places and not self._dispatcher.shares:
             await link.readable(self._access.links.deadline())
             # After a failover, let the worker that owned the partition poll first.
             await asyncio.sleep(self.limits.look_ms / 1000)
@@ -437,7 +446,7 @@ class _PartitionWorker:
     def _do_later_calls(self) -> None:
         while self._later_calls:
             effect = self._later_calls.popleft()
-            if self._dispatcher.is_owner:
+            if self._dispatcher.owns(effect.handled.session):
                 self._do_with_consequences(effect)
             else:
                 self._now().call_reported(effect.handled, None)
@@ -517,8 +526,9 @@ class _PartitionWorker:
             [newest] = await retry_forever(partial(self._access.newest, [effect.session]))
             self._now().progress.checkpoint_loaded(effect, *newest)
         else:
-            found = await retry_forever(partial(self._access.alarms, self._names, *effect))
-            self._now().progress.alarms_loaded(effect, *found)
+            span, alarms = await retry_forever(partial(self._access.alarms, self._names, *effect))
+            upto = await retry_forever(self._access.committed) if alarms and self._dispatcher.shares != ALL_SHARES else 0
+            self._now().progress.alarms_loaded(effect, span, alarms, upto)
 
     async def _do_for_state(self, effect: LoadStateEffect | WriteChunksEffect) -> None:
         access, names, handled = self._access, self._names, effect.handled
@@ -533,7 +543,7 @@ class _PartitionWorker:
     async def _load(self, loads: list[LoadCommitEffect]) -> int:
         heads = await self._access.heads(one.handled.session for one in loads if one.with_head)
         newest = await self._access.newest([one.handled.name for one in loads])
-        await self._counted.wait()  # No handler may run before the partition's takeover counter is incremented.
+        await self._counted.wait()  # No handler may run before its share is marked as taken over.
         for (handled, _), (number, body) in zip(loads, newest, strict=True):
             self._now().loaded(handled, number, body, heads.get(handled.session, 0))
         return len(loads)
@@ -579,9 +589,8 @@ class _PartitionWorker:
 
     # ------------------------------------------------------------------ calls
 
-    @property
-    def is_owner(self) -> bool:
-        return self._dispatcher.is_owner
+    def owns(self, handled: HandledSession) -> bool:
+        return self._dispatcher.owns(handled.session)
 
     def new_call(self, effect: CallHandlerEffect) -> HandlerCall:
         call = HandlerCall(effect, self)
@@ -605,10 +614,11 @@ class _PartitionWorker:
     def _call_at_once(self, effect: CallHandlerEffect) -> None:
         """Run a non-async handler inline, because creating a task would cost as much as all other work for the commit."""
         began_s, self._plain_handled = self._loop.time(), effect.handled
+        self._worker.inline_session = effect.handled.session
         try:
             self.new_call(effect).run().send(None)
         except StopIteration as end:
-            self._plain_handled = None
+            self._plain_handled = self._worker.inline_session = None
             self._report(self._dispatcher, effect.handled, end.value)
         else:
             violated("the call of a non-async handler was suspended")
@@ -679,6 +689,11 @@ class _PartitionWorker:
 
     async def history(self, session: str, after: int, upto: int) -> list[Message]:
         return await retry_forever(partial(self._access.history.left, session, after, upto))
+
+
+def _shares_in(packed: bytes | None = None, has_outdated: bool = True, *_: object) -> tuple[int, bool]:
+    """Read the end of a FEED response. A SessionActor of an earlier release has none, and assigns only whole partitions."""
+    return ALL_SHARES if packed is None else unpack_shares(packed), has_outdated
 
 
 def _has_gap(read: ReadMessagesEffect, runs: list[Run]) -> bool:

@@ -9,6 +9,7 @@ import socket
 import threading
 from concurrent import futures
 from concurrent.futures import Future
+from functools import partial
 from typing import Final
 
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
@@ -17,6 +18,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.client import Client, parts_of
 from trilogue.client.handlers.group import Group
 from trilogue.client.sync import new_loop
+from trilogue.client.workers.watchdog import Watchdog
 from trilogue.client.workers.worker import HandlerWorker
 
 logger = logging.getLogger("trilogue.client.handlers.worker")  # Programs configure the handlers' loggers by name.
@@ -95,9 +97,10 @@ class WorkerThread:
         if is_open:
             async with contextlib.AsyncExitStack() as stack:
                 stack.push_async_exit(worker.client)
-                await worker.run(self._on_ready)
+                await worker.run(partial(self._on_ready, stack))
 
-    def _on_ready(self) -> None:
+    def _on_ready(self, stack: contextlib.AsyncExitStack) -> None:
+        stack.callback(Watchdog(self._worker).stop)
         self.cluster = parts_of(self._worker.client).links.routes.cluster
         self.ready.set_result(None)
 

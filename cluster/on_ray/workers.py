@@ -1,7 +1,7 @@
 """Starts, replaces and stops the Ray actors that run a group's workers. Rules:
 
 1. An actor is named `worker/GROUP/SLOT/ID`, in the system's namespace. SLOT is the worker's index in its group. There is no
-   coordinator: Ray restarts a failed worker, and meanwhile the SessionActors give its partitions to the next worker.
+   coordinator: Ray restarts a failed worker, and meanwhile the SessionActors give its shares to the other workers.
 2. Old actors are replaced one by one. The new actor starts first, so the old actor keeps running if the new code cannot start.
    But if the new actor needs a resource that is fully in use, such as a GPU, the old actor stops first.
 3. An actor that does not stop when requested is killed.

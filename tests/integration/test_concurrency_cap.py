@@ -2,6 +2,7 @@
 
 import asyncio
 import runpy
+import socket
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -9,6 +10,7 @@ from contextlib import ExitStack
 import pytest
 
 from local_system.bare import NEW, PATIENCE_S, TOKEN, BareSystem
+from trilogue.actors.protocol.delivery.shares import divide, share_of
 from trilogue.actors.protocol.ids import partition_of
 
 WORKER = """
@@ -66,7 +68,9 @@ def test_the_concurrency_cap_holds_through_a_failover_and_a_killed_worker(tmp_pa
             def mail(ids, kind):
                 return asyncio.gather(*(client.actor(mailer, one).mail.options(timeout_s=None)(port, kind) for one in ids))
 
-            hanging = mail(second[:2], "h")
+            names = sorted(f"{socket.gethostname()}:{one.pid}" for one in workers)
+            owned = divide(names, 1)[names.index(f"{socket.gethostname()}:{workers[1].pid}")]
+            hanging = mail([one for one in second if owned >> share_of(f"Mailer/{one}") & 1][:2], "h")
             await service.until(lambda: service.active == 2)
             system.kill("session-0")
             await asyncio.to_thread(system.take, "session-2", 0, 1)

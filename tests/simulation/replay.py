@@ -7,25 +7,29 @@
 --profile NAME selects the fault profile. --bug NAME first plants a bug from `simulated/bugs.py`.
 --real simulates the real processes (``real_shells``), and takes bugs from `real_shells/bugs.py`.
 --handlers simulates handlers (``handled``). These runs are short, so all stored messages are printed.
+--shares is like --handlers, on workers that divide partitions.
 --calls simulates calls to durable actors (``called``), and prints the same.
 --features is like --real, with patterns, headers and retention rules (`real_shells/features.py`).
+--growth is like --real, with growing actors on more workers than partitions (`real_shells/growth.py`).
 """
 
 from __future__ import annotations
 
 import argparse
 import sys
-from functools import partial
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parent))
 sys.path.append(str(Path(__file__).parents[1] / "support"))
 
 from called.seeded_run import CallsRun
 from handled import seeded_run as handled
+from handled.shared_run import SharedRun
 from planting import plant
 from real_shells.bugs import REAL_BUGS
-from real_shells.seeded_run import SystemRun, plan_of
+from real_shells.seeded_run import Outcome, Plan, SystemRun, plan_of
 from real_shells.seeded_run import play as play_real
 from simulated.bugs import BUGS
 from simulated.plan import PROFILES
@@ -75,10 +79,19 @@ def play_many(first: int, last: int, profile: str) -> bool:
 
 
 def replay_real(
-    first: int, last: int | None, bug: str | None, only: set[int] | None, shrinks: bool, kind: type[SystemRun]
+    first: int,
+    last: int | None,
+    bug: str | None,
+    only: set[int] | None,
+    shrinks: bool,
+    kind: type[SystemRun],
+    plan_of: Callable[[int], Plan],
 ) -> bool:
     """Replay one seed of the real processes with its trace, or run a range and print one line per failure."""
-    play = partial(play_real, kind=kind, patches=REAL_BUGS[bug].patches if bug is not None else [])
+
+    def play(seed: int, **options: Any) -> Outcome:
+        return play_real(seed, plan_of(seed), kind=kind, patches=REAL_BUGS[bug].patches if bug is not None else [], **options)
+
     if last is not None:
         failed = [outcome for seed in range(first, last) if (outcome := play(seed)).anomalies]
         for outcome in failed:
@@ -114,21 +127,28 @@ def main() -> int:
     parser.add_argument("--profile", default="", choices=["", *PROFILES])
     parser.add_argument("--real", action="store_true")
     parser.add_argument("--handlers", action="store_true")
+    parser.add_argument("--shares", action="store_true")
     parser.add_argument("--calls", action="store_true")
     parser.add_argument("--features", action="store_true")
+    parser.add_argument("--growth", action="store_true")
     parser.add_argument("--bug", choices=sorted([*BUGS, *REAL_BUGS]))
     parser.add_argument("--shrink", action="store_true")
     parser.add_argument("--only", help="comma-separated step numbers")
     options = parser.parse_args()
     only = {int(number) for number in options.only.split(",")} if options.only is not None else None
     first, _, last = options.seed.partition("-")
-    if options.handlers or options.calls:
-        return int(replay_handlers((CallsRun if options.calls else handled.HandlerRun)(int(first))))
-    if options.real or options.features:
-        kind = SystemRun
+    if options.handlers or options.shares or options.calls:
+        run = CallsRun if options.calls else SharedRun if options.shares else handled.HandlerRun
+        return int(replay_handlers(run(int(first))))
+    if options.real or options.features or options.growth:
+        kind, plans = SystemRun, plan_of
+        if options.growth:
+            from real_shells import growth
+
+            kind, plans = growth.GrowthRun, growth.growth_plan
         if options.features:
             from real_shells.features import FeaturesRun as kind  # Only these runs need Arrow and pandas.
-        return int(replay_real(int(first), int(last) if last else None, options.bug, only, options.shrink, kind))
+        return int(replay_real(int(first), int(last) if last else None, options.bug, only, options.shrink, kind, plans))
     if options.bug:
         plant(BUGS[options.bug].patches)
         options.profile = options.profile or BUGS[options.bug].profile

@@ -3,8 +3,10 @@
 .venv/bin/python tests/simulation/soak.py                    run until Ctrl-C; the first seed is derived from the clock
 .venv/bin/python tests/simulation/soak.py --real             simulate the real processes (``real_shells``)
 .venv/bin/python tests/simulation/soak.py --handlers         simulate handlers (``handled``)
+.venv/bin/python tests/simulation/soak.py --shares           the same, on workers that divide partitions
 .venv/bin/python tests/simulation/soak.py --calls            simulate calls to durable actors (``called``)
 .venv/bin/python tests/simulation/soak.py --features         simulate patterns, headers and retention rules (``real_shells``)
+.venv/bin/python tests/simulation/soak.py --growth           simulate growing actors on many workers (``real_shells``)
 .venv/bin/python tests/simulation/soak.py --seeds 20000      run 20,000 seeds, starting at 0
 .venv/bin/python tests/simulation/soak.py --minutes 30 --first 1000000
 The exit code is 1 if a run violated a guarantee. Each failing run is printed with the command that replays it.
@@ -31,7 +33,8 @@ sys.path.append(str(Path(__file__).parents[1] / "support"))
 
 from called import seeded_run as called
 from handled import seeded_run as handled
-from real_shells.seeded_run import SystemRun, play
+from handled.shared_run import play_shared
+from real_shells.seeded_run import Outcome, play
 from simulated.seeded_run import PartitionRun
 from simulated.shrink import anomalies_of
 
@@ -66,9 +69,9 @@ def play_chunk(first: int, count: int) -> SoakResult:
     return SoakResult(count, covered, failed)
 
 
-def play_real_chunk(first: int, count: int, kind: type[SystemRun] = SystemRun) -> SoakResult:
+def play_real_chunk(first: int, count: int, play: Callable[[int], Outcome] = play) -> SoakResult:
     """Like `play_chunk`, for the real processes."""
-    outcomes = [play(seed, kind=kind) for seed in range(first, first + count)]
+    outcomes = [play(seed) for seed in range(first, first + count)]
     covered: Counter[str] = Counter()
     for outcome in outcomes:
         covered.update(outcome.covered)
@@ -79,7 +82,14 @@ def play_features_chunk(first: int, count: int) -> SoakResult:
     """Like `play_real_chunk`, with the load of ``features``."""
     from real_shells.features import FeaturesRun  # Only these runs need Arrow and pandas.
 
-    return play_real_chunk(first, count, FeaturesRun)
+    return play_real_chunk(first, count, partial(play, kind=FeaturesRun))
+
+
+def play_growth_chunk(first: int, count: int) -> SoakResult:
+    """Like `play_real_chunk`, with growing actors."""
+    from real_shells.growth import play_growth  # Only these runs need its actor classes.
+
+    return play_real_chunk(first, count, play_growth)
 
 
 def play_handlers_chunk(first: int, count: int, play: Callable[[int], Any] = handled.play) -> SoakResult:
@@ -93,12 +103,15 @@ def play_handlers_chunk(first: int, count: int, play: Callable[[int], Any] = han
 
 
 play_calls_chunk = partial(play_handlers_chunk, play=called.play)
+play_shares_chunk = partial(play_handlers_chunk, play=play_shared)
 KINDS = {
     "": play_chunk,
     " --real": play_real_chunk,
     " --handlers": play_handlers_chunk,
+    " --shares": play_shares_chunk,
     " --calls": play_calls_chunk,
     " --features": play_features_chunk,
+    " --growth": play_growth_chunk,
 }
 
 
@@ -177,8 +190,10 @@ def main() -> int:
     simulations = {
         "--real": "the real processes",
         "--handlers": "handlers",
+        "--shares": "handlers on workers that divide partitions",
         "--calls": "calls to actors",
         "--features": "patterns, headers and retention rules",
+        "--growth": "growing actors on many workers",
     }
     for name, what in simulations.items():
         parser.add_argument(name, dest="option", action="store_const", const=f" {name}", default="", help=f"simulate {what}")

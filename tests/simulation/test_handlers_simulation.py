@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from handled.bugs import BACKLOG_BUGS, BUGS, first_anomaly
+from handled.bugs import BACKLOG_BUGS, BUGS, SHARES_BUGS, first_anomaly
 from handled.seeded_run import FAULTS, play
-from soak import play_handlers_chunk
+from handled.shared_run import play_shared
+from soak import play_handlers_chunk, play_shares_chunk
 
 from trilogue.client.workers.backlog import Backlog
 
@@ -27,6 +28,19 @@ def test_each_planted_bug_is_detected(name: str) -> None:
     found = first_anomaly(BUGS[name])
     assert found is not None
     assert play(found[0])[0] == [], "the same seed must pass without the bug"
+
+
+def test_effects_happen_exactly_once_on_workers_that_divide_partitions() -> None:
+    played = play_shares_chunk(0, 300)
+    assert played.failed == []
+    assert [name for name in ("fault: join", *MUST_OCCUR) if not played.covered[name]] == []
+
+
+@pytest.mark.parametrize("name", SHARES_BUGS)
+def test_each_planted_bug_of_shares_is_detected(name: str) -> None:
+    found = first_anomaly(SHARES_BUGS[name], play=play_shared)
+    assert found is not None
+    assert play_shared(found[0])[0] == [], "the same seed must pass without the bug"
 
 
 @pytest.fixture

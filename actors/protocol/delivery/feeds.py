@@ -1,17 +1,21 @@
-"""A partition's *feed*: its newly committed runs, delivered to one worker of each handler group, and to pattern readers.
+"""A partition's *feed*: its newly committed runs, delivered to the workers of each handler group, and to pattern readers.
 
-Pure. In each group, one worker *owns* the partition. Ownership only decides which worker does the work, so two simultaneous
-owners duplicate work but cause no harm. Rules:
+Pure. In each group, one worker *owns* each of the partition's shares (``shares``), and gets the runs of its sessions. Ownership
+only decides which worker does the work, so two simultaneous owners duplicate work but cause no harm. Rules:
 
-1. Each worker has a numbered slot (`place`). Partition p belongs to slot `p % slots`. If that worker is gone, the next slot's
-   worker takes over immediately. Workers in the same slot divide that slot's partitions among themselves.
+1. The shares are divided among the responsive workers. A worker of an earlier release may be unable to load the states, so it
+   owns nothing while a current one is connected. Otherwise one of them owns all shares. Each has a numbered slot (`place`), and
+   partition p belongs to slot `p % slots`, or to the next one that has a worker.
 2. After a response, a worker must send its next request within `feed_silent_ms`, or it cannot be the owner. A worker that has
-   lost ownership is always notified of the loss before it becomes the owner again, because its in-memory state is stale.
+   lost a share is always notified of the loss before it owns that share again, because its in-memory state is stale. A worker
+   that reports a blocking call keeps that call's share for another `feed_silent_ms`. Otherwise the call would block each worker
+   in turn.
 3. Workers use long polling. A request names a frame, and gets a response once there are runs after that frame, when ownership
    changes, or after `feed_wait_ms`.
 4. The newest runs, up to `feed_bytes_max`, stay in memory while any worker is connected. A worker reads from the stores if a
    frame is no longer in memory, or was committed before the worker connected.
-5. Internal `$trilogue/` sessions are left out of the feed, except those that schedule handler timers (`ALARMS`).
+5. Internal `$trilogue/` sessions are left out of the feed, except those that schedule handler timers (`ALARMS`). An alarm
+   belongs to the share of the session that it wakes.
 6. After a pattern reader's request, the feed also stays in memory for twice `feed_wait_ms`. A pattern reader must get each
    message once, and in its current form. It therefore reads from a store in two cases: its position is inside a group of frames
    that were committed together, or a trim, an edit or a deletion was logged after its position.
@@ -26,8 +30,11 @@ from enum import IntEnum
 from itertools import islice, takewhile
 from typing import Any, Final, NamedTuple, TypeVar
 
+import msgpack
+
 from trilogue.actors.protocol.delivery.pattern_pages import Chunk, PageBuilder, chunks_of
-from trilogue.actors.protocol.format.records import SESSION, pack_records, unpack_items
+from trilogue.actors.protocol.delivery.shares import ALL_SHARES, divide, share_of
+from trilogue.actors.protocol.format.records import SESSION, Run, pack_records, unpack_items
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.limits import Limits
 
@@ -35,6 +42,9 @@ ALARMS: Final = f"{RESERVED}alarms/"
 PAGE_OVERHEAD_BYTES: Final = 128
 COMMITS_BEHIND_MAX: Final = 4096
 """A pattern reader must read from a store if it lags by more than this many batches of committed frames."""
+_ARRAY32: Final = b"\xdd"
+_NO_RUNS: Final = pack_records([])
+_BODIES: Final = Run._fields.index("bodies")
 Record = TypeVar("Record", bound=Sequence[Any])
 
 
@@ -63,12 +73,15 @@ class FeedResponse(NamedTuple):
     turn: FeedOwnership
     upto: int
     pages: list[bytes] | None
+    shares: int = 0  # Those that the worker owns.
+    has_outdated: bool = False  # Whether the group has a worker of an earlier release.
 
 
 class _Commit(NamedTuple):
     """The runs of the frames from `after` + 1 to `upto`.
 
     `pages` holds the runs in packed form. `chunks` wraps the same bytes, and is built only if there are pattern readers.
+    `by_share` has the packed runs of each share. It is filled only if a worker owns a part of the partition.
     """
 
     after: int
@@ -76,6 +89,18 @@ class _Commit(NamedTuple):
     pages: list[bytes]
     chunks: list[Chunk]
     size_bytes: int
+    by_share: dict[int, list[bytes]]
+
+    def pages_of(self, shares: int) -> list[bytes]:
+        """Return the runs of these shares."""
+        if shares == ALL_SHARES:
+            return self.pages
+        if not self.by_share:
+            for page in self.pages:
+                for run in unpack_items(page):
+                    self.by_share.setdefault(share_of_run(run), []).append(pack_records(run))
+        runs = [run for share, packed in self.by_share.items() if shares >> share & 1 for run in packed]
+        return [b"".join([_ARRAY32, len(runs).to_bytes(4), *runs])] if runs else []
 
 
 @dataclass(slots=True)
@@ -86,8 +111,14 @@ class _Follower:
     since_ms: int = 0  # the time of its last request or response
     request: int | None = None
     above: int | None = None
-    is_on: bool = False  # whether the worker believes that it owns the partition
-    has_lost: bool = False
+    is_current: bool = False  # False for a worker of an earlier release
+    assigned: int = 0  # the shares that it should own
+    shares: int = 0  # the shares that it believes to own
+    lost: int = 0  # those of them that it has lost since
+    blocked: int = 0  # the share of the call that blocks it
+    blocked_ms: int = 0  # the time at which it last reported that call
+    knows_outdated: bool = False  # whether it believes that the group has a worker of an earlier release
+    has_skipped: bool = False  # whether `above` has passed runs of other shares during this request
     ends: bool = False
 
 
@@ -96,11 +127,23 @@ def in_feed(runs: Iterable[Record]) -> list[Record]:
     return [run for run in runs if not run[SESSION].startswith(RESERVED) or run[SESSION].startswith(ALARMS)]
 
 
+def share_of_run(run: Sequence[Any]) -> int:
+    """Return the share to which a run belongs (rule 5). All alarms of a run wake the same session."""
+    session = run[SESSION]
+    if session.startswith(ALARMS):
+        try:
+            _, session = msgpack.unpackb(run[_BODIES][0])
+        except (ValueError, TypeError, LookupError, msgpack.UnpackException):
+            return 0
+    return share_of(str(session))
+
+
 class Feeds:
     """Tracks the handler workers that wait for one partition's new runs. Each method returns the responses now due."""
 
     def __init__(self, partition: int, limits: Limits) -> None:
         self.groups: dict[str, dict[Hashable, _Follower]] = {}
+        self._divided_among: dict[str, list[Hashable]] = {}  # by group
         self._partition = partition
         self._limits = limits
         self.is_kept = False  # whether any worker or pattern reader uses the feed
@@ -111,16 +154,32 @@ class Feeds:
         self._followed_until_ms = 0
 
     def ask(
-        self, source: Hashable, request: int, slot: WorkerSlot, above: int | None, committed: int, now_ms: int
+        self,
+        source: Hashable,
+        request: int,
+        slot: WorkerSlot,
+        above: int | None,
+        committed: int,
+        now_ms: int,
+        is_current: bool = False,
     ) -> list[FeedResponse]:
         """Handle a worker's request for the runs after frame `above`. If `above` is None, the worker only awaits ownership."""
         self._keep(committed)
         followers = self.groups.setdefault(slot.group, {})
         one = followers.get(source) or followers.setdefault(source, _Follower(source, slot, committed))
         one.request = request
+        one.is_current = is_current
         one.above = above
+        one.has_skipped = False
+        one.blocked = 0
         one.since_ms = now_ms
-        return self._answers(followers, now_ms)
+        return self._answers(slot.group, now_ms)
+
+    def blocked(self, group: str, worker: str, session: str, now_ms: int) -> None:
+        """Note that the session's call blocks the worker with this name (rule 2)."""
+        for one in self.groups.get(group, {}).values():
+            if one.slot.worker == worker:
+                one.blocked, one.blocked_ms = one.shares & ~one.lost & 1 << share_of(session), now_ms
 
     def committed(self, upto: int, runs: Iterable[Sequence[Any]], now_ms: int) -> list[FeedResponse]:
         """Add newly committed runs from the frames up to `upto`. Call this only while the feed is in use (`is_kept`)."""
@@ -136,10 +195,10 @@ class Feeds:
             chunks = []
             pages = [pack_records(new_runs)]
             size_bytes = len(pages[0]) + PAGE_OVERHEAD_BYTES
-        self._commits.append(_Commit(after, upto, pages, chunks, size_bytes))
+        self._commits.append(_Commit(after, upto, pages, chunks, size_bytes, {}))
         self._bytes += size_bytes
         while self._bytes > self._limits.feed_bytes_max:
-            _, self._dropped, _, _, size_bytes = self._commits.popleft()
+            _, self._dropped, _, _, size_bytes, _ = self._commits.popleft()
             self._bytes -= size_bytes
         return self.tick(now_ms)
 
@@ -148,6 +207,7 @@ class Feeds:
         for followers in self.groups.values():
             followers.pop(source, None)
         self.groups = {group: followers for group, followers in self.groups.items() if followers}
+        self._divided_among = {group: among for group, among in self._divided_among.items() if source not in among}
         return self.tick(now_ms)
 
     def revised(self, upto: int) -> None:
@@ -168,7 +228,7 @@ class Feeds:
             return False
         if commits and (not may_serve or commits[-1].upto <= self._revised or commits[-1].after < above):
             return False
-        for after, upto, pages, chunks, size_bytes in reversed(commits):
+        for after, upto, pages, chunks, size_bytes, _ in reversed(commits):
             builder.pass_over(after)
             room -= size_bytes
             if not builder.add_chunks(upto, chunks or chunks_of(unpack_items(pages[0]))) or room <= 0 or not builder.has_time():
@@ -188,17 +248,18 @@ class Feeds:
             self.is_kept = False
             self._bytes = 0
             self._commits.clear()
-        return [fed for followers in self.groups.values() for fed in self._answers(followers, now_ms)]
+        return [fed for group in self.groups for fed in self._answers(group, now_ms)]
 
-    def owner(self, group: str) -> Hashable | None:
-        """Return the source of the group's worker that owns the partition, or None if there is none."""
-        return next((one.source for one in self.groups.get(group, {}).values() if one.is_on and not one.has_lost), None)
+    def owner(self, group: str, session: str) -> Hashable | None:
+        """Return the source of the group's worker that owns the session's share, or None if there is none."""
+        share = 1 << share_of(session)
+        return next((one.source for one in self.groups.get(group, {}).values() if one.shares & ~one.lost & share), None)
 
     @property
     def workers(self) -> dict[str, dict[str, bool]]:
-        """Return {group: {worker: whether it owns the partition}}, for status output."""
+        """Return {group: {worker: whether it owns any share}}, for status output."""
         return {
-            group: {one.slot.worker: one.is_on and not one.has_lost for one in followers.values()}
+            group: {one.slot.worker: bool(one.shares & ~one.lost) for one in followers.values()}
             for group, followers in self.groups.items()
         }
 
@@ -208,27 +269,53 @@ class Feeds:
             self._dropped = committed
         self._committed = committed
 
-    def _answers(self, followers: dict[Hashable, _Follower], now_ms: int) -> list[FeedResponse]:
-        first = self._first([*followers.values()], now_ms)
+    def _answers(self, group: str, now_ms: int) -> list[FeedResponse]:
+        followers = [*self.groups[group].values()]
+        has_outdated = self._assign(group, followers, now_ms)
         answers: list[FeedResponse] = []
-        for one in followers.values():
-            one.has_lost |= one.is_on and one is not first
+        blocked = 0
+        for one in followers:
+            if one.blocked and now_ms - one.blocked_ms >= self._limits.feed_silent_ms:
+                one.blocked = 0
+            blocked |= one.blocked
+        for one in followers:
+            assigned = one.assigned & ~blocked | one.blocked if blocked else one.assigned
+            one.lost |= one.shares & ~assigned
             if one.request is None:
                 continue
-            is_on = one is first and not one.has_lost and not one.ends
-            upto, pages = self._above(one) if is_on else (0, [])
-            has_update = is_on and (one.above is None or pages != [])
-            if has_update or is_on != one.is_on or one.ends or now_ms - one.since_ms >= self._limits.feed_wait_ms:
-                turn = FeedOwnership.ON if is_on else FeedOwnership.END if one.ends else FeedOwnership.OFF
-                answers.append(FeedResponse(one.source, one.request, turn, upto, pages))
+            shares = 0 if one.ends else assigned & ~one.lost
+            upto, pages = self._above(one, shares) if shares else (0, [])
+            has_update = (shares and (one.above is None or pages != [])) or (
+                one.is_current and has_outdated != one.knows_outdated
+            )
+            if has_update or shares != one.shares or one.ends or now_ms - one.since_ms >= self._limits.feed_wait_ms:
+                turn = FeedOwnership.ON if shares else FeedOwnership.END if one.ends else FeedOwnership.OFF
+                # An empty page makes the worker record its progress, so that the group's checkpoint does not fall behind.
+                pages = [_NO_RUNS] if pages == [] and one.has_skipped else pages
+                answers.append(FeedResponse(one.source, one.request, turn, upto, pages, shares, has_outdated))
                 one.request = None
                 one.since_ms = now_ms
-                one.is_on = is_on
-                one.has_lost = False
+                one.shares, one.lost = shares, 0
+                one.knows_outdated = has_outdated
         return answers
 
+    def _assign(self, group: str, followers: list[_Follower], now_ms: int) -> bool:
+        """Set each worker's `assigned` shares (rules 1 and 2). Return whether any worker is of an earlier release."""
+        current = [one for one in followers if one.is_current and not one.ends]
+        silent_ms = now_ms - self._limits.feed_silent_ms
+        owners = [one for one in current if one.request is not None or one.since_ms > silent_ms]
+        owners = owners or current or [self._first(followers, now_ms)]
+        if (sources := [one.source for one in owners]) != self._divided_among.get(group):
+            self._divided_among[group] = sources
+            for one in followers:
+                one.assigned = 0
+            owners.sort(key=lambda one: one.slot.worker)
+            for one, shares in zip(owners, divide([one.slot.worker for one in owners], self._partition), strict=True):
+                one.assigned = shares
+        return not all(one.is_current for one in followers)
+
     def _first(self, followers: list[_Follower], now_ms: int) -> _Follower:
-        """Return the worker that should own the partition (rules 1 and 2)."""
+        """Return the worker of an earlier release that should own the partition (rules 1 and 2)."""
         silent_ms = now_ms - self._limits.feed_silent_ms
         partition = self._partition
         ranks = [
@@ -241,7 +328,7 @@ class Feeds:
         equal = sorted((one for one, rank in zip(followers, ranks, strict=True) if rank == best), key=lambda one: one.slot)
         return equal[partition % len(equal)]
 
-    def _above(self, one: _Follower) -> tuple[int, list[bytes] | None]:
+    def _above(self, one: _Follower, shares: int) -> tuple[int, list[bytes] | None]:
         """Return (last frame, packed runs) for as many of the worker's undelivered runs as fit in one response."""
         above = one.above
         begin = max(one.came_at, self._dropped)
@@ -252,10 +339,13 @@ class Feeds:
         pages: list[bytes] = []
         room = self._limits.history_bytes_max
         last = above
-        for _, upto, packed, _, size_bytes in reversed([*takewhile(lambda one: one.upto > above, reversed(self._commits))]):
-            room -= size_bytes
+        for commit in reversed([*takewhile(lambda one: one.upto > above, reversed(self._commits))]):
+            packed = commit.pages_of(shares)
+            room -= commit.size_bytes if shares == ALL_SHARES else sum(map(len, packed)) + PAGE_OVERHEAD_BYTES * len(packed)
             if room < 0:
-                return (last, pages) if pages else (upto, None)
+                return (last, pages) if pages else (commit.upto, None)
             pages += packed
-            last = upto
+            last = commit.upto
+        if last > above and not pages:  # The next commit need not look at these again.
+            one.above, one.has_skipped = last, True
         return max(above, self._committed), pages

@@ -114,10 +114,13 @@ class MessageType(IntEnum):
     WRITE = 91
     # [id, above or None, group, worker, place, places] -> [turn, upto, [packed [Run …] …] or None]: a worker requests the runs
     # that were committed after the frame `above`. It gets them only if it owns the partition, which `turn` reports. `place` is
-    # the worker's slot among its group's `places` slots (``feeds``)
+    # the worker's slot among its group's `places` slots (``feeds``). Since version 9, the response also has the worker's packed
+    # ``shares`` of the partition, and whether its group has a worker of an earlier version
     FEED = 92
     # [id, group, alone] -> None: instruct the group's workers to exit, or only the requesting worker if `alone` is true
     DISMISS = 93
+    # [id, group, worker, session] -> None: this session's call blocks the worker, which keeps its share. Since version 9
+    BLOCKED = 182
     # [id, `Mutation`] -> `MutationResult`, both as arrays (``mutations``). Since version 5; batches since version 7
     RELAY = 94
     # [id, `Placement`] -> `MutationResult`, both as arrays: append imported messages (``placements``). Since version 7
@@ -350,6 +353,7 @@ SINCE: Final = {
     MessageType.KNOWN: 8,
     MessageType.EXTENTS: 9,
     MessageType.BULK: 9,
+    MessageType.BLOCKED: 9,
     MessageType.MARK: 9,
     MessageType.FRAME_CRC: 9,
     MessageType.DELETED: 9,

@@ -19,6 +19,7 @@ from zlib import crc32
 
 import psutil
 
+from trilogue.actors.protocol.delivery.shares import divide, share_of
 from trilogue.actors.protocol.errors import ProofOfLoss, SessionParked
 from trilogue.actors.protocol.limits import MIB
 from trilogue.bench import limits
@@ -70,26 +71,29 @@ class HandledReport(Report):
 
 
 async def worker_pids(client: Client) -> list[int]:
-    """Wait for both workers and return their PIDs. The active worker comes first."""
+    """Wait for both workers and return their PIDs. The one that handles the probes comes first."""
     while True:
         workers = await workers_of(PartitionAccess(parts_of(client), 0), NAMES)
-        if sorted(workers.values()) == [False, True]:
-            return [int(name.rpartition(":")[2]) for name in sorted(workers, key=workers.__getitem__, reverse=True)]
+        if [*workers.values()] == [True, True]:
+            names = sorted(workers)
+            if not divide(names, 0)[0] >> share_of(PROBE) & 1:
+                names.reverse()
+            return [int(name.rpartition(":")[2]) for name in names]
         await asyncio.sleep(limits.POLL_S)
 
 
 async def submit_all(parent: Parent, target: LoadTarget, workload: Workload, warm_up: int) -> HandledReport:
     """Send like `send_all`, wait until all messages are handled, and check each state against what was sent."""
     async with ClientLoad(parent, target, workload) as load:
-        worker = psutil.Process((await worker_pids(load.client))[0])
-        roles = {"worker": [worker.pid], **target.pids}
+        roles = {"worker": await worker_pids(load.client), **target.pids}
+        workers = [*map(psutil.Process, roles["worker"])]
         memory_mib: dict[str, list[float]] = {role: [] for role in roles}
 
         async def watch() -> None:
             while True:
                 for role, pids in roles.items():
                     memory_mib[role].append(max(map(_memory_mib, pids)))
-                if worker.cpu_percent() > 100 * limits.QUIET_CORES:  # a busy worker is not hung
+                if sum(one.cpu_percent() for one in workers) > 100 * limits.QUIET_CORES:  # a busy worker is not hung
                     parent.done += 1
                 await asyncio.sleep(1.0)
 
@@ -200,14 +204,16 @@ async def waits(parent: Parent, target: LoadTarget, probes: int) -> dict[str, li
         found[name] += await _timed(parent, once, times)
 
     async def interleaved(count: int) -> None:
-        """Alternate sends with and without a running worker, so that drift in the machine's speed affects both equally."""
+        """Alternate sends with and without running workers, so that drift in the machine's speed affects both equally."""
         for done in range(0, count, limits.PROBES_PER_ROUND):
-            times, worker = min(limits.PROBES_PER_ROUND, count - done), (await worker_pids(client))[0]
-            os.kill(worker, signal.SIGSTOP)
+            times, workers = min(limits.PROBES_PER_ROUND, count - done), await worker_pids(client)
+            for worker in workers:
+                os.kill(worker, signal.SIGSTOP)
             try:
                 await both_ways("plain", lambda: client.send("plain/probe", BODY), times)
             finally:
-                os.kill(worker, signal.SIGCONT)
+                for worker in workers:
+                    os.kill(worker, signal.SIGCONT)
             await probe()
             await both_ways("handled", probe, times)
 
@@ -225,7 +231,7 @@ async def waits(parent: Parent, target: LoadTarget, probes: int) -> dict[str, li
 
 
 async def stalls(parent: Parent, target: LoadTarget, kills: int) -> list[int]:
-    """Kill the active worker `kills` times. Return the time in ns from each kill until a later message is handled."""
+    """Kill the probes' worker `kills` times. Return the time in ns from each kill until a later message is handled."""
     parent.enter("killing workers")
     stalls_ns: list[int] = []
     async with target.client() as client, _prober(client) as probe:

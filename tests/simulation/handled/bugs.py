@@ -9,7 +9,9 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from handled.seeded_run import play
+from trilogue.actors.protocol.delivery import feeds
 from trilogue.actors.protocol.delivery.feeds import Feeds
+from trilogue.client.durable.checkpoints import Checkpoint
 from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.durable.partition_io import PartitionAccess
 from trilogue.client.workers.dispatcher import Dispatcher
@@ -75,7 +77,7 @@ BUGS = {
     "a checkpoint passes the gap": Bug(
         13, PartitionProgress, "_write_checkpoint", "self._begun_frame", "self._sessions.backlog.oldest_frame or self.frame"
     ),
-    "a new pattern ignores old messages": Bug(42, PartitionProgress, "checkpoint_loaded", "else self.begin", "else frame"),
+    "a new pattern ignores old messages": Bug(42, PartitionProgress, "checkpoint_loaded", "else self.begin", "else part.frame"),
     "a parked session leaves no note": Bug(11, Dispatcher, "_commit", "(self._names.parked, handled.session.encode())", ""),
     "an alarm trusts the commit in memory": Bug(1, Dispatcher, "fire_alarm", "= True,", "= handled.commit is None,"),
     "alarm spans are skipped": Bug(2, PartitionProgress, "tick", "min(span, self._span + 1)", "span"),
@@ -114,12 +116,39 @@ BUGS = {
         10, Dispatcher, "_watch_call", "self.effects.append(CancelCallEffect(handled))", "pass"
     ),
     "an operator's alarm checks no call": Bug(10, Dispatcher, "fire_alarm", "must_check = True", "must_check = False"),
-    "a full worker checks no call": Bug(61, Dispatcher, "still_running", "not self.progress.has_room", "not self.is_owner"),
+    "a full worker checks no call": Bug(61, Dispatcher, "still_running", " or not self.progress.has_room", ""),
     "a retry never becomes due": Bug(1, Dispatcher, "_begin_next", "not 0 < parked.retry_us <= self.now_us", "True"),
     "stored attempts are forgotten": Bug(1, Dispatcher, "_fail", "before.attempts,", "0,"),
     "a dead letter is not sent": Bug(1, Dispatcher, "_give_up", "[*sends, (target, encoded)]", "sends"),
     "a dead letter's event is not skipped": Bug(1, Dispatcher, "_give_up", "skipped()", "retried()"),
     "an unresponsive worker keeps its partition": Bug(222, Feeds, "_first", "one.since_ms <= silent_ms", "False"),
+}
+# These are detected only if workers divide a partition.
+SHARES_BUGS = {
+    "a call in a lost share is not checked": Bug(287, Dispatcher, "still_running", "is_lost or ", ""),
+    "a checkpoint drops the others' busy sessions": Bug(322, Checkpoint, "merged", "{**busy, **own.busy}", "own.busy"),
+    "a checkpoint counts for all shares": Bug(
+        56, Checkpoint, "merged", "ALL_SHARES & ~shares", "0", (("(shares),", "(ALL_SHARES),"),)
+    ),
+    "a worker resumes from its latest part": Bug(
+        63, PartitionProgress, "checkpoint_loaded", "self.frame = min(", "self.frame = max("
+    ),
+    "alarms are trimmed before all shares have passed them": Bug(
+        227,
+        PartitionProgress,
+        "_write_checkpoint",
+        "checkpoint.frame >= self._held_frame and checkpoint.span >= self._held_span",
+        "True",
+    ),
+    "a worker goes on when its shares change": Bug(
+        1,
+        Dispatcher,
+        "set_shares",
+        "self.progress.restart()",
+        "(self.progress.frame is None or not shares) and self.progress.restart()",
+    ),
+    "an alarm goes to the share of its own session": Bug(1, feeds, "share_of_run", "session.startswith(ALARMS)", "False"),
+    "an unresponsive worker keeps its shares": Bug(439, Feeds, "_assign", "one.since_ms > silent_ms", "True"),
 }
 # These are detected only if runs wait in the backlog.
 BACKLOG_BUGS = {

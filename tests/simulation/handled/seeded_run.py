@@ -17,7 +17,8 @@ from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, RUN, Expiry, 
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.session.retention import expiry_rules
-from trilogue.client.durable.commits import AT_ONCE, SPAN_US, WRITER, Checkpoint, GroupSessionNames, commit_of, pack, unpack
+from trilogue.client.durable.checkpoints import Checkpoint
+from trilogue.client.durable.commits import AT_ONCE, SPAN_US, WRITER, GroupSessionNames, commit_of, pack, unpack
 from trilogue.client.handlers.group import Group
 from trilogue.client.handlers.retries import RetryPolicy
 
@@ -157,7 +158,7 @@ class HandlerRun:
     # ------------------------------------------------------------------ events
 
     def message(self) -> None:
-        self.world.spawn(self._insist(self.dice.choice(SESSIONS), self.dice.choice(self._doings)))
+        self.world.spawn(self._insist(self.dice.choice(self.sessions), self.dice.choice(self._doings)))
 
     def kill(self, worker: Worker | None = None) -> None:
         worker = worker or self.dice.choice(self._workers)
@@ -307,7 +308,7 @@ class HandlerRun:
             floor = max((record[1] for frame in one.records for record in frame if record[0] == FLOOR), default=0)
             expired |= {(record[1], record[4]) for frame in one.records[:floor] for record in frame if record[0] == RUN}
         diaries, found = {}, []
-        for session in dict.fromkeys(SESSIONS):
+        for session in dict.fromkeys(self.sessions):
             whole, last = [], []
             for commit in messages.get(self._names_of(session).commits(session), ()):
                 state = msgpack.unpackb(commit.body)[1]
@@ -328,7 +329,7 @@ class HandlerRun:
         found = found if self._is_calm else []
         counts = Counter((one["session"], one["seq"]) for one in letters if one["seq"])
         found += [f"dead letters: {event} is stored {n} times" for event, n in counts.items() if n > 1]
-        for session in dict.fromkeys(SESSIONS):
+        for session in dict.fromkeys(self.sessions):
             stored = messages.get(self._names_of(session).commits(session), ())
             for parked in (commit_of(one.body).parked for one in stored):
                 if parked is not None and parked.attempts > self._policy.attempts and "died" not in parked.reason:

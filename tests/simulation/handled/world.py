@@ -15,6 +15,7 @@ from typing import Any
 
 from indexed_log import Log
 from trilogue.actors.protocol.delivery.feeds import FeedOwnership, FeedResponse, Feeds, WorkerSlot, in_feed
+from trilogue.actors.protocol.delivery.shares import ALL_SHARES
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey
 from trilogue.actors.protocol.format.records import (
     GONE,
@@ -72,6 +73,7 @@ class World:
         self.pool: list[tuple[Worker | None, Coroutine[Any, Any, Any]]] = []
         self._all: dict[Coroutine[Any, Any, Any], Context] = {}
         self.covered: Counter[str] = Counter()
+        self.current: set[str] = set()  # The workers that accept a part of a partition. The others are of an earlier release.
         self.alive: dict[str, Worker] = {}
         self.stepping: Worker | None = None
         self.is_reliable = False  # If true, no response is lost.
@@ -187,7 +189,9 @@ class Partition(PartitionAccess):
     def feed(self, seat: WorkerSlot, above: int | None) -> Answer:
         self._unanswered.append(answer := Answer())
         request = len(self._unanswered) - 1
-        self.tell(self.feeds.ask(seat.worker, request, seat, above, len(self.records), self._world.now_us // 1000))
+        now_ms = self._world.now_us // 1000
+        is_current = seat.worker in self._world.current
+        self.tell(self.feeds.ask(seat.worker, request, seat, above, len(self.records), now_ms, is_current))
         return answer
 
     def tell(self, answers: list[FeedResponse]) -> None:
@@ -223,7 +227,7 @@ class Worker:
         """Release all partitions, and finish the running calls."""
         self.is_leaving = True
         for shell, one in zip(self.shells, self.world.partitions, strict=True):
-            shell.happen(shell.dispatcher.set_owner, False)
+            shell.happen(shell.dispatcher.set_shares, 0)
             one.tell(one.feeds.dismiss(self.seat.group, self.seat.worker, self.world.now_us // 1000))
 
 
@@ -266,7 +270,7 @@ class Shell:
     async def _follow(self) -> None:
         dispatcher = self.dispatcher
         while True:
-            while dispatcher.is_owner and dispatcher.progress.feed_after is None:
+            while dispatcher.shares and dispatcher.progress.feed_after is None:
                 self._room = Answer()
                 await self._room
             above = dispatcher.progress.feed_after
@@ -275,8 +279,8 @@ class Shell:
             if self._worker.is_leaving:
                 self._worker.leave()
                 return
-            gains = fed.turn == FeedOwnership.ON and not dispatcher.is_owner
-            self.happen(dispatcher.set_owner, fed.turn == FeedOwnership.ON)
+            gains = fed.shares & ~dispatcher.shares
+            self.happen(dispatcher.set_shares, fed.shares)
             if gains:
                 dispatcher.owns_since(fed.upto)
             if above is not None and fed.pages is None:
@@ -341,9 +345,10 @@ class Shell:
                 self.happen(dispatcher.frames_read, effect, *await home.frames(above, upto))
             case rules.LoadAlarmsEffect(first, last):
                 found = await home.alarms(self._names, first, last)
+                upto = len(home.records) if found[1] and dispatcher.shares != ALL_SHARES else 0
                 for _ in range(self._world.dice.choice((0, 0, 30))):  # The response may be delayed for a long time.
                     await Answer(None)
-                self.happen(dispatcher.progress.alarms_loaded, effect, *found)
+                self.happen(dispatcher.progress.alarms_loaded, effect, *found, upto)
 
     def now_us(self) -> int:
         return self._world.now_us + self._worker.wrong_us

@@ -18,6 +18,7 @@ from real_shells.seeded_run import CLIENTS, FAULTS_END_S, PATIENCE_S, Plan, Step
 from real_shells.system import PORT, TOKEN, System
 from real_shells.world import BEGIN_S
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
+from trilogue.actors.protocol.delivery.shares import divide, share_of
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.replication.replicated_log import ReplicatedLog
@@ -126,7 +127,9 @@ class CallsSystemRun(SystemRun):
     def strand(self, how: str, for_s: float, _dice: Random) -> None:
         """Cut a writer and its worker off from all others, so that the writer is replaced. "paused" also pauses the writer."""
         system, partition = self.system, partition_of(f"Tally/{ACTORS[0]}", self.system.record.partitions)
-        writer, worker = system.writer_of(partition), CLIENTS[partition]
+        writer, share = system.writer_of(partition), share_of(f"Tally/{ACTORS[0]}")
+        workers = sorted(CLIENTS)
+        worker = next(name for name, owned in zip(workers, divide(workers, partition), strict=True) if owned >> share & 1)
         for other in (name for name in system.processes if name not in (writer, worker)):
             system.network.cut(writer, other, for_s)
             system.network.cut(worker, other, for_s)

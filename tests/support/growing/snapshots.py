@@ -1,0 +1,35 @@
+"""Lets a test act while a worker is in the middle of a snapshot."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+from weakref import WeakSet
+
+from trilogue.client.durable import state_log
+from trilogue.client.workers import worker
+
+
+def watching_snapshots(on_chunk: Callable[[int, int], None]) -> list[tuple[Any, str, Any]]:
+    """Return patches that call `on_chunk(partition, count)` whenever a snapshot has stored a chunk, and `count` in all.
+
+    At that moment the snapshot's commit is not written yet.
+    """
+    snapshot, write_chunks, snapshots = state_log.snapshot, worker.write_chunks, WeakSet()
+
+    def noted(*arguments: Any) -> state_log.LogWrite:
+        write = snapshot(*arguments)
+        if write.chunks is not None:
+            snapshots.add(write.chunks)
+        return write
+
+    def watched(chunks: Iterator[bytes], partition: int) -> Iterator[bytes]:
+        for count, chunk in enumerate(chunks, 1):
+            yield chunk
+            on_chunk(partition, count)
+
+    def write(access: Any, names: Any, session: str, number: int, last_seq: int, chunks: Any, attempts: Any) -> Any:
+        chunks = watched(chunks, names.partition) if chunks in snapshots else chunks
+        return write_chunks(access, names, session, number, last_seq, chunks, attempts)
+
+    return [(state_log, "snapshot", noted), (worker, "write_chunks", write)]

@@ -75,6 +75,9 @@ class MessageType(IntEnum):
     CHANGED = 17
     # []: a light user has appeared since the response to BULK. Since version 9
     LIGHT_USER = 181
+    # [partitions, generation]: this SessionActor's log has ended, and the system now has this ``layout``. It is sent on every
+    # connection, also after the WAITING that greets a new one. Since version 9
+    DIVIDED = 183
 
     # ---------------------------------------------------------------- a client to a SessionActor
 

@@ -52,7 +52,7 @@ class StoreConfig:
     and the witness (a record of what the server has confirmed).
 
     `data` is the system's data directory, which holds the token file and the logs. `system` is the system's name in logs and
-    metrics. `tls` and `mutual` are passed to `Trust`.
+    metrics. `tls` and `mutual` are passed to `Trust`. `layouts` has the `Layouts.numbers`, once a division has begun.
     """
 
     name: str
@@ -70,6 +70,7 @@ class StoreConfig:
     system: str = ""
     tls: str = ""
     mutual: bool = False
+    layouts: tuple[int, ...] = ()
     __reduce__ = by_name
 
 
@@ -87,7 +88,7 @@ class SessionConfig:
     than `keep_bytes`. For both limits, 0 means no limit. Neither limit applies to sessions that match one of `keep_rules`
     (`RetentionRule`).
 
-    The fields from `data` to `mutual` are as in `StoreConfig`.
+    The fields from `data` to `mutual`, and `layouts`, are as in `StoreConfig`.
     """
 
     name: str
@@ -109,6 +110,7 @@ class SessionConfig:
     tls: str = ""
     mutual: bool = False
     keep_rules: tuple[tuple[str, int, int], ...] = ()  # plain tuples, which every release can unpickle
+    layouts: tuple[int, ...] = ()
     __reduce__ = by_name
 
     def ensemble(self, partition: int) -> tuple[str, ...]:

@@ -49,12 +49,26 @@ class ProcessStatus(ServerStatus):
     state: str
 
 
+class InheritanceStatus(TypedDict):
+    """How far a child has come in copying its parent's log."""
+
+    copied: int
+    frames: int
+    checked: int  # the number of sessions that were compared
+    is_ready: bool  # whether it could take over from its parent after a short pause
+    is_verified: bool  # whether its parent's log may be dropped
+    problem: str
+
+
 class SessionActorStatus(ProcessStatus):
     """The status of a SessionActor."""
 
     role: Literal["session"]
     gave_up: str  # why the last takeover failed
     partition: int | None  # None for a spare
+    generation: NotRequired[int]  # that of its log
+    busy_cores: NotRequired[float]  # the process's recent use of the processor
+    inheritance: NotRequired[InheritanceStatus | None]
     epoch: int
     copies: int
     members: list[str]  # the replicas

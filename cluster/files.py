@@ -36,6 +36,7 @@ from trilogue.actors.protocol.errors import (
     Unavailable,
 )
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
+from trilogue.actors.protocol.layout import Layouts
 from trilogue.actors.protocol.limits import STORES_MAX
 from trilogue.actors.protocol.retention_policy import GracePeriod, RetentionPolicy, RetentionRule, grace_of, rules_of
 from trilogue.actors.release import RELEASE
@@ -48,6 +49,8 @@ from trilogue.cluster.status_types import RayStatus, RunFacts
 GATEWAYS: Final = "gateway/"  # prefix of a gateway's actor name; the Ray node id follows
 SUPERVISOR, STANDBY = SUPERVISORS
 RECORD_FORMAT: Final = 6
+DIVIDED_FORMAT: Final = 7
+"""The format once a division has begun. It has the same fields, but an earlier release must not open such data."""
 RUN_FORMAT: Final = 1
 NO_NAME: Final = "default"
 PROGRAM: Final = "program"
@@ -75,9 +78,9 @@ class Places(NamedTuple):
 class ClusterRecord(NamedTuple):
     """A system's settings and the locations of its stores: DATA/cluster.json. Each machine with stores has a copy.
 
-    The system's id and the partition count are fixed when the data is created, and the number of stores only grows. Before the
-    first start, `places` is None. `stores` and `first_stores` may still be 0 then, because their defaults depend on the number
-    of Ray nodes.
+    The system's id is fixed when the data is created, and the numbers of partitions and stores only grow. Before the first
+    start, `places` is None. `stores` and `first_stores` may still be 0 then, because their defaults depend on the number of Ray
+    nodes.
 
     Attributes:
         first_stores: The number of stores at the first start. The partitions begin on those stores.
@@ -94,6 +97,7 @@ class ClusterRecord(NamedTuple):
         cpus, memory: What Ray reserves for each store and SessionActor; memory is in bytes.
         tls, mutual, token_changes: The actors' `Trust` settings, and the number of changes to the token file.
         unmigrated: Each store's directory. It is set only while stores of an earlier release still need migration.
+        divisions: The numbers of the `layouts`, once a division has begun. They may lag behind those in the register.
         later: Fields added by a later version, preserved for that version.
     """
 
@@ -124,6 +128,7 @@ class ClusterRecord(NamedTuple):
     unmigrated: tuple[str, ...] = ()
     keep_rules: tuple[RetentionRule, ...] = ()
     keep_grace: GracePeriod | None = None
+    divisions: tuple[int, ...] = ()
     later: Mapping[str, Any] = MappingProxyType({})
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -138,6 +143,16 @@ class ClusterRecord(NamedTuple):
     def label(self) -> str:
         """The system's name in logs and metrics."""
         return self.name or NO_NAME
+
+    @property
+    def layouts(self) -> Layouts:
+        return Layouts.of(self.divisions, self.partitions)
+
+    def with_layouts(self, layouts: Layouts) -> ClusterRecord:
+        """Return the record with these layouts, unless it has later ones."""
+        if layouts.step <= self.layouts.step:
+            return self
+        return self._replace(partitions=layouts.serving.partitions, divisions=layouts.numbers)
 
     @property
     def retention(self) -> RetentionPolicy:
@@ -171,6 +186,7 @@ class ClusterRecord(NamedTuple):
         named = all(type(text) is str for text in texts) and len(self.urls) <= self.stores
         placed = self.places is None or set(self.places.hosts) <= set(store_names(self))
         counted = min(self.log_id, self.partitions, self.min_copies) > 0 and self.min_copies <= self.copies
+        counted = counted and self.layouts.serving.partitions == self.partitions
         return founded and named and placed and counted and type(self.cpus) in (int, float) and self.cpus >= 0
 
 
@@ -209,8 +225,8 @@ def session_name(number: int) -> str:
 
 
 def session_names(record: ClusterRecord) -> tuple[str, ...]:
-    """Return the SessionActors' names, one per partition and spare. Any SessionActor may own any partition."""
-    return tuple(map(session_name, range(record.partitions + record.spare_sessions)))
+    """Return the SessionActors' names, one per log and spare. Any SessionActor may own any log."""
+    return tuple(map(session_name, range(len(record.layouts.logs) + record.spare_sessions)))
 
 
 def supervisor_names(record: ClusterRecord) -> tuple[str, ...]:
@@ -227,11 +243,11 @@ def read_record(data: Path) -> ClusterRecord | None:
     """Read a data directory's ClusterRecord, or return None if the directory holds no system. A record of an earlier format is
     converted in memory; the file is not changed. Raises `DirectoryUnusable` or `NewerFormat`."""
     path = data / "cluster.json"
-    found = _read_json(path, RECORD_FORMAT)
+    found = _read_json(path, DIVIDED_FORMAT)
     if found is None:
         return None
     version, fields = found
-    if version != RECORD_FORMAT:
+    if version < RECORD_FORMAT:
         from trilogue.actors.migrations.cluster_record import convert_record
 
         fields = convert_record(path, fields, version, RECORD_FORMAT)
@@ -271,6 +287,8 @@ def fields_of(record: ClusterRecord) -> dict[str, Any]:
     """
     fields = record._asdict()
     grace = fields.pop("keep_grace")
+    if not record.divisions:
+        del fields["divisions"]
     if rules := fields.pop("keep_rules"):
         kept = {"rules": [*map(list, rules)], "keep_s": record.keep_s, "keep_bytes": record.keep_bytes}
         if grace is not None:
@@ -282,7 +300,8 @@ def fields_of(record: ClusterRecord) -> dict[str, Any]:
 
 def write_record(data: Path, record: ClusterRecord) -> None:
     """Write the record to the data directory. Raises `DirectoryUnusable`."""
-    _write_json(data / "cluster.json", {"format": RECORD_FORMAT, **fields_of(record), "written_by": RELEASE})
+    version = DIVIDED_FORMAT if record.divisions else RECORD_FORMAT
+    _write_json(data / "cluster.json", {"format": version, **fields_of(record), "written_by": RELEASE})
 
 
 def data_home() -> Path:

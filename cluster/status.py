@@ -23,6 +23,7 @@ from typing import Any, Final, cast
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.register.voter_set import FOUNDERS
 from trilogue.actors.protocol.retention_policy import policy_as_json, policy_in
@@ -177,21 +178,25 @@ def _summarize(system: LocatedSystem, actors: dict[str, AnyActorStatus], route: 
     views = supervisor.get("partitions", {}) if supervisor else {}
     gateways = supervisor.get("gateways", []) if supervisor else []
     # If two SessionActors claim a partition, the one with the higher epoch owns it; the other exits on its own.
-    serving = sorted((one for one in sessions if one["partition"] is not None), key=lambda one: one["epoch"])
+    generation = max(route.get("generation", 0), _generation_in(actors))
+    claiming = (one for one in sessions if one["partition"] is not None and one.get("generation", 0) == generation)
+    serving = sorted(claiming, key=lambda one: one["epoch"])
     owners = {one["partition"]: one for one in serving if one["partition"] is not None}
     count = int(route.get("partitions") or len(views) or max(owners, default=-1) + 1)
-    partitions = [_partition(number, owners.get(number), views.get(number), route) for number in range(count)]
+    logs = Layout(count, generation).logs
+    partitions = [_partition(log, owners.get(number), views.get(number), route) for number, log in enumerate(logs)]
+    division = supervisor.get("division") if supervisor else None
     gone = supervisor["register"]["gone"] if supervisor and "register" in supervisor else {}
     register: RegisterStatus = {**register_of(stores), "gone": gone}
     open_stores = sum(one["state"] == "open" for one in stores.values())
     # The settings come from the first of these actors that reports them.
     informed = [one for one in (supervisor, *reversed(serving)) if one is not None]
     min_copies = next((one["min_copies"] for one in informed if "min_copies" in one), None)
-    return {
+    status: SystemStatus = {
         "format": FORMAT,
         "cluster": str(route.get("cluster", "")),
         "addresses": [one["address"] for one in actors.values()],
-        **_run_facts(system, supervisor),
+        **_run_facts(system, supervisor),  # type: ignore[typeddict-item]  # mypy expects the optional keys here
         "partitions": partitions,
         "spare_sessions": sorted(one["name"] for one in sessions if one["partition"] is None),
         "failovers": supervisor.get("failovers") if supervisor else None,
@@ -204,6 +209,21 @@ def _summarize(system: LocatedSystem, actors: dict[str, AnyActorStatus], route: 
         "protects_against": _protection(stores, partitions),
         "actors": actors,
     }
+    if division:
+        status["division"] = division
+    return status
+
+
+def _generation_in(actors: Mapping[str, AnyActorStatus]) -> int:
+    """Return the generation of the logs that serve, or have last served."""
+    writers = (one.get("generation", 0) for one in session_actors_in(actors).values() if "open" in one.get("took_ms", ()))
+    supervisor = leading(actors)
+    return max([supervisor.get("generation", 0) if supervisor else 0, *writers])
+
+
+def layout_in(status: SystemStatus) -> Layout:
+    """Return the layout of the partitions that `status` lists."""
+    return Layout(len(status["partitions"]), _generation_in(status["actors"]))
 
 
 def _run_facts(system: LocatedSystem, supervisor: SupervisorStatus | None) -> RunFacts:
@@ -243,14 +263,15 @@ def _retention(actors: Sequence[SupervisorStatus | SessionActorStatus]) -> Reten
 
 
 def _partition(
-    partition: int, writer: SessionActorStatus | None, view: AssignmentStatus | None, route: dict[str, Any]
+    log: int, writer: SessionActorStatus | None, view: AssignmentStatus | None, route: dict[str, Any]
 ) -> PartitionSummary:
     """Build a partition's status from its writer's status and the Supervisor's view. If the writer did not respond, its epoch
     and address come from the routing table `route`."""
+    partition = partition_number(log)
     since = view.get("since") if view is not None else None
     failovers = view.get("failovers") if view is not None else None
     if writer is None:
-        epoch, address = route.get("writers", {}).get(partition, (0, ""))
+        epoch, address = route.get("writers", {}).get(log, (0, ""))
         state = f"its SessionActor does not answer at {address or 'any system address'}"
         if view is not None and view["actor"] is None:
             state = view["state"]

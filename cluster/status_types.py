@@ -81,6 +81,16 @@ class AssignmentStatus(TypedDict):
     failovers: int
 
 
+class DivisionStatus(TypedDict):
+    """A division that is under way."""
+
+    before: int
+    partitions: int
+    step: str  # "copying" or "verifying"
+    percent: int  # of the frames that are copied
+    problem: str
+
+
 class SupervisorStatus(ServerStatus):
     """The status of a Supervisor."""
 
@@ -109,6 +119,8 @@ class SupervisorStatus(ServerStatus):
     register: RegisterKeeperStatus
     partitions: dict[int, AssignmentStatus]
     spare_sessions: list[str]
+    generation: NotRequired[int]  # that of the logs that serve
+    division: NotRequired[DivisionStatus | None]
     gateways: NotRequired[list[GatewayStatus]]
     failovers: int
 
@@ -208,6 +220,7 @@ class SystemStatus(RunFacts):
     cluster: str
     addresses: list[str]
     partitions: list[PartitionSummary]
+    division: NotRequired[DivisionStatus]  # only while partitions are being added
     spare_sessions: list[str]
     failovers: int | None  # None if no Supervisor responds
     stores: list[StoreSummary]

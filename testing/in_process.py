@@ -7,7 +7,7 @@ import uuid
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 
 from trilogue.actors.config import SessionConfig, StoreConfig
 from trilogue.actors.journal.identity import open_identity
@@ -15,6 +15,7 @@ from trilogue.actors.journal.journal import Journal
 from trilogue.actors.net import in_memory
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.layout import Layout, Layouts
 from trilogue.actors.runtime.clocks import use_clock
 from trilogue.actors.runtime.process import embed
 from trilogue.actors.session.actor import SessionActor
@@ -49,11 +50,18 @@ class InProcessActors:
     """One store, and one SessionActor for each partition. With `directory`, the store keeps real files there."""
 
     def __init__(
-        self, partitions: int, token: str, *, cluster: str, host: str = in_memory.HOST, directory: Path | None = None
+        self,
+        partitions: int,
+        token: str,
+        *,
+        cluster: str,
+        host: str = in_memory.HOST,
+        directory: Path | None = None,
+        generation: int = 0,
     ) -> None:
         self.store_address = ""
         self.addresses: list[str] = []  # The SessionActors' addresses, by partition.
-        self._partitions = partitions
+        self.layouts = Layouts(generation, Layout(partitions, generation), None, generation)
         self._token = token
         self._cluster = cluster
         self._listen, self._directory = f"{host}:0", directory
@@ -61,21 +69,30 @@ class InProcessActors:
 
     async def start(self) -> None:
         """Start the actors in the running loop, and assign the partitions."""
-        count = self._partitions
-        token = self._token
-        cluster = self._cluster
-        listen = self._listen
-        config = StoreConfig(STORE, str(self._directory or os.devnull), cluster, LOG_ID, count, token, listen, True)
+        config = StoreConfig(STORE, str(self._directory or os.devnull), allow_tmpfs=True, **self._shared_config())
         self._actors.append(store := (_MemoryStore if self._directory is None else StoreActor)(config))
         self.store_address = await store.ready()
-        for number in range(count):
-            actor = SessionActor(
-                SessionConfig(f"session-{number}", count, cluster, LOG_ID, (STORE,), 1, 1, token, listen), self
-            )
-            self._actors.append(actor)
-            self.addresses.append(await actor.ready())
-            with closing(await connect(self.addresses[-1], token, on_message=_ignore, on_closed=_ignore)) as connection:
-                await connection.request(MessageType.TAKE, number, 0)
+        for log in self.layouts.logs:
+            self.addresses.append(await (await self.start_writer(log)).ready())
+
+    async def start_writer(self, log: int) -> SessionActor:
+        """Start a SessionActor, and have it take over the log."""
+        name = f"session-{len(self._actors) - 1}"
+        actor = SessionActor(SessionConfig(name, stores=(STORE,), copies=1, min_copies=1, **self._shared_config()), self)
+        self._actors.append(actor)
+        with closing(await connect(await actor.ready(), self._token, on_message=_ignore, on_closed=_ignore)) as connection:
+            await connection.request(MessageType.TAKE, log, 0)
+        return actor
+
+    def _shared_config(self) -> dict[str, Any]:
+        return {
+            "cluster_id": self._cluster,
+            "log_id": LOG_ID,
+            "partitions": self.layouts.serving.partitions,
+            "layouts": self.layouts.numbers if self.layouts.step else (),
+            "token": self._token,
+            "listen": self._listen,
+        }
 
     async def address_of(self, name: str) -> str:
         """Return the address of the only store. See `AddressBook`."""

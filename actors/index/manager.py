@@ -99,6 +99,15 @@ class IndexManager:
             return None
         return self.of(partition)
 
+    def drop(self, partition: int) -> None:
+        """Delete the partition's index."""
+        if self._writing is not None and self._writing.partition == partition:
+            self._writing = self._flush = None
+        self.indexes.pop(partition, None)
+        if self.disk_index.newest(partition) is not None:
+            self._segments.forget(partition)
+            self._tidying = None
+
     def discard(self, reason: object) -> None:
         """Discard all indexes, so that they are rebuilt from the journal (rule 3)."""
         logger.error("the index is rebuilt from the journal: %s", reason)

@@ -28,11 +28,13 @@ from trilogue.actors.protocol.format.records import (
     RUN_FIELDS,
     ClockJumps,
     Expiry,
+    Inherited,
     LowWatermark,
     Properties,
     Record,
     Revised,
     Run,
+    Sealed,
     TrimmedRun,
     Unnumbered,
     keys_of,
@@ -192,6 +194,7 @@ class Recent:
                 _, session, sender_id, first_n, first_seq, _, _, bodies = plain
                 messages = len(bodies)
             elif isinstance(record, Unnumbered):
+                compacted = compacted or isinstance(record, Inherited)  # The parent's frame may have been compacted.
                 size += self._take_unnumbered(record, (at + start, end - start, crc), trimmed_before)
                 continue
             elif isinstance(record, TrimmedRun):
@@ -263,6 +266,8 @@ class Recent:
             self.changes.append(TrimOrEdit(frame_index, record.session, record.seq, 0))
             entry = EditEntry(record.seq, int(record.body is None), record.revision, frame_index, *where)
             return self._take_edit(record.session, entry)
+        if isinstance(record, Inherited | Sealed):
+            return 0
         if isinstance(record, ClockJumps):
             self.jumps = record.jumps
             return 0

@@ -3,7 +3,7 @@
 1. Each record is read and verified before it is copied, and the order is preserved. Frames may be compacted
    (``protocol.format.compacted_frame``); in other records, only the embedded location (segment and offset) changes.
 2. The new segment is completely written and read back before it atomically replaces the old one. Both segments have exactly the
-   same frames, in the same order.
+   same frames, in the same order, except that a GAP record replaces those of dropped logs.
 3. Compaction also repairs a damaged or missing segment: it replaces unreadable or misplaced records with a GAP record. After
    such a gap, it also drops each frame that the store has since replaced. The caller must ensure that nothing dropped is still
    needed.
@@ -50,7 +50,9 @@ RECORD_COST_BYTES: Final = 32 * 1024
 _MAGIC_BYTES: Final = MAGIC.to_bytes(4, "little")
 
 LeftOf = Callable[[int, int, Position, bytes], bytes]
-"""(partition, index, position, frame) -> the compacted frame, or the same bytes if none of its messages was trimmed."""
+"""(partition, index, position, frame) -> the compacted frame, or the same bytes if none of its messages was trimmed.
+
+The result is empty if the frame's log was dropped."""
 
 IsHeld = Callable[[int, int, Position], bool]
 """(partition, index, position) -> True if the store still uses the frame at this position, and has not replaced it."""
@@ -96,6 +98,7 @@ class Compaction:
         self.freed_bytes = 0
         self.gaps = 0
         """The number of GAP records written in place of unreadable data. `moves` lists every frame that was kept."""
+        self._has_dropped = False
         self._medium = medium
         self._identity = identity
         self._left_of = left_of
@@ -119,7 +122,7 @@ class Compaction:
         for found in self._records(len(first) if own is not None else 0, should_end):
             if found is not None:
                 offset, header, data = found
-                copy = self._copied(offset, header, data, at)
+                copy = self._copied(offset, header, data, at) or self._in_place_of_dropped(at)
                 old_end = offset + len(data)
             else:
                 copy = self._encoded(Gap(), at)
@@ -220,17 +223,26 @@ class Compaction:
         """Return the record's bytes, encoded for offset `at` in the new segment."""
         if header.flags in (0, FLAG_COMPACTED):
             frame = self._left(Position(self.number, offset, len(data)), data, at)
-            return encode_at_location(frame, self.number, at) if is_compacted(frame) else frame
+            return encode_at_location(frame, self.number, at) if frame and is_compacted(frame) else frame
         payload = data[HEADER_BYTES : HEADER_BYTES + header.payload_bytes]
         record = decode_control(header, payload, segment=self.number, offset=offset)
         if isinstance(record, FillRecord):
             place = Position(self.number, offset + HEADER_BYTES, len(record.frame))
             record = FillRecord(record.partition, self._left(place, bytes(record.frame), at + HEADER_BYTES))
+            if not record.frame:
+                return b""
         return self._encoded(record, at)
+
+    def _in_place_of_dropped(self, at: int) -> bytes:
+        """Return one GAP record for each segment, so that a scan expects the dropped logs' chains to be broken."""
+        had_dropped, self._has_dropped = self._has_dropped, True
+        return b"" if had_dropped else self._encoded(Gap(), at)
 
     def _left(self, place: Position, frame: bytes, at: int) -> bytes:
         header = header_of(frame, ANY_FRAME_BYTES)
         left = self._left_of(header.partition, header.index, place, frame)
+        if not left:
+            return left
         require(header_of(left, ANY_FRAME_BYTES) == header, "removing bodies does not change a frame's header")
         self.moves.add(header.partition, header.index, place.offset, at, len(left))
         return left

@@ -1,7 +1,7 @@
 """Which log holds which sessions, and how that changes when a system's partitions are divided. Pure. Rules:
 
-1. Each partition has one log. A division gives every partition new logs, its *children*, and each attempt at a division has a new
-   *generation*. A log's number consists of its generation and its partition, so it is never reused. Where a wire message, a
+1. Each partition has one log. A division gives every partition new logs, its *children*, and each attempt at a division has a
+   new *generation*. A log's number consists of its generation and its partition, so it is never reused. Where a wire message, a
    frame or the register names a partition, it has the log's number. In generation 0, the two numbers are equal.
 2. The count grows by a whole factor, so each child has one parent (``ids.partition_of``).
 3. A child begins with one frame for each of its parent's frames (``format.inherited_frames``). So a seq, a frame index, a
@@ -10,14 +10,19 @@
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.ids import PARTITIONS_MAX, partition_of
+from trilogue.actors.protocol.invariants import require
 
 DIVISION_SINCE: Final = 9
 """The first wire version that knows generations. A system that has been divided refuses older peers."""
 GENERATIONS_MAX: Final = 1 << 20
-LOGS_END: Final = GENERATIONS_MAX * PARTITIONS_MAX
+LAYOUTS_LOG: Final = GENERATIONS_MAX * PARTITIONS_MAX
+"""Above all logs. A store keeps the `Layouts` as this number's fence: the step is its epoch, and the numbers its writer."""
+LAYOUTS_KEY: Final = "layouts"
+"""The register's key for the `Layouts`. It is absent until the first division."""
 
 
 class Layout(NamedTuple):
@@ -31,6 +36,11 @@ class Layout(NamedTuple):
         """The numbers of the partitions' logs, in the order of the partitions."""
         first = self.generation * PARTITIONS_MAX
         return range(first, first + self.partitions)
+
+    @property
+    def fields(self) -> dict[str, int]:
+        """The fields of a WHERE response that describe this layout."""
+        return self._asdict() if self.generation else {"partitions": self.partitions}
 
     def log_of(self, session: str) -> int:
         """Return the number of the log that holds the session."""
@@ -49,3 +59,76 @@ def partition_number(log: int) -> int:
 def generation_of(log: int) -> int:
     """Return a log's generation."""
     return log // PARTITIONS_MAX
+
+
+class Layouts(NamedTuple):
+    """The layouts whose logs a system keeps. The register decides each change, and the greater of two values is the later one.
+
+    Clients use `serving`. During a division, `beside` is first the children's layout, while they *copy*. Then the two *switch*,
+    and `beside` is the parents' layout until the children are verified. Only a division that is still copying can be abandoned.
+    """
+
+    step: int
+    serving: Layout
+    beside: Layout | None = None
+    generations: int = 0  # The highest generation that was ever begun.
+
+    @classmethod
+    def of(cls, numbers: Any, partitions: int = 0) -> Layouts:
+        """Parse `numbers`. If it is empty, the system was never divided, and has `partitions`. Raises `ProtocolError`."""
+        if isinstance(numbers, list | tuple) and {*map(type, numbers)} <= {int} and min(numbers, default=0) >= 0:
+            if not numbers and partitions:
+                return cls(0, Layout(partitions))
+            if len(numbers) == 6 and 0 < numbers[1] <= PARTITIONS_MAX >= numbers[3] and numbers[5] < GENERATIONS_MAX:
+                step, count, generation, other_count, other_generation, generations = numbers
+                beside = Layout(other_count, other_generation) if other_count else None
+                return cls(step, Layout(count, generation), beside, generations)
+        raise ProtocolError("the layouts have an unknown shape")
+
+    @property
+    def numbers(self) -> tuple[int, ...]:
+        """The form in which the layouts are stored and sent."""
+        return self.step, *self.serving, *(self.beside or (0, 0)), self.generations
+
+    @property
+    def is_copying(self) -> bool:
+        """Whether children are being filled while their parents serve."""
+        return self.beside is not None and self.beside > self.serving
+
+    @property
+    def parents(self) -> Layout | None:
+        """The layout that is being divided, or None."""
+        return self.beside and min(self.beside, self.serving)
+
+    @property
+    def children(self) -> Layout | None:
+        """The layout that a division creates, or None."""
+        return self.beside and max(self.beside, self.serving)
+
+    @property
+    def logs(self) -> list[int]:
+        """The logs that need a writer, beginning with those that serve."""
+        return [*self.serving.logs, *(self.beside.logs if self.beside else ())]
+
+    def layout_of(self, log: int) -> Layout | None:
+        """Return the layout to which the log belongs, or None if it is none of these."""
+        return next((one for one in (self.serving, self.beside) if one is not None and log in one.logs), None)
+
+    def has_dropped(self, log: int) -> bool:
+        """Return whether the log was replaced or abandoned, and so will never be needed again."""
+        return 0 <= generation_of(log) <= self.generations and self.step > 0 and self.layout_of(log) is None
+
+    def begun(self, partitions: int) -> Layouts:
+        """Return the layouts in which children for this many partitions are copying."""
+        require(self.beside is None, "a division begins while another one runs")
+        return Layouts(self.step + 1, self.serving, Layout(partitions, self.generations + 1), self.generations + 1)
+
+    def switched(self) -> Layouts:
+        """Return the layouts in which the children serve."""
+        require(self.is_copying, "only children that are copying can begin to serve")
+        assert self.beside is not None
+        return Layouts(self.step + 1, self.beside, self.serving, self.generations)
+
+    def ended(self) -> Layouts:
+        """Return the layouts without the abandoned children, or without the replaced parents."""
+        return Layouts(self.step + 1, self.serving, None, self.generations)

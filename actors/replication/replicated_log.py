@@ -24,14 +24,16 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol
 
-from trilogue.actors.config import AddressBook, SessionConfig
+from trilogue.actors.config import AddressBook, SessionConfig, preferred_stores
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.framing import pack
 from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.request_strategies import first_response
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
-from trilogue.actors.protocol.format.records import KINDS_SINCE
+from trilogue.actors.protocol.format.inherited_frames import ending_of
+from trilogue.actors.protocol.format.records import KINDS_SINCE, SEALED, Inherited, Sealed, pack_records
 from trilogue.actors.protocol.format.wire_messages import APPEND, HEARTBEAT, STORED, Code, MessageType, StoreView
+from trilogue.actors.protocol.layout import DIVISION_SINCE, Layout, generation_of
 from trilogue.actors.protocol.register.voter_set import VoterSet, founders_of
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 from trilogue.actors.protocol.replication.log_writer import LogWriter
@@ -104,6 +106,7 @@ class ReplicatedLog:
         self._began_ms = self._awake.ms
         self._ordered = time.monotonic()
         self.partition = -1
+        self.is_ending = False  # True once no more messages may be proposed, because the log is divided.
         self.writer = ""
         self.epoch = 0  # this writer's epoch; 0 until it has one
         self.machines = 1  # number of machines that host the replicas; cached because every ack includes it
@@ -130,15 +133,26 @@ class ReplicatedLog:
 
     def _options(self, partition: int) -> ReplicationOptions:
         config = self._config
-        preferred = config.ensemble(partition)
+        preferred = self._first_stores(partition)
         order = (*preferred, *(store for store in config.stores if store not in preferred))
         return ReplicationOptions(config.copies, config.min_copies, order, frozenset(config.leaving))
+
+    def _first_stores(self, partition: int) -> tuple[str, ...]:
+        """Return a new log's replicas. By the time of a division, some of the system's first stores may be gone."""
+        config = self._config
+        if not generation_of(partition):
+            return config.ensemble(partition)
+        staying = tuple(store for store in config.stores if store not in config.leaving)
+        connected = tuple(store for store in staying if self._links.by_name(store) is not None)
+        return preferred_stores(connected if len(connected) >= config.min_copies else staying, config.copies, partition)
 
     def take(self, partition: int) -> None:
         """Start taking over the partition as a new writer."""
         assert self._attempt is None
         config = self._config
         self.partition = partition
+        if generation_of(partition):
+            self._links.require(DIVISION_SINCE)
         self.writer = uuid.uuid4().hex
         self.took_ms = {}
         self._ordered = time.monotonic()
@@ -147,7 +161,7 @@ class ReplicatedLog:
             partition=partition,
             writer=self.writer,
             address=self._own_address(),
-            stores=config.ensemble(partition),
+            stores=self._first_stores(partition),
             options=self._options(partition),
             limits=self._limits,
         )
@@ -180,7 +194,12 @@ class ReplicatedLog:
     def next_index(self) -> int:
         """The index of the next frame, or 0 if no frame may be proposed now."""
         log = self._log
-        return log.last_index + 1 if log is not None and log.has_room else 0
+        return log.last_index + 1 if log is not None and log.has_room and not self.is_ending else 0
+
+    @property
+    def last_index(self) -> int:
+        """The index of the last frame that was proposed."""
+        return self._log.last_index if self._log is not None else 0
 
     @property
     def is_idle(self) -> bool:
@@ -253,6 +272,26 @@ class ReplicatedLog:
         if self._resting is not None:
             self._end_rest()
         self._send(log.epoch, log.connected, log.propose(payload, count))
+
+    async def read_ending(self) -> Inherited | Sealed | None:
+        """Return the record by which the recovered log takes no messages, if any. Raises `Unavailable` if no store responds."""
+        log = self._log
+        assert log is not None
+        if log.has_tail or not log.last_index:
+            return log.ending
+        for frame in await self.ask(MessageType.FRAMES, self.partition, log.last_index, log.last_index):
+            return ending_of(frame)
+        raise Unavailable(f"no store returns the last frame of partition {self.partition}")
+
+    def seal(self, layout: Layout) -> Sealed | None:
+        """End the log, and return the record that does so. If frames are still in flight, return None: call this again."""
+        self.is_ending = True
+        if not self.is_idle:
+            return None
+        self._links.require(DIVISION_SINCE)
+        sealed = Sealed(SEALED, *layout, self.last_index + 1, 0)
+        self.propose(pack_records([sealed]), 1)
+        return sealed
 
     def idle(self) -> None:
         """Notify the stores of the commit position. Called when there has been nothing to write for a while."""

@@ -32,7 +32,7 @@ def newest(routes: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
             writers[partition] = max(writers.get(partition, writer), writer)
     actors = {name: address for route in reversed(routes) for name, address in route.get("actors", {}).items()}
     addresses = sorted({address for route in routes for address in route["addresses"]} - {""})
-    found = {**routes[0], "actors": actors, "addresses": addresses}
+    found = {**max(routes, key=lambda route: route.get("generation", 0)), "actors": actors, "addresses": addresses}
     return found | ({"writers": writers} if any("writers" in route for route in routes) else {})
 
 

@@ -39,6 +39,12 @@ _M_MMAP_THRESHOLD = -3
 Arguments = TypeVarTuple("Arguments")
 
 
+class Usage:
+    """This process's use of the processor in the last `BUSY_WINDOW_S`, as `defer_collections` measures it."""
+
+    cores = 0.0
+
+
 class _Embedding(threading.local):
     end: Callable[[str], NoReturn] | None = None
 
@@ -132,7 +138,7 @@ async def defer_collections() -> None:
     s, which is long enough for a spare to take over the partition.
     """
     while True:
-        used_s = time.process_time()
+        used_s, began_s = time.process_time(), time.monotonic()
         await asyncio.sleep(aligned_delay_s(BUSY_WINDOW_S))
-        is_busy = time.process_time() - used_s > BUSY_CORES * BUSY_WINDOW_S
-        gc.set_threshold(BUSY_NEW_OBJECTS_MAX if is_busy else NEW_OBJECTS_MAX)
+        Usage.cores = (time.process_time() - used_s) / (time.monotonic() - began_s)
+        gc.set_threshold(BUSY_NEW_OBJECTS_MAX if Usage.cores > BUSY_CORES else NEW_OBJECTS_MAX)

@@ -6,12 +6,16 @@
 2. A client may submit messages only after the actor has sent it `OPEN`. The actor sends `WAITING` to report why the partition
    is not open, and whether reads are still served.
 3. Until the partition is open, requests about it are refused temporarily. LISTEN and PERMITS are recorded, and stay valid.
+4. In a division (``protocol.layout``), a child opens once it has its parent's whole log (``inheritance``). A parent stops
+   serving at the switch, and then seals its log. From then on it serves only HOLDERS, for its children, and tells clients where
+   to go.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 from dataclasses import replace
 from operator import attrgetter
@@ -20,24 +24,30 @@ from typing import Any
 from trilogue.actors.config import AddressBook, SessionConfig, trust_of
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.handshake import VERSION
+from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.net.server import Server, listen_preferring, respond_later, respond_with_logs
 from trilogue.actors.protocol.delivery.light_users import LightUsers
 from trilogue.actors.protocol.delivery.permits import PermitTable, declaration_of
 from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
 from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format.records import Sealed
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue.actors.protocol.layout import DIVISION_SINCE, Layout, Layouts, generation_of, partition_number
 from trilogue.actors.protocol.register.voter_set import voter_set_from
 from trilogue.actors.protocol.retention_policy import rules_of
 from trilogue.actors.replication.replicated_log import ReplicatedLog
-from trilogue.actors.runtime.process import guarded, settle_process, spawn
+from trilogue.actors.runtime.process import Usage, end_process, guarded, settle_process, spawn
+from trilogue.actors.session.inheritance import Inheritance
 from trilogue.actors.session.open_partition import read_log_end
-from trilogue.actors.session.router import MessageRouter, UnknownShape
+from trilogue.actors.session.router import MessageRouter, NotHere, UnknownShape
 from trilogue.actors.session.services import PartitionServices
 from trilogue.actors.status import SessionActorStatus
 
 logger = logging.getLogger(__name__)
 
 SPARE = "it is a spare: it owns no partition"
+COPYING = "it is copying the log of the partition that is being divided"
+DIVIDED = "its partition has been divided"
 
 
 class SessionActor:
@@ -52,6 +62,7 @@ class SessionActor:
         self._router.add(
             one_way={
                 MessageType.PLAN: self._plan,
+                MessageType.LAYOUTS: self._on_layouts,
                 MessageType.LISTEN: self._listen,
                 MessageType.PERMITS: self._declare_permits,
             },
@@ -74,6 +85,13 @@ class SessionActor:
         )
         self._log = ReplicatedLog(config, book, self, self._address)
         self._services: PartitionServices | None = None  # None until the partition is open
+        self._always_served = self._router.message_types
+        self._layouts = Layouts.of(config.layouts, config.partitions)
+        self._inheritance: Inheritance | None = None
+        self._is_copying = False
+        self._successors: Layout | None = None  # Set once this log takes no more messages, because it is divided.
+        self._must_seal = False
+        self._verifying: asyncio.Task[None] | None = None
         self._permits = PermitTable(config.limits)
         self._waiters = ResultWaiters(attrgetter("writable"))
         self._changes = 0  # the version of the last `PLAN` message
@@ -82,6 +100,7 @@ class SessionActor:
         self._takeover_failure = ""  # why the last takeover failed
         self._idle: asyncio.TimerHandle | None = None
         self._listening: asyncio.Future[None] = self._loop.create_future()
+        self._adopt(self._layouts)
         spawn(self._run(), config.name)
 
     async def _run(self) -> None:
@@ -116,7 +135,10 @@ class SessionActor:
             **self._server.status(),
             "state": self._state(),
             "gave_up": self._takeover_failure,
-            "partition": log.partition if log.partition >= 0 else None,
+            "partition": partition_number(log.partition) if log.partition >= 0 else None,
+            "generation": generation_of(max(0, log.partition)),
+            "busy_cores": round(Usage.cores, 2),
+            "inheritance": self._inheritance.status() if self._inheritance is not None else None,
             "epoch": log.epoch,
             "copies": log.copies,
             "members": log.members,
@@ -157,11 +179,39 @@ class SessionActor:
     # ------------------------------------------------------------------ called by the log (`LogOwner`)
 
     async def log_recovered(self, upto: int) -> None:
-        """Open the partition."""
+        """Open the partition, or do what a division needs first or instead (rule 4)."""
+        log = self._log
+        ending = await retry_until(math.inf, log.read_ending)
+        layout, parents = self._layouts.layout_of(log.partition), self._layouts.parents
+        assert layout is not None
+        if isinstance(ending, Sealed):
+            self._end_log(Layout(ending.partitions, ending.generation), is_sealed=True)
+            return
+        if parents is not None and layout > parents:
+            inheritance = Inheritance(self._config, log, layout, parents, lambda: not self._layouts.is_copying)
+            self._inheritance = inheritance
+            if is_incomplete := ending is not None or not upto:
+                self._is_copying = True
+                self.log_waits(COPYING)
+                await inheritance.copy(ending)
+                self._is_copying = False
+            await self._open(layout, log.committed)
+            self._verifying = spawn(inheritance.verify(has_copied=is_incomplete), "the check of the copy")
+            self._adopt(self._layouts)
+        elif ending is not None:
+            self._is_copying = True
+            self.log_waits("its log is an incomplete copy, and the original is gone: run `trilogue verify`")
+        else:
+            await self._open(layout, upto)
+
+    async def _open(self, layout: Layout, upto: int) -> None:
         end = await read_log_end(self._log, upto, self.log_waits)
-        self._services = services = PartitionServices(self._config, self._log, self._server, end, self._waiters)
+        if layout < self._layouts.serving:
+            self._end_log(self._layouts.serving, is_sealed=False)
+            return
+        self._services = services = PartitionServices(self._config, layout, self._log, self._server, end, self._waiters)
         services.add_routes(self._router)
-        self._permits.open(self._now_ms(), is_takeover=self._log.epoch > 1)
+        self._permits.open(self._now_ms(), is_takeover=self._log.epoch > 1 or layout.generation > 0)
         services.partition.time.synchronize(end.clocks.clock_us)
         spawn(services.partition.time.run(), "log time")
         spawn(services.retention.run(), "retention")
@@ -178,7 +228,9 @@ class SessionActor:
     def log_waits(self, reason: str) -> None:
         """Tell all clients why acks are blocked. An empty `reason` tells them that acks have resumed."""
         services = self._services
-        if reason == self._waiting_text or (services is None and not reason):
+        if services is None and not reason:
+            reason = DIVIDED if self._successors else COPYING if self._is_copying else self._waiting_text
+        if reason == self._waiting_text:
             return
         self._waiting_text = reason
         for connection in self._server.connections:
@@ -196,6 +248,10 @@ class SessionActor:
         """Pass a commit to the services. The frames of a takeover are committed before they exist."""
         if self._services is not None:
             self._services.committed(upto)
+        elif self._must_seal:
+            self._seal()
+        elif self._inheritance is not None:
+            self._inheritance.committed()
         if self._idle is None and not self._has_waiting_records():
             self._schedule_idle()
 
@@ -212,6 +268,49 @@ class SessionActor:
         if self._services is not None and not self._has_waiting_records() and self._log.next_index:
             self._log.idle()
 
+    # ------------------------------------------------------------------ divisions
+
+    def _on_layouts(self, _connection: Connection, message: list[Any]) -> None:
+        if len(message) != 2:
+            raise UnknownShape
+        if (layouts := Layouts.of(message[1])).step > self._layouts.step:
+            self._adopt(layouts)
+
+    def _adopt(self, layouts: Layouts) -> None:
+        self._layouts = layouts
+        log = self._log.partition
+        if layouts.serving.generation:
+            self._server.require(DIVISION_SINCE)
+        if log >= 0 and layouts.layout_of(log) is None:
+            end_process(f"partition {log}, epoch {self._log.epoch}: this log has been dropped")
+        if self._verifying is not None and (layouts.children is None or log not in layouts.children.logs):
+            self._verifying.cancel()
+            self._inheritance = self._verifying = None
+        if self._services is not None and generation_of(log) < layouts.serving.generation:
+            self._end_log(layouts.serving, is_sealed=False)
+
+    def _end_log(self, successors: Layout, *, is_sealed: bool) -> None:
+        """Stop serving. What is in flight is never answered, so its clients repeat it, as after a takeover."""
+        self._successors, self._must_seal = successors, not is_sealed
+        self._services = None
+        self._log.is_ending = True
+        self._router.keep_only(self._always_served)
+        self._router.add({}, {MessageType.HOLDERS: self._report_holders})
+        if self._must_seal:
+            self._seal()
+        self.log_waits(DIVIDED)
+        for connection in self._server.connections:
+            connection.resume_reading()
+
+    def _seal(self) -> None:
+        assert self._successors is not None
+        self._must_seal = self._log.seal(self._successors) is None
+
+    def _report_holders(self, connection: Connection, request: int, arguments: list[Any]) -> None:
+        if arguments != [self._log.partition]:
+            raise NotHere("that partition is not here: look it up again")
+        connection.reply(request, [self._log.committed, self._log.holders])
+
     # ------------------------------------------------------------------ connections
 
     def _on_opened(self, connection: Connection) -> None:
@@ -227,6 +326,8 @@ class SessionActor:
             connection.send([MessageType.OPEN, partition, self._log.epoch, self._log.copies, limits.body_bytes_max])
         else:
             connection.send([MessageType.WAITING, partition, self._waiting_text, self._services is not None])
+            if self._successors is not None and connection.version >= DIVISION_SINCE:
+                connection.send([MessageType.DIVIDED, *self._successors])
 
     def _on_closed(self, connection: Connection, _reason: str) -> None:
         self._users.lost(connection)
@@ -251,21 +352,24 @@ class SessionActor:
 
     async def _locations(self) -> dict[str, Any]:
         addresses = [self._server.address, self._supervisor, *self._log.store_addresses]
-        return await self._log.where(
-            {"cluster": self._config.cluster_id, "partitions": self._config.partitions, "addresses": addresses}
-        )
+        layout = max(self._layouts.serving, self._successors or self._layouts.serving)
+        return await self._log.where({"cluster": self._config.cluster_id, **layout.fields, "addresses": addresses})
 
     def _take(self, connection: Connection, request: int, arguments: list[Any]) -> None:
         """Start the takeover that the Supervisor has ordered. The stores and the register decide whether it succeeds."""
         match arguments:
-            case [int(partition), int()] if 0 <= partition < self._config.partitions:
+            case [int(partition), int()] if self._layouts.layout_of(partition) is not None:
                 pass
+            case [int(partition), int()] if partition >= 0 and self._layouts.has_dropped(partition):
+                raise NotHere(f"log {partition} has been dropped")
             case _:
                 raise ProtocolError("a TAKE request has an unknown shape")
         if self._log.partition not in (-1, partition):
             connection.refuse(request, Code.OVERLOADED, f"{self._config.name} owns partition {self._log.partition}")
             return
         if self._log.partition < 0:
+            if generation_of(partition):
+                self._server.require(DIVISION_SINCE)
             self._log.take(partition)
             self.log_waits(self._log.why_waiting())
         connection.reply(request, None)

@@ -12,8 +12,11 @@ from collections import OrderedDict
 from typing import Final
 
 from trilogue.actors.protocol.errors import InvalidRange
+from trilogue.actors.protocol.format.inherited_frames import marker_in
 from trilogue.actors.protocol.format.marks import MARKS_SINCE, Mark
+from trilogue.actors.protocol.format.records import Inherited
 from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.layout import generation_of, partition_number
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 
 CACHED_MARKS_MAX: Final = 4096
@@ -25,6 +28,7 @@ class LogMarks:
 
     def __init__(self, log: ReplicatedLog) -> None:
         self._log = log
+        self._number = partition_number(log.partition)
         self._cached = OrderedDict[Mark, None]()
 
     def newest(self) -> Mark | None:
@@ -43,14 +47,22 @@ class LogMarks:
         """Raise `InvalidRange` if the log does not have this mark."""
         if mark.frame and mark not in self._cached and (found := await self.at(mark.frame)) is not None:
             own, _ = found
-            if own != mark:
-                raise InvalidRange(f"partition {self._log.partition} was set back to before the cursor, {_ADVICE}")
+            if own != mark and not await self._has_inherited(mark):
+                raise InvalidRange(f"partition {self._number} was set back to before the cursor, {_ADVICE}")
+            self._remember(mark)
+
+    async def _has_inherited(self, mark: Mark) -> bool:
+        """Return whether the mark is that of the frame from which this log's frame was copied."""
+        if not generation_of(self._log.partition):
+            return False
+        frames = await self._log.ask(MessageType.FRAMES, self._log.partition, mark.frame, mark.frame)
+        return any(isinstance(marker, Inherited) and mark.crc in marker.crcs for marker in map(marker_in, frames))
 
     async def check_reached(self, frame: int) -> None:
         """Raise `InvalidRange` if the log ends before this frame (rule 3)."""
         if frame > self._log.committed:
             await self._log.confirm_epoch()
-            raise InvalidRange(f"the cursor is ahead of partition {self._log.partition}, {_ADVICE}")
+            raise InvalidRange(f"the cursor is ahead of partition {self._number}, {_ADVICE}")
 
     @property
     def _is_supported(self) -> bool:

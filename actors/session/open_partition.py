@@ -23,6 +23,7 @@ from trilogue.actors.protocol.format.headers import HEADERS_SINCE
 from trilogue.actors.protocol.format.records import ClockJumps, Numbered, Run, Unnumbered, unpack_record
 from trilogue.actors.protocol.format.wire_messages import LARGE_BODIES_SINCE, Code, MessageType
 from trilogue.actors.protocol.ids import check_session
+from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.protocol.sequencing.message_cache import LEASE_WAIT_S, Tails
 from trilogue.actors.protocol.sequencing.restricted_calls import CALLERS_SINCE
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
@@ -67,13 +68,14 @@ class OpenPartition:
     def __init__(
         self,
         config: SessionConfig,
+        layout: Layout,
         log: ReplicatedLog,
         server: Server,
         end: LogEnd,
         run_effects: Callable[[Iterable[Effect]], None],
     ) -> None:
-        self.number = log.partition
-        self.partitions = config.partitions
+        self.number = partition_number(log.partition)
+        self.partitions = layout.partitions
         self.limits = limits = config.limits
         self.counts = server.counts
         self.log = log
@@ -115,8 +117,8 @@ class OpenPartition:
             raise NotHere(f"session {session!r} is not in this partition: look it up again")
 
     def check_number(self, partition: int) -> None:
-        """Raise `NotHere` if `partition` is another partition."""
-        if partition != self.number:
+        """Raise `NotHere` if `partition` is the number of another log."""
+        if partition != self.log.partition:
             raise NotHere(f"partition {partition} is not here: look it up again")
 
     # ------------------------------------------------------------------ writing
@@ -204,7 +206,7 @@ class OpenPartition:
     async def page(self, session: str, after: int, limit: int, size_bytes: int) -> list[Any] | int:
         """Read the runs after seq `after` from a store, as arrays. Return the first available seq if they were trimmed."""
         page: list[Any] | int = await self.log.ask(
-            MessageType.RUNS, self.number, self.log.committed, session, after, limit, size_bytes
+            MessageType.RUNS, self.log.partition, self.log.committed, session, after, limit, size_bytes
         )
         return page
 
@@ -215,7 +217,7 @@ class OpenPartition:
         try:
             async with asker.turn():
                 raw = await self.log.ask(
-                    MessageType.RECALL, self.number, self.log.committed, session, sender_id, first_n, last_n
+                    MessageType.RECALL, self.log.partition, self.log.committed, session, sender_id, first_n, last_n
                 )
         except (Unavailable, Refused):
             return None

@@ -7,7 +7,7 @@ respond exactly once. Before it has changed anything, it may instead raise `Usag
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
 from trilogue.actors.net.connection import Connection, OnMessage
@@ -44,6 +44,16 @@ class MessageRouter:
         """Serve these types of messages from now on."""
         self._one_way |= {int(message_type): handler for message_type, handler in one_way.items()}
         self._requests |= {int(message_type): handler for message_type, handler in requests.items()}
+
+    def keep_only(self, message_types: Collection[int]) -> None:
+        """Stop serving all other types of messages."""
+        self._one_way = {one: handler for one, handler in self._one_way.items() if one in message_types}
+        self._requests = {one: handler for one, handler in self._requests.items() if one in message_types}
+
+    @property
+    def message_types(self) -> frozenset[int]:
+        """The types of messages that are served now."""
+        return frozenset({*self._one_way, *self._requests})
 
     def route(self, connection: Connection, message: list[Any]) -> None:
         """Handle one message. Raises `ProtocolError` if it is malformed."""

@@ -14,6 +14,7 @@ from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
 from trilogue.actors.protocol.format.records import STORED_AT_US, Run, message_count
 from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     AckedEffect,
     Effect,
@@ -47,8 +48,10 @@ _REVISIONS = RecordCommittedEffect, RevisionChangedEffect
 class PartitionServices:
     """Everything that exists only while a partition is open. `waiters` is older, because a caller may send LISTEN earlier."""
 
-    def __init__(self, config: SessionConfig, log: ReplicatedLog, server: Server, end: LogEnd, waiters: ResultWaiters) -> None:
-        self.partition = partition = OpenPartition(config, log, server, end, self._run_effects)
+    def __init__(
+        self, config: SessionConfig, layout: Layout, log: ReplicatedLog, server: Server, end: LogEnd, waiters: ResultWaiters
+    ) -> None:
+        self.partition = partition = OpenPartition(config, layout, log, server, end, self._run_effects)
         self.readers = Readers(partition)
         self.retention = Retention(partition, config)
         classes = ClassNames(partition)

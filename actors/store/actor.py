@@ -18,6 +18,8 @@
    asks for this time (`HEARD`) before it takes over. A writer whose connection is closed counts as unresponsive.
 8. A new or damaged store reports its missing frames to the partition's writer (`LACKS`). The writer backfills them from other
    stores (`FILL`). The store accepts a backfilled frame only if it already knows the frame's CRC.
+9. A Supervisor tells the store the system's `Layouts`, as a fence. Once that is on disk, the store refuses all requests about
+   the logs that were dropped, and frees their space.
 """
 
 from __future__ import annotations
@@ -46,6 +48,7 @@ from trilogue.actors.protocol.errors import Corrupt, DataError, DirectoryInUse, 
 from trilogue.actors.protocol.format.headers import HEADERS_SINCE
 from trilogue.actors.protocol.format.wire_messages import APPEND, HEARTBEAT, Code, MessageType
 from trilogue.actors.protocol.ids import HIDDEN
+from trilogue.actors.protocol.layout import DIVISION_SINCE, GENERATIONS_MAX, LAYOUTS_LOG, Layouts, generation_of
 from trilogue.actors.protocol.storage.partition_state import Interval
 from trilogue.actors.protocol.storage.store_state import (
     AppendRequestEvent,
@@ -80,6 +83,7 @@ _APPEND_TYPES = [int, int, int, str, list]
 _HEARTBEAT_TYPES = [int, int, int, str, bool]
 _FRAMES_TYPES = {bytes}  # The set of item types in a valid list of frames. An empty list does not match.
 _ABOUT_A_PARTITION = MessageType.INSPECT, MessageType.LACKS, MessageType.HEARD
+_NAMING_A_LOG = {*READS, *_ABOUT_A_PARTITION, MessageType.FENCE, MessageType.JOIN, MessageType.FILL, MessageType.FRAME_CRC}
 _new = tuple.__new__
 
 
@@ -96,7 +100,8 @@ class StoreActor:
     def __init__(self, config: StoreConfig) -> None:
         self._config = config
         self._limits = config.limits
-        self._partitions = config.partitions
+        self._layouts = Layouts.of(config.layouts, config.partitions)
+        self._logs = frozenset(self._layouts.logs)
         self._held = StoreContents(config.log_id, config.limits)
         self._journal: Journal | None = None
         self._acceptor: Acceptor | None = None
@@ -106,7 +111,7 @@ class StoreActor:
         self._buffers: list[bytes | FenceRecord | JoinRecord | FillRecord] = []
         self._writes: list[Write] = []
         self._tells: list[RespondEffect] = []
-        self._flush_is_due = False
+        self._flush_is_due = self._has_new_layouts = False
         self._heard: dict[int, _Heard] = {}
         self._actors: dict[str, str] = {}  # name -> address, as last reported by a Supervisor
         self._indexes: IndexManager | None = None
@@ -120,6 +125,7 @@ class StoreActor:
             trust_of(config), self._info, guarded(self._on_message), lambda _: None, lambda *_: None, config.limits
         )
         self._flush = guarded(self._flush_now)
+        self._adopt(self._layouts)
         spawn(self._run(), config.name)
 
     # ------------------------------------------------------------------ called by Ray and by commands
@@ -170,6 +176,7 @@ class StoreActor:
                     "certain": state.certain,
                 }
                 for partition, state in sorted(self._held.state.partitions.items())
+                if partition in self._logs
             },
         }
 
@@ -214,10 +221,41 @@ class StoreActor:
         self._full = journal.full
         settle_process()
         self._info.update(store=identity.store, incarnation=identity.incarnation)
+        self._follow_layouts()
         self._settle(None)
         logger.info("is open: incarnation %d, with frames of partitions %s", identity.incarnation, self._held.partitions())
         spawn(self._reader.keep_up(), "the indexes")
         spawn(self._scrubber.run(), "the scrubber")
+
+    def _follow_layouts(self) -> None:
+        """Adopt the layouts that the journal has, and drop the logs that they exclude (rule 9)."""
+        if (state := self._held.state.partitions.get(LAYOUTS_LOG)) is None or not state.fence.epoch or self._reader is None:
+            return
+        layouts = _layouts_in(state.fence.writer)
+        if layouts.step > self._layouts.step:
+            self._adopt(layouts)
+        if dropped := [log for log in self._held.state.partitions if layouts.has_dropped(log)]:
+            spawn(self._reader.answer(partial(self._reader.drop, dropped)), "dropping logs")
+
+    def _adopt(self, layouts: Layouts) -> None:
+        self._layouts, self._logs = layouts, frozenset(layouts.logs)
+        if layouts.serving.generation:
+            self._server.require(DIVISION_SINCE)
+
+    def _accepts(self, log: int) -> bool:
+        """Return whether the log is in use. A writer may learn of a new generation before this store does."""
+        return log in self._logs or self._layouts.generations < generation_of(log) < GENERATIONS_MAX
+
+    def _refuse_dropped(self, connection: Connection, message: list[Any]) -> bool:
+        """Refuse a message about a dropped log, and return True. Return False for any other message."""
+        match message:
+            case [MessageType.APPEND | MessageType.HEARTBEAT, int(log), int(epoch), *_] if self._layouts.has_dropped(log):
+                connection.send([MessageType.NOT_STORED, log, epoch, int(Code.DEPOSED), "the log has been dropped"])
+            case [int(kind), int(request), int(log), *_] if kind in _NAMING_A_LOG and self._layouts.has_dropped(log):
+                connection.refuse(request, Code.NOT_HERE, f"log {log} has been dropped: look the partitions up again")
+            case _:
+                return False
+        return True
 
     def _index_directory(self, journal: Journal) -> Path | None:
         """Return the directory of the on-disk index, or None to keep the index in memory."""
@@ -285,28 +323,32 @@ class StoreActor:
     # ------------------------------------------------------------------ messages
 
     def _on_message(self, connection: Connection, message: list[Any]) -> None:
+        # Avoid `match`: in Python 3.11 each class pattern costs 0.6 µs, so this check would take 3 µs instead of 0.4 µs.
+        if message[0] == APPEND and [*map(type, message)] == _APPEND_TYPES:
+            _, partition, epoch, writer, frames = message
+            if (partition in self._logs or self._accepts(partition)) and {*map(type, frames)} == _FRAMES_TYPES:
+                self._decide(_new(AppendRequestEvent, (connection, partition, epoch, writer, frames)))
+                return
+        if self._layouts.step and self._refuse_dropped(connection, message):
+            return
         if message[0] == APPEND:
-            # Avoid `match`: in Python 3.11 each class pattern costs 0.6 µs, so this check would take 3 µs instead of 0.4 µs.
-            if [*map(type, message)] == _APPEND_TYPES:
-                _, partition, epoch, writer, frames = message
-                if 0 <= partition < self._partitions and {*map(type, frames)} == _FRAMES_TYPES:
-                    self._decide(_new(AppendRequestEvent, (connection, partition, epoch, writer, frames)))
-                    return
             raise ProtocolError("an append of unknown shape")
         if message[0] == HEARTBEAT:
             self._on_heartbeat(connection, message)
             return
         match message:
             case [MessageType.FENCE, int(request), int(partition), int(epoch), str(writer), str(address)]:
-                if 0 <= partition < self._partitions and 0 < epoch < EPOCH_END:
+                is_layouts = partition == LAYOUTS_LOG and _layouts_in(writer).step == epoch
+                if (is_layouts or self._accepts(partition)) and 0 < epoch < EPOCH_END:
+                    self._has_new_layouts |= is_layouts
                     self._decide(FenceRequestEvent(connection, request, partition, epoch, writer, address))
                     return
             case [MessageType.JOIN, int(request), int(partition), int(epoch), str(writer), str(address), *asked]:
-                if 0 <= partition < self._partitions and 0 < epoch < EPOCH_END and (join := _join_of(asked)) is not None:
+                if self._accepts(partition) and 0 < epoch < EPOCH_END and (join := _join_of(asked)) is not None:
                     self._decide(JoinRequestEvent(connection, request, partition, epoch, writer, address, *join))
                     return
             case [MessageType.FILL, int(request), int(partition), int(epoch), str(writer), [*frames]]:
-                if 0 <= partition < self._partitions and {*map(type, frames)} <= _FRAMES_TYPES:
+                if self._accepts(partition) and {*map(type, frames)} <= _FRAMES_TYPES:
                     self._decide(BackfillRequestEvent(connection, request, partition, epoch, writer, frames))
                     return
             case [int(), int(request), *arguments]:
@@ -335,7 +377,7 @@ class StoreActor:
             connection.refuse(request, Code.UNAVAILABLE, f"{self._config.name} is not open: {self._state_text()}")
         elif message_type == MessageType.PARTITIONS:
             connection.reply(request, self._held.partitions())
-        elif message_type in _ABOUT_A_PARTITION and len(arguments) == 1 and arguments[0] in range(self._partitions):
+        elif message_type in _ABOUT_A_PARTITION and [*map(type, arguments)] == [int] and self._accepts(*arguments):
             self._report_partition(connection, message_type, request, *arguments)
         elif message_type == MessageType.FRAME_CRC and [*map(type, arguments)] == [int, int]:
             self._report_frame(connection, request, *arguments)
@@ -373,7 +415,7 @@ class StoreActor:
         The read makes the store index all frames up to `upto`, and only committed frames may be indexed. So the store must
         already know that frame `upto` is committed.
         """
-        if not 0 <= partition < self._partitions or upto > self._held.committed_upto(partition):
+        if partition not in self._logs or upto > self._held.committed_upto(partition):
             raise Unavailable(
                 f"this store has not heard yet that frame {upto} of partition {partition} is committed: ask again"
             )
@@ -393,7 +435,7 @@ class StoreActor:
 
     def _on_heartbeat(self, link: Connection, message: list[Any]) -> None:
         """Handle a writer's heartbeat. Respond only if a newer writer exists or frames are damaged."""
-        if [*map(type, message)] != _HEARTBEAT_TYPES or message[1] not in range(self._partitions):
+        if [*map(type, message)] != _HEARTBEAT_TYPES or not self._accepts(message[1]):
             raise ProtocolError("a heartbeat of unknown shape")
         _, partition, epoch, writer, warm = message
         if self._reader is None:
@@ -432,11 +474,11 @@ class StoreActor:
     def _route(self) -> dict[str, Any]:
         """Build the response to WHERE, with which a client finds each partition's writer. The response also lists all actors,
         because a store that was offline may know only outdated writers."""
-        writers = {partition: [fence.epoch, fence.address] for partition, fence in self._held.state.fences()}
+        writers = {log: [fence.epoch, fence.address] for log, fence in self._held.state.fences() if self._accepts(log)}
         addresses = [self._server.address, *self._actors.values(), *(address for _, address in writers.values())]
         return {
             "cluster": self._config.cluster_id,
-            "partitions": self._config.partitions,
+            **self._layouts.serving.fields,
             "actors": self._actors,
             "addresses": addresses,
             **({"writers": writers} if self._journal is not None else {}),
@@ -503,6 +545,9 @@ class StoreActor:
         # Record the frames' journal positions after responding, so that this work does not delay the responses. That is safe
         # because no read request is handled in between.
         self._held.stored(writes, positions)
+        if self._has_new_layouts:
+            self._has_new_layouts = False
+            self._follow_layouts()
 
     def _on_full(self, responses: list[RespondEffect]) -> None:
         """Handle a full disk: close the connections that await responses to the failed batch, and refuse all further writes."""
@@ -520,6 +565,11 @@ def record_of(write: WriteFence | WriteJoin | WriteFill) -> FenceRecord | JoinRe
         kept = write.intervals if write.kept is None else write.kept
         return JoinRecord(write.partition, *write.fence, write.number, write.first, write.prev_crc, tuple(kept))
     return FenceRecord(write.partition, *write.fence)
+
+
+def _layouts_in(writer: str) -> Layouts:
+    """Parse the text of the fence of `LAYOUTS_LOG`. Raises `ProtocolError`."""
+    return Layouts.of([int(word) if word.isdecimal() else word for word in writer.split()])
 
 
 def _join_of(asked: list[Any]) -> tuple[int, int, int, list[Interval]] | None:

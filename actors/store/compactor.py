@@ -13,7 +13,7 @@ The compactor counts the reclaimable bytes of each segment. It runs in small ste
 4. A segment that contains an erased body is compacted even if that saves little space. If it is the last segment, it is closed
    first. Erasures are collected for `erase_every_ms` and handled together, to avoid rewriting a whole segment for each one.
    Backfill can bring an erased body back into the journal, so backfilled frames are checked too. The messages of a deleted
-   session count as erased.
+   session count as erased, and so do those of a dropped log, whose frames are removed whole.
 """
 
 from __future__ import annotations
@@ -85,6 +85,7 @@ class Compactor:
         self._counted, self._gone_bytes = indexes.counted()
         self._postponed: dict[int, int] = {}  # Reclaimable bytes of segments whose compaction failed; retried after a restart.
         self._counting: dict[int, Iterator[None]] = {}  # The count in progress for each partition.
+        self.dropped: set[int] = set()
         self._jobs_done = 0
         self._noted: tuple[int, int] | None = None  # (jobs done, newest index segment) when the counts were last saved
         self._job: Generator[None] | None = None
@@ -118,6 +119,15 @@ class Compactor:
                 self._job = None
                 self._jobs_done += 1
         return True
+
+    def drop(self, log: int, segments: Iterable[int]) -> None:
+        """Remove all frames of this log from the journal, beginning now. They lie in `segments`."""
+        self.dropped.add(log)
+        self._counted.pop(log, None)
+        self._counting.pop(log, None)
+        for segment in segments:
+            self._gone_bytes[segment] = self._gone_bytes.get(segment, 0) | HAS_ERASED
+            self._erase_at_s = 0.0
 
     def reset(self) -> None:
         """Reset after the indexes were discarded: clear all counts and cancel the running job, which uses the old indexes."""
@@ -397,6 +407,8 @@ class Compactor:
         gone: dict[int, Callable[[int, list[Any]], bool]] = {}
 
         def left_of(partition: int, frame_index: int, location: Position, frame: bytes) -> bytes:
+            if partition in self.dropped:
+                return b""
             index = self._indexes.indexes.get(partition)
             is_held = self._is_record_at(partition, frame_index, location)
             if index is None or not (is_held or erases):

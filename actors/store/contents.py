@@ -23,7 +23,7 @@ from trilogue.actors.journal.control_records import (
     Position,
 )
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.storage.partition_state import Fence
+from trilogue.actors.protocol.storage.partition_state import Fence, PartitionState
 from trilogue.actors.protocol.storage.store_state import StoreState, Write, WriteFill, WriteFrame, WriteJoin
 from trilogue.actors.store.frame_positions import FramePositions
 
@@ -67,6 +67,15 @@ class StoreContents:
     def bad_frames(self) -> list[tuple[int, int]]:
         """Return (partition, index) for each unreadable frame."""
         return [(partition, index) for partition, state in self.state.partitions.items() for index in sorted(state.bad)]
+
+    def drop(self, log: int) -> set[int]:
+        """Forget a log, and return the segments that have its frames. No key is removed, because other threads iterate them."""
+        self.state.partitions[log] = PartitionState(certain=False)
+        self.filled.pop(log, None)
+        if (places := self.places.get(log)) is None:
+            return set()
+        self.places[log] = FramePositions()
+        return places.segments()
 
     def stored(self, writes: Sequence[Write], positions: Sequence[Position]) -> None:
         """Record the positions of writes that have reached the disk."""

@@ -62,6 +62,10 @@ class PackedPositions:
         where, size = self._where[at], self._sizes[at]
         return _new(Position, (where >> _OFFSET_BITS, (where & _MASK) * ALIGNMENT, size * ALIGNMENT))
 
+    def segments(self) -> set[int]:
+        """Return the segments in which the positions lie."""
+        return {where >> _OFFSET_BITS for where in self._where.plain()}
+
     def positions(self) -> Iterator[Position]:
         """Yield all positions in order."""
         for where, size in zip(self._where.plain(), self._sizes.plain(), strict=True):
@@ -211,6 +215,10 @@ class FramePositions:
                 return None
             first, places = self._older[at]
         return (places, index - first) if index < first + len(places) else None
+
+    def segments(self) -> set[int]:
+        """Return the segments that have any of the frames."""
+        return self._chain.segments().union(*(places.segments() for _, places in self._older))
 
     def in_segment(self, segment: int) -> Iterator[int]:
         """Yield the indexes of the chain's frames in this segment. Slow: scans all frames."""

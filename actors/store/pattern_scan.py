@@ -18,6 +18,7 @@ from typing import Any
 from trilogue.actors.index.partition import PartitionIndex, ReadRecord
 from trilogue.actors.protocol.delivery.pattern_pages import Gap, PageBuilder, PageQuery, gap_of
 from trilogue.actors.protocol.format.compacted_frame import payload_of_records
+from trilogue.actors.protocol.format.inherited_frames import counted_runs
 from trilogue.actors.protocol.format.records import Run, TrimmedRun, part_of, unpack_records
 from trilogue.actors.protocol.format.watermarks import Rules, Watermarks
 from trilogue.actors.protocol.ids import HIDDEN
@@ -83,7 +84,7 @@ class PatternScan:
         """Return the page that follows the query's position, from the frames up to `last`."""
         builder = self._builder
         for number in range(builder.position.frame + 1, last + 1):
-            runs = (one for one in unpack_records(payload_of_records(read_frame(number))) if isinstance(one, Run | TrimmedRun))
+            runs = counted_runs(unpack_records(payload_of_records(read_frame(number))))
             current = partial(self._current, number, self._index.revised_since(number))
             if not builder.add(number, runs, current) or not builder.has_time():
                 break
@@ -92,6 +93,8 @@ class PatternScan:
     def _current(
         self, frame: int, is_revised: Callable[[str], bool], run: Run | TrimmedRun, skip: int
     ) -> Iterable[Run | Gap | int]:
+        if isinstance(run, TrimmedRun) and not run.session:
+            return (run.messages - skip,)
         if skip or isinstance(run, TrimmedRun) or is_revised(run.session):
             return self._revised(frame, run, skip)
         return (run,)

@@ -238,6 +238,17 @@ class StoreReader:
         else:
             self._warm.discard(partition)
 
+    def drop(self, logs: list[int]) -> None:
+        """Forget these logs, and have the compactor remove their frames. Call this in the reader thread."""
+        for log in logs:
+            self.compactor.drop(log, self._held.drop(log))
+            self._ahead.pop(log, None)
+            self._awaited.discard(log)
+            try:
+                self._indexes.drop(log)
+            except (DiskIndexDamaged, sqlite3.Error) as damage:
+                self._discard(damage)
+
     async def keep_up(self) -> None:
         """Run background work in an endless loop to keep the indexes up to date (rule 4)."""
         clock = asyncio.get_running_loop().time
@@ -290,7 +301,8 @@ class StoreReader:
         """Return the partitions to index: first those that a request is waiting for, then the least recently indexed."""
         asked = self._awaited
         warm = self._warm
-        due = [p for p in list(self._places) if not busy or p in warm or p in asked or self._lags(p)]
+        kept = [log for log in list(self._places) if log not in self.compactor.dropped]
+        due = [p for p in kept if not busy or p in warm or p in asked or self._lags(p)]
         return sorted(due, key=lambda partition: (partition not in asked, self._turns.get(partition, 0)))
 
     def _invalidate_summary(self, number: int) -> None:

@@ -27,8 +27,11 @@ from trilogue.actors.journal.media.files import FilesMedium
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import Corrupt, DirectoryInUse, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import header_of, is_compacted
+from trilogue.actors.protocol.format.inherited_frames import marker_in
 from trilogue.actors.protocol.format.marks import BACKUP_WRITER, EPOCH_STEP
+from trilogue.actors.protocol.format.records import Sealed
 from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.layout import partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.register.voter_set import VoterSet, rescued
 from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica, encode_record, record_key
@@ -43,12 +46,13 @@ from trilogue.cluster.files import (
     write_whole,
 )
 from trilogue.cluster.locate import LocatedSystem, ask, connection_to
-from trilogue.cluster.status import gather, record_in
+from trilogue.cluster.status import gather, layout_in, record_in
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Bars
 
 BACKUP_STORE, VACANT_STORE = store_name(1), store_name(2)
 ROUNDS_MAX: Final = 32
+DIVIDED: Final = "partitions have just been added: make the backup again, in an empty directory"
 
 
 async def write_backup(system: LocatedSystem, to: Path, bars: Bars) -> dict[str, Any]:
@@ -61,6 +65,10 @@ async def write_backup(system: LocatedSystem, to: Path, bars: Bars) -> dict[str,
     record = record_in(status)
     if record is None:
         raise Unavailable("no Supervisor responds, and a backup needs its record of the system: try again shortly")
+    if record.layouts.serving != layout_in(status):
+        raise Unavailable(DIVIDED)
+    if record.layouts.beside is not None:  # The backup has only the logs that serve.
+        record = record.with_layouts(record.layouts.ended())
     directory = to / BACKUP_STORE
     make_directory(directory)
     medium = FilesMedium(directory, DEFAULT_LIMITS.journal_file_bytes)
@@ -68,9 +76,9 @@ async def write_backup(system: LocatedSystem, to: Path, bars: Bars) -> dict[str,
     journal = await asyncio.to_thread(Journal.open, medium, identity, lambda _: None)
     copied: dict[int, int] = {}
     try:
-        for partition in range(record.partitions):
+        for partition, log in enumerate(record.layouts.serving.logs):
             copied[partition] = 0
-            async for frames, upto in _frames(system, status, partition):
+            async for frames, upto in _frames(system, status, log):
                 await asyncio.to_thread(journal.copy, frames)
                 copied[partition] += len(frames)
                 bars.advance(f"partition {partition}", copied[partition], upto)
@@ -83,14 +91,16 @@ async def write_backup(system: LocatedSystem, to: Path, bars: Bars) -> dict[str,
     return {"to": str(to), "partitions": copied, "bytes": journal.bytes_written}
 
 
-async def _frames(system: LocatedSystem, status: SystemStatus, partition: int) -> AsyncIterator[tuple[list[bytes], int]]:
-    """Yield (page of committed frames, total frame count) for the partition."""
-    index, crc = 1, 0
+async def _frames(system: LocatedSystem, status: SystemStatus, log: int) -> AsyncIterator[tuple[list[bytes], int]]:
+    """Yield (page of committed frames, total frame count) for the log."""
+    index, crc, partition = 1, 0, partition_number(log)
     for number in range(ROUNDS_MAX):
         status = await gather(system) if number else status  # The partition may have moved during a long round.
         owner = status["partitions"][partition]["address"]
         has_compacted = False
-        async for frames, upto in _round(system, owner, partition, index, crc):
+        async for frames, upto in _round(system, owner, log, index, crc):
+            if isinstance(marker_in(frames[-1]), Sealed):
+                raise Unavailable(DIVIDED)
             has_compacted = has_compacted or any(map(is_compacted, frames))
             index, crc = index + len(frames), header_of(frames[-1], DEFAULT_LIMITS.frame_bytes_max).header_crc
             yield frames, upto
@@ -133,11 +143,11 @@ async def _create_register(directory: Path, record: ClusterRecord, status: Syste
         await acceptor.answer(MessageType.FOUND, [voter_set.number, voter_set.acceptors])
         vacant = Replica(VACANT_STORE, VACANT + uuid.uuid4().hex, 0)
         replicas = (replica, vacant) if record.min_copies > 1 else (replica,)
-        for partition in range(record.partitions):
+        for partition, log in enumerate(record.layouts.serving.logs):
             # Add a margin, so that the epoch also exceeds those of writers that started during the backup.
             epoch = status["partitions"][partition]["epoch"] + EPOCH_STEP
             written = encode_record(PartitionRecord(epoch, BACKUP_WRITER + name, "", (Range(1, replicas),)))
-            await _vote(acceptor, voter_set, record_key(partition), written)
+            await _vote(acceptor, voter_set, record_key(log), written)
     finally:
         await asyncio.to_thread(acceptor.close)
 

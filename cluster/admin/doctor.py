@@ -23,7 +23,8 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.platforms import platform_problem
-from trilogue.cluster.admin.problems import niceness_in_words, problems_in_words
+from trilogue.cluster.admin.problems import niceness_in_words, problems_in_words, saturation_in_words
+from trilogue.cluster.changes import division_in_words
 from trilogue.cluster.config.descriptions import grace_in_words
 from trilogue.cluster.config.ports import PORT_TRIES, PORTS, is_free
 from trilogue.cluster.config.settings import LOOPBACK
@@ -65,6 +66,10 @@ async def examine_system(system: LocatedSystem) -> list[Finding]:
     findings = [Finding("system", "", text, "see `trilogue status` and `trilogue logs`") for text in problems]
     if not problems:
         findings.append(Finding("system", "", "every partition takes messages, and has all its copies"))
+    if division := division_in_words(status):
+        findings.append(Finding("partitions", "", division))
+    if saturation := saturation_in_words(status):
+        findings.append(Finding("partitions", "", *saturation.split(": ", 1)))
     if grace := grace_in_words(record_in(status), status["data"]):
         findings.append(Finding("retention", "", grace))
     machines: dict[str, Any] = {}

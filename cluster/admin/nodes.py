@@ -5,15 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from functools import partial
-from typing import Any, TypedDict
+from typing import TypedDict
 
-from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import Unavailable, counted
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.cluster.changes import notice_deadline, request_supervisor
 from trilogue.cluster.config.placement import machine_name, machine_of
-from trilogue.cluster.locate import LocatedSystem, check_system_responds, connection_to
+from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.status import gather, leading, session_actors_in
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Progress
@@ -69,32 +69,6 @@ def machines_of(status: SystemStatus) -> list[MachineStatus]:
     return found
 
 
-def _notice_deadline() -> float:
-    return asyncio.get_running_loop().time() + DEFAULT_LIMITS.ray_notice_ms / 1000
-
-
-async def request_supervisor(system: LocatedSystem, message_type: MessageType, *items: Any) -> Any:
-    """Send a request to the leading Supervisor, and retry if that Supervisor exits or moves.
-
-    Raises `Unavailable` if the request fails or is refused.
-    """
-    system.trust.need_all_rights("change the system")
-    wait_ms = 2 * DEFAULT_LIMITS.machine_answer_ms  # The Supervisor persists the change on every machine.
-
-    async def once() -> Any:
-        supervisor = leading((await gather(system))["actors"])
-        if supervisor is None:
-            raise Unavailable("no Supervisor responds, and only a Supervisor can make this change: try again shortly")
-        async with connection_to(supervisor["address"], system.trust) as connection:
-            return await connection.request(message_type, *items, timeout_ms=wait_ms)
-
-    await check_system_responds(system)
-    try:
-        return await retry_until(_notice_deadline(), once)
-    except Refused as refusal:
-        raise Unavailable(refusal.text) from None
-
-
 async def drain_machine(
     system: LocatedSystem, machine: str, *, undo: bool, timeout_s: float, progress: Progress
 ) -> MachineStatus:
@@ -110,7 +84,7 @@ async def drain_machine(
         async with asyncio.timeout(timeout_s):
             while True:
                 # All the actors that this command knows may be moving, or may be too busy to respond at once.
-                status = await retry_until(_notice_deadline(), partial(gather, system))
+                status = await retry_until(notice_deadline(), partial(gather, system))
                 found = next(one for one in machines_of(status) if one["machine"] == machine)
                 if undo or found["state"] == "empty":
                     return found

@@ -6,8 +6,10 @@ import datetime
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
+from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.retention_policy import RULES_SINCE
 from trilogue.actors.status import SessionActorStatus
+from trilogue.cluster.changes import division_in_words, partitions_command
 from trilogue.cluster.config.descriptions import grace_in_words
 from trilogue.cluster.locate import restart_command
 from trilogue.cluster.metrics.definitions import backfilling_replicas
@@ -16,6 +18,7 @@ from trilogue.cluster.status_types import AnyActorStatus, Margin, Margins, Regis
 from trilogue.cluster.terminal import shell_command_line
 
 CLOCK_SHOWN_S: Final = 5
+SATURATED_CORES: Final = 0.85
 RETENTION_BEHIND_SHOWN_S: Final = 60
 
 
@@ -23,7 +26,18 @@ def warnings_in_words(found: SystemStatus) -> list[str]:
     """Return the warnings that `trilogue status` prints below its tables."""
     warnings = [*clocks_in_words(found), niceness_in_words(found["actors"]), head_in_words(found), missing_in_words(found)]
     retention = [retention_in_words(found["actors"]), *_overdue_retention(found["actors"])]
-    return [*filter(None, [*warnings, *retention, grace_in_words(record_in(found), found["data"])])]
+    return [
+        *filter(
+            None,
+            [
+                *warnings,
+                *retention,
+                division_in_words(found),
+                saturation_in_words(found),
+                grace_in_words(record_in(found), found["data"]),
+            ],
+        )
+    ]
 
 
 def problems_in_words(found: SystemStatus) -> list[str]:
@@ -43,7 +57,20 @@ def problems_in_words(found: SystemStatus) -> list[str]:
         elif actor["role"] == "store" and actor.get("frames_bad"):
             problems.append(f"{name} has damaged frames, which are being restored from other stores")
     problems += filter(None, [retention_in_words(found["actors"]), *_overdue_retention(found["actors"])])
+    if found.get("division", {}).get("problem"):
+        problems.append(division_in_words(found))
     return [*problems, *clocks_in_words(found)]
+
+
+def saturation_in_words(found: SystemStatus) -> str:
+    """Advise more partitions if a SessionActor uses all of its core, and return an empty string otherwise."""
+    writers = session_actors_in(found["actors"]).values()
+    busy = sorted(one["partition"] or 0 for one in writers if one.get("busy_cores", 0) >= SATURATED_CORES)
+    if not busy or "division" in found or 2 * len(found["partitions"]) > PARTITIONS_MAX:
+        return ""
+    which = f"partition {busy[0]} is" if len(busy) == 1 else f"partitions {', '.join(map(str, busy))} are"
+    more = partitions_command(found, 2 * len(found["partitions"]))
+    return f"{which} limited by the one core of its SessionActor: if cores are idle and many sessions are busy, run `{more}`"
 
 
 def _problems_of_writer(one: SessionActorStatus) -> Iterator[str]:

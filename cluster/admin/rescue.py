@@ -28,6 +28,7 @@ from trilogue.actors.protocol.format.compacted_frame import header_of
 from trilogue.actors.protocol.format.frames import Header
 from trilogue.actors.protocol.format.marks import EPOCH_STEP, SET_BACK_EPOCH
 from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse, MessageType, StoreView
+from trilogue.actors.protocol.layout import Layouts, partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.register.proposal import VersionConflict
 from trilogue.actors.protocol.register.voter_set import ERA, FOUNDERS, VoterSet, founders_of, is_first, rescued
@@ -79,6 +80,12 @@ class Layout(NamedTuple):
     partitions: int
     copies: int
     min_copies: int
+    divisions: tuple[int, ...] = ()
+
+    @property
+    def logs(self) -> list[int]:
+        """All logs that the system keeps, including both sets during a division."""
+        return Layouts.of(self.divisions, self.partitions).logs
 
 
 async def rescue(
@@ -134,7 +141,9 @@ def _layout(status: SystemStatus) -> Layout:
     if supervisor is None or not supervisor.get("is_current"):
         raise Unavailable("only a Supervisor knows which stores there are, and no up-to-date one responds: try again shortly")
     stores, partitions = tuple(supervisor["stores"]), len(supervisor["partitions"])
-    return Layout(stores, partitions, supervisor["copies"], supervisor["min_copies"])
+    return Layout(
+        stores, partitions, supervisor["copies"], supervisor["min_copies"], (*supervisor["record"].get("divisions", ()),)
+    )
 
 
 class Rescue:
@@ -199,7 +208,7 @@ class Rescue:
 
     async def _is_complete(self) -> bool:
         try:
-            await self._register.settle([*map(record_key, range(self._layout.partitions))], timeout_ms=UNFINISHED_MS)
+            await self._register.settle([*map(record_key, self._layout.logs)], timeout_ms=UNFINISHED_MS)
         except Unavailable:
             return False
         return True
@@ -227,7 +236,7 @@ class Rescue:
         found: dict[int, PartitionRecord] = {}
         first = max(1, voter_set.number // ERA * ERA, voter_set.number - VOTER_SETS_BACK)
         for number in range(voter_set.number, first - 1, -1):
-            pending = [p for p in range(self._layout.partitions) if p not in found]
+            pending = [p for p in self._layout.logs if p not in found]
             cells = await asyncio.gather(*(self._accepted(number, record_key(partition)) for partition in pending))
             found |= {p: decode_record(data) for p, data in zip(pending, cells, strict=True) if data}
         return found
@@ -284,8 +293,8 @@ class Rescue:
         writer = f"rescue {uuid.uuid4().hex}"
         epochs: dict[int, int] = {}
         recoveries: dict[int, Recovery] = {}
-        for partition in range(self._layout.partitions):
-            progress(f"fencing partition {partition} of {self._layout.partitions}")
+        for partition in self._layout.logs:
+            progress(f"fencing partition {partition_number(partition)} of {self._layout.partitions}")
             epochs[partition], responses = await self._fence(partition, writer)
             logs = await self._surviving_logs(partition, responses)
             vacant = Replica(self._lost[0] if self._lost else "nobody", VACANT + uuid.uuid4().hex, 0)
@@ -297,7 +306,7 @@ class Rescue:
         await self._register.tell(voter_set, self._connections)
         kept = set()
         for partition, recovery in recoveries.items():
-            progress(f"restoring the record of partition {partition} of {self._layout.partitions}")
+            progress(f"restoring the record of partition {partition_number(partition)} of {self._layout.partitions}")
             epoch = epochs[partition] if facts.whole and not recovery.doubts else max(epochs[partition], SET_BACK_EPOCH)
             record = PartitionRecord(epoch, writer, self._addresses.get(partition, ""), recovery.ranges)
             version = voter_set.number // ERA * VERSION_STEP
@@ -385,13 +394,13 @@ class Rescue:
             "min_copies": self._layout.min_copies,
             "partitions": [
                 {
-                    "partition": partition,
+                    "partition": partition_number(partition),
                     "frames": one.last,
                     "from": one.source,
                     "lost": [list(hole) for hole in one.holes],
                     "given_up": list(one.doubts),
                     "restored_before": partition in kept,
                 }
-                for partition, one in recoveries.items()
+                for partition, one in [*recoveries.items()][: self._layout.partitions]
             ],
         }

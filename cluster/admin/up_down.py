@@ -16,7 +16,7 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.retention_policy import GRACE_SINCE, RULES_SINCE
 from trilogue.actors.runtime.platforms import check_platform
-from trilogue.cluster.admin.nodes import request_supervisor
+from trilogue.cluster.changes import grow, request_supervisor
 from trilogue.cluster.config.descriptions import grace_in_words
 from trilogue.cluster.config.keep_rules import options_text
 from trilogue.cluster.config.placement import machine_of
@@ -84,6 +84,18 @@ def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: 
 
     Raises `DataError`, `LaunchError` or `UsageError`.
     """
+    result = _up(settings, ray_address, timeout_s, progress)
+    if settings.partitions is None:
+        return result
+    # Do not hold the lock meanwhile: another `up` may abandon the division, and `down` may stop the system.
+    if (grown := grow(LocatedSystem.of(result.run), settings.partitions, timeout_s, progress)) is None:
+        return result
+    now = _current_addresses(result.run)
+    run_file = replace(result.run, actors={name: now[name] for name in (*result.run.actors, *now) if name in now})
+    return result._replace(run=run_file, changed={**result.changed, "partitions": grown})
+
+
+def _up(settings: Settings, ray_address: str | None, timeout_s: float, progress: Progress) -> UpResult:
     check_platform()
     make_directory(settings.data)
     with start_lock(settings.data):

@@ -16,7 +16,7 @@ from trilogue.cluster.commands.output import end_with, print_lines, step_progres
 from trilogue.cluster.config.quantities import SettingsWarning, warn
 from trilogue.cluster.config.settings import option_text, settings_of
 from trilogue.cluster.config.spread import spread_advice
-from trilogue.cluster.files import data_run_file
+from trilogue.cluster.files import data_run_file, read_record
 from trilogue.cluster.locate import locate
 from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, write_lines
 
@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 app = typer.Typer()
 
 Partitions = Annotated[
-    int | None, option("N", "Number of partitions, fixed at the first start. Default: 4; up to 64 on a cluster.")
+    int | None,
+    option("N", "Number of partitions; can grow by a whole factor. Default: one for each machine, or each four cores."),
 ]
 Copies = Annotated[int | None, option("N", "Number of stores that hold each message. Default: 3.")]
 Stores = Annotated[
@@ -184,6 +185,9 @@ def up(
     )
 
     def state_left() -> str:
+        if (record := read_record(settings.data)) is not None and record.layouts.is_copying:
+            abandon = shell_command_line("up", "--data", settings.data, "--partitions", str(record.partitions))
+            return f"partitions are still being added in the background: `{abandon}` abandons that"
         if data_run_file(settings.data).exists():
             return f"it is at least partly running: `{shell_command_line('down', '--data', settings.data)}` stops it"
         return f"nothing is running, and the data is kept in {settings.data}"

@@ -13,7 +13,7 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.rights import Rights
 from trilogue.cluster.admin.limited_tokens import write_limited_token
-from trilogue.cluster.admin.nodes import request_supervisor
+from trilogue.cluster.changes import request_supervisor
 from trilogue.cluster.commands.options import Address, Data, Json, named_by, named_path
 from trilogue.cluster.commands.output import end_with
 from trilogue.cluster.config.quantities import FOREVER, bytes_text, seconds_of, size_of

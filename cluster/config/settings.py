@@ -36,6 +36,7 @@ from trilogue.client.addresses import host_problem, shown_address
 from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.config.keep_rules import Keep, options_text, parse_rules
 from trilogue.cluster.config.omitted_rules import with_rules, without_expired
+from trilogue.cluster.config.partitions import check_growth, partitions_for
 from trilogue.cluster.config.quantities import (
     PLAUSIBLE_CAPACITY_BYTES_MIN,
     KeepBytes,
@@ -50,9 +51,6 @@ from trilogue.cluster.config.spread import apply_spread
 from trilogue.cluster.files import ClusterRecord, data_home, make_directory, read_record, store_name, write_record, write_whole
 from trilogue.cluster.terminal import shell_word
 
-PARTITIONS_DEFAULT: Final = 4
-PARTITIONS_PER_MACHINE: Final = 2
-DEFAULT_PARTITIONS_MAX: Final = 64
 COPIES_DEFAULT: Final = 3
 SPARE_STORES: Final = 1
 SPARE_SESSIONS_DEFAULT: Final = 1
@@ -298,7 +296,7 @@ def _create(settings: Settings) -> ClusterRecord:
     record = ClusterRecord(
         cluster=secrets.token_hex(16),
         log_id=secrets.randbits(63) | 1,
-        partitions=settings.partitions or PARTITIONS_DEFAULT,
+        partitions=settings.partitions or partitions_for(1, len(os.sched_getaffinity(0))),
         copies=copies,
         stores=stores,
         created=time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
@@ -329,13 +327,13 @@ def _token(data: Path) -> str:
 
 
 def _apply(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterRecord:
-    for name, change in (("partitions", "re-partitioning"), ("name", "another name")):
-        requested, current = getattr(settings, name), getattr(record, name)
-        if requested is not None and requested != current:
-            raise SettingsDiffer(
-                f"{settings.data} was created with --{name} {current!r}, not {requested}: {change} is not supported; "
-                "leave it out, or use another --data"
-            )
+    if settings.name not in (None, record.name):
+        raise SettingsDiffer(
+            f"{settings.data} was created with --name {record.name!r}, not {settings.name}: another name is not supported; "
+            "leave it out, or use another --data"
+        )
+    if settings.partitions is not None:  # More partitions are added once the system runs.
+        check_growth(record.partitions, settings.partitions)
     copies = settings.copies or record.copies
     if copies != record.copies and 1 in (copies, record.copies):
         raise SettingsDiffer(
@@ -387,16 +385,6 @@ def changed(record: ClusterRecord, requested: Mapping[Any, Any]) -> ClusterRecor
     return _apply(Settings(Path("the data"), keep_rules=rules, confirm_keep=is_confirmed, **requested), record, 1)
 
 
-def partitions_for(machines: int, cores: int) -> int:
-    """Return the default partition count for new data on a cluster with `machines` machines and `cores` cores in total.
-
-    Each machine gets two partitions, so that the cluster can double in size although the count can never change. A
-    SessionActor uses at most one core, so there is no gain in having more partitions than cores. The count is capped, because
-    more partitions mean smaller batches and more memory.
-    """
-    return max(PARTITIONS_DEFAULT, min(PARTITIONS_PER_MACHINE * machines, cores, DEFAULT_PARTITIONS_MAX))
-
-
 def stores_for(copies: int, nodes: int) -> int:
     """Return the default store count for new data. On one or two nodes it is `copies + 1`. On more nodes, each node gets enough
     stores that all copies still fit after any node is lost."""
@@ -430,7 +418,9 @@ def check_running(settings: Settings, record: ClusterRecord, address: str, stop_
     `address` is its first actor's address, and `stop_advice` tells the user how to stop it."""
     if len(_apply_urls(settings, record)) > record.stores:
         raise SettingsDiffer(f"{len(settings.urls or ())} URLs for {record.stores} stores: {stop_advice}, then start it again")
-    for name in (*BOUNDS, "name"):
+    if settings.partitions is not None:
+        check_growth(record.partitions, settings.partitions)
+    for name in (*(one for one in BOUNDS if one != "partitions"), "name"):
         wanted, current = getattr(settings, name), getattr(record, name)
         if wanted is not None and (wanted < current if name == "stores" else wanted != current and name not in CHANGEABLE):
             advice = "leave it out, or use another data directory"

@@ -165,7 +165,7 @@ class Assignment:
 
     def __init__(self, sessions: Sequence[str], stores: Sequence[str], partitions: int, limits: Limits, now_ms: int) -> None:
         self._actors = {name: _Actor(name, number) for number, name in enumerate(sessions)}
-        self._partitions = [_PartitionAssignment(now_ms) for _ in range(partitions)]
+        self._partitions = {log: _PartitionAssignment(now_ms) for log in range(partitions)}
         self._limits = limits
         self._awake = AwakeTime(now_ms, limits.supervisor_ping_ms // 2)  # The `Coordinator` ticks at this interval.
         self._awaited = {*sessions, *stores}  # actors that have not responded yet (rule 1)
@@ -174,6 +174,13 @@ class Assignment:
         self.leads = True  # False on the standby Supervisor, which neither orders takeovers nor stops actors.
         self._first_response_ms: int | None = None
         self._now_ms = now_ms
+
+    def set_logs(self, logs: Sequence[int]) -> None:
+        """Keep these logs served from now on (``protocol.layout``). The first ones get spares first."""
+        self._partitions = {log: self._partitions.get(log) or _PartitionAssignment(self._now_ms) for log in logs}
+        for actor in self._actors.values():
+            if actor.ordered not in self._partitions:
+                actor.ordered = NO_PARTITION
 
     def handle(self, event: Event) -> list[Effect]:
         """Apply one event and return the effects to execute."""
@@ -206,12 +213,12 @@ class Assignment:
     # ------------------------------------------------------------------ status
 
     def serving(self) -> list[PartitionServingStatus]:
-        """Return the status of each partition, in partition order."""
+        """Return the status of each partition, in the order of the logs."""
         return [
             PartitionServingStatus(
                 one.owner, one.epoch, self._state_of(one), one.served_ms if one.owner else one.orphan_ms, one.failovers
             )
-            for one in self._partitions
+            for one in self._partitions.values()
         ]
 
     def spares(self) -> list[str]:
@@ -235,13 +242,13 @@ class Assignment:
     def _advance_clock(self, now_ms: int) -> None:
         self._now_ms = now_ms
         if slept_ms := self._awake.pass_to(now_ms):
-            for partition in self._partitions:
+            for partition in self._partitions.values():
                 partition.ordered_ms += slept_ms
 
     def _on_report(self, event: ActorReportedEvent) -> bool:
         """Record a SessionActor's report, and return whether it changed anything."""
         actor = self._actors.get(event.name)
-        if actor is None or not NO_PARTITION <= event.partition < len(self._partitions):
+        if actor is None or event.partition < NO_PARTITION:
             return False
         known = self._is_responsive(actor)
         if actor.detector is None:
@@ -259,8 +266,7 @@ class Assignment:
         actor.partition = event.partition
         actor.epoch = event.epoch
         actor.state = event.state
-        if event.partition != NO_PARTITION:
-            partition = self._partitions[event.partition]
+        if (partition := self._partitions.get(event.partition)) is not None:
             self._raise_epoch(event.partition, event.epoch)
             if not (event.epoch or partition.ordered or event.name in partition.failed):
                 self._record_order(event.partition, actor)  # A previous Supervisor issued this order.
@@ -281,7 +287,7 @@ class Assignment:
         self._fail_order(actor.ordered, name, f"{name} was lost during its takeover")
 
     def _on_tick(self) -> None:
-        for number, partition in enumerate(self._partitions):
+        for number, partition in self._partitions.items():
             if not partition.ordered:
                 continue
             if not self._is_responsive(self._actors[partition.ordered]):
@@ -290,8 +296,7 @@ class Assignment:
                 self._fail_order(number, partition.ordered, f"{partition.ordered} did not take over within {take_ms // 1000} s")
 
     def _raise_epoch(self, number: int, epoch: int) -> None:
-        if 0 <= number < len(self._partitions):
-            partition = self._partitions[number]
+        if (partition := self._partitions.get(number)) is not None:
             partition.epoch = max(partition.epoch, epoch)
 
     def _fail_order(self, number: int, name: str, why: str) -> bool:
@@ -315,9 +320,9 @@ class Assignment:
         claims: dict[int, str] = {}
         for name, actor in self._actors.items():
             number = actor.partition
-            if number != NO_PARTITION and 0 < actor.epoch == self._partitions[number].epoch and self._is_responsive(actor):
+            if number in self._partitions and 0 < actor.epoch == self._partitions[number].epoch and self._is_responsive(actor):
                 claims[number] = name
-        for number, partition in enumerate(self._partitions):
+        for number, partition in self._partitions.items():
             owner = claims.get(number, "")
             if partition.owner and not owner:
                 partition.orphan_ms = self._now_ms
@@ -333,13 +338,13 @@ class Assignment:
     def _orders(self) -> list[Effect]:
         if not self.leads or not self._may_order():
             return []
-        orphans = [number for number, one in enumerate(self._partitions) if not one.owner and not one.ordered]
+        orphans = [number for number, one in self._partitions.items() if not one.owner and not one.ordered]
         if not orphans:
             return []
         spares = {spare.number: spare for spare in map(self._actors.__getitem__, self.spares())}
         # Prefer the spare whose number matches the partition, so that after a full restart session-3 serves partition 3.
-        at_home = [number for number in orphans if number in spares and not self._partitions[number].failed]
-        effects: list[Effect] = [self._order(number, spares.pop(number)) for number in at_home]
+        homes = {log: home for home, log in enumerate(self._partitions) if not self._partitions[log].failed}
+        effects: list[Effect] = [self._order(log, spares.pop(homes[log])) for log in orphans if homes.get(log) in spares]
         for number in orphans:
             willing = [spare for spare in spares.values() if self._may_retry(number, spare)]
             if willing and not self._partitions[number].ordered:
@@ -352,7 +357,7 @@ class Assignment:
             return []
         leaving = [one for name, one in self._actors.items() if name in self._leaving and self._is_responsive(one)]
         chosen = [one for one in leaving if one.partition == one.ordered == NO_PARTITION]
-        if not chosen and all(one.owner for one in self._partitions) and self.spares():
+        if not chosen and all(one.owner for one in self._partitions.values()) and self.spares():
             chosen = leaving[:1]
         again_ms = self._limits.supervisor_again_ms
         due = [one.name for one in chosen if self._now_ms - self._stopped_ms.get(one.name, -again_ms) >= again_ms]

@@ -10,12 +10,14 @@
 import asyncio
 import contextlib
 import logging
+from functools import partial
 from typing import Any
 
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.replication.partition_record import record_key
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue.actors.protocol.layout import DIVISION_SINCE, LAYOUTS_LOG, partition_number
+from trilogue.actors.protocol.replication.partition_record import register_keys
 from trilogue.actors.protocol.retention_policy import RULES_SINCE
 from trilogue.actors.runtime.process import aligned_delay_s, spawn
 from trilogue.cluster.control import assignment
@@ -33,9 +35,10 @@ class Coordinator:
         self._state = state
         self._leadership = leadership
         self._limits = state.limits
-        partitions = state.desired.record.partitions
-        self.assignment = assignment.Assignment(state.sessions, state.stores, partitions, state.limits, state.now_ms())
-        self.register = RegisterKeeper(state.stores, map(record_key, range(partitions)), state.limits, state.connection_to)
+        self.assignment = assignment.Assignment(state.sessions, state.stores, 0, state.limits, state.now_ms())
+        self.assignment.set_logs(state.layouts.logs)
+        self.register = RegisterKeeper(state.stores, register_keys(state.layouts), state.limits, state.connection_to)
+        self._published = state.layouts
         self.leaving_stores = self.retired_stores = frozenset[str]()
         self.voter_set = self.register.voter_set
         self.all_open_s = state.clock()  # when all partitions were last observed open
@@ -67,9 +70,15 @@ class Coordinator:
         self.leaving_stores, self.retired_stores = self._state.leaving_stores, self._state.retired_stores
         self.voter_set = self.register.voter_set
         self.register.change(self._state.stores, self.leaving_stores)
-        self.update_assignment()
         for name in self._state.sessions:
             self.send_plan(name)
+        if (layouts := self._state.layouts) != self._published:
+            self._published = layouts
+            self.register.keys = register_keys(layouts)
+            self.assignment.set_logs(layouts.logs)
+            for name, connection in self._state.connections(self._state.stores).items():
+                spawn(self.query_new_store(name, connection), f"query to {name}")
+        self.update_assignment()
 
     def update_assignment(self) -> None:
         self.handle(assignment.DesiredActorsEvent(self._state.sessions, self._state.drained_sessions, self._state.now_ms()))
@@ -77,7 +86,11 @@ class Coordinator:
     def send_plan(self, name: str) -> None:
         """Send a SessionActor the current settings, because Ray restarts an actor with the settings it was created with."""
         state, record = self._state, self._state.desired.record
-        if self._leadership.leads and (connection := state.connection_to(name)) is not None:
+        if (connection := state.connection_to(name)) is None:
+            return
+        if state.layouts.step and connection.version >= DIVISION_SINCE:
+            connection.send([MessageType.LAYOUTS, state.layouts.numbers])
+        if self._leadership.leads:
             stores = [store for store in state.stores if store not in self.retired_stores]
             plan = record.changes, state.address, *self.voter_set, stores, sorted(self.leaving_stores)
             connection.send([MessageType.PLAN, *plan, record.copies, record.min_copies, *self._retention_for(connection)])
@@ -100,9 +113,20 @@ class Coordinator:
             await asyncio.sleep(aligned_delay_s(self._limits.supervisor_ping_ms / 1000))
 
     async def query_new_store(self, name: str, connection: Connection) -> None:
-        """Query a newly connected store until it responds. A store refuses requests while it is opening its log."""
-        while not connection.closed and not await self._query_store(name, connection):  # noqa: ASYNC110
-            await asyncio.sleep(self._limits.supervisor_ping_ms / 1000)
+        """Query a store until it responds, and tell it the layouts. A store refuses requests while it is opening its log."""
+        for step in (partial(self._query_store, name), self._send_layouts):
+            while not connection.closed and not await step(connection):  # noqa: ASYNC110
+                await asyncio.sleep(self._limits.supervisor_ping_ms / 1000)
+
+    async def _send_layouts(self, connection: Connection) -> bool:
+        """Return whether the store now has these layouts or later ones."""
+        layouts = self._state.layouts
+        if layouts.step and connection.version >= DIVISION_SINCE:
+            try:
+                await connection.request(MessageType.FENCE, LAYOUTS_LOG, layouts.step, " ".join(map(str, layouts.numbers)), "")
+            except (Unavailable, Refused) as error:
+                return isinstance(error, Refused) and error.code == Code.DEPOSED
+        return True
 
     async def query_stores(self) -> None:
         for name in self._state.stores:
@@ -128,12 +152,13 @@ class Coordinator:
         Return None if a partition is not open, because that partition may need any store.
         """
         needed = {*self.register.voter_set.acceptors}
-        for number, partition in enumerate(self.assignment.serving()):
+        for log, partition in zip(self._published.logs, self.assignment.serving(), strict=True):
             if (owner := self._state.connection_to(partition.owner)) is None:
                 return None
             try:
                 status = await owner.request(MessageType.STATUS)
-                if (status["partition"], status["state"]) != (number, "open"):
+                is_open = status["state"] == "open" or log not in self._published.serving.logs
+                if status["partition"] != partition_number(log) or not is_open or not status["ranges"]:
                     return None
                 needed |= {str(store) for _, stores in status["ranges"] for store in stores}
             except (Unavailable, Refused, TypeError, ValueError, KeyError):

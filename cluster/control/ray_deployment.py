@@ -217,6 +217,7 @@ class RayDeployment:
             "cluster_id": record.cluster,
             "log_id": record.log_id,
             "partitions": record.partitions,
+            "layouts": record.divisions,
             "token": desired.token,
             "listen": join_address(desired.host, desired.places.ports.get(name, 0)),
             "data": desired.data,

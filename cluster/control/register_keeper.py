@@ -140,11 +140,11 @@ class RegisterKeeper:
         self, stores: Sequence[str], keys: Iterable[str], limits: Limits, connection_to: Callable[[str], Connection | None]
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._keys = tuple(keys)
+        self.keys = tuple(keys)
         self._limits = limits
         self._connection_to = connection_to
         self._stores = tuple(stores)
-        self._register = RegisterClient(founders_of(stores), connection_to, limits, others=lambda: self._stores)
+        self.client = RegisterClient(founders_of(stores), connection_to, limits, others=lambda: self._stores)
         self._watch = VoterSetWatch(stores, limits, self._now_ms())
         self._wake_up = asyncio.Event()
         self._moves = 0
@@ -200,22 +200,22 @@ class RegisterKeeper:
                     await self._wake_up.wait()
 
     async def _poll(self) -> None:
-        voter_set, acceptors, behind = await self._register.survey()
+        voter_set, acceptors, behind = await self.client.survey()
         self.has_polled = True
         if voter_set is None:
             return  # The first writer has not created the register yet.
-        await self._register.tell(voter_set, behind)
+        await self.client.tell(voter_set, behind)
         machines = {name: link.machine for name in acceptors if (link := self._connection_to(name)) is not None}
         wanted = self._watch.update(voter_set, acceptors, self._now_ms(), machines)
         health = self._watch.health
         assert health is not None
         if wanted is not None:
             logger.info("the metadata quorum moves to %s; gone: %s", ", ".join(wanted), ", ".join(health.gone) or "none")
-            voter_set = await self._register.move_voter_set(wanted, self._keys, timeout_ms=self._limits.register_move_ms)
+            voter_set = await self.client.move_voter_set(wanted, self.keys, timeout_ms=self._limits.register_move_ms)
             self._moves += 1
             self._watch.update(voter_set, acceptors, self._now_ms(), machines)
         elif voter_set.number != self.settled and health.may_lose >= 0:
-            await self._register.settle(self._keys, timeout_ms=self._limits.register_move_ms)
+            await self.client.settle(self.keys, timeout_ms=self._limits.register_move_ms)
         else:
             return
         self.settled = voter_set.number

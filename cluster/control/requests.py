@@ -10,6 +10,7 @@ from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.replication.store_queries import where
 from trilogue.cluster.config.settings import changed
+from trilogue.cluster.control.divider import Divider
 from trilogue.cluster.control.leadership import Leadership
 from trilogue.cluster.control.reconfiguration import Reconfigurer
 from trilogue.cluster.control.state import SupervisorState
@@ -25,6 +26,7 @@ class SupervisorRequests:
     state: SupervisorState
     leadership: Leadership
     reconfigurer: Reconfigurer
+    divider: Divider
     gateways: GatewayList
     status: Callable[[], Awaitable[SupervisorStatus]]
 
@@ -53,7 +55,7 @@ class SupervisorRequests:
             case [MessageType.CHANGE | MessageType.DRAIN | MessageType.ROTATE, int(request), *items] if not leadership.leads:
                 respond_later(connection, request, lambda: leadership.forward(MessageType(message[0]), items))
             case [MessageType.CHANGE, int(request), {**settings}]:
-                respond_later(connection, request, lambda: reconfigurer.change(lambda record: changed(record, settings)))
+                respond_later(connection, request, lambda: self._change(settings))
             case [MessageType.ROTATE, int(request), bool(is_new)]:
                 respond_later(connection, request, lambda: reconfigurer.rotate_token(is_new))
             case [MessageType.DRAIN, int(request), str(machine), bool(empty)]:
@@ -63,10 +65,16 @@ class SupervisorRequests:
             case _:
                 raise ProtocolError("a message of unknown shape to the Supervisor")
 
+    async def _change(self, settings: dict[Any, Any]) -> dict[str, list[Any]]:
+        """Apply the settings. A new number of partitions only begins or abandons a division."""
+        partitions = settings.pop("partitions", None)
+        changes = await self.reconfigurer.change(lambda record: changed(record, settings))
+        return changes if partitions is None else changes | await self.divider.request(partitions)
+
     async def _routing_table(self) -> Any:
         """Return each partition's writer according to the stores' fences, plus all actor addresses."""
         state = self.state
         record = self.state.desired.record
         actors = self.state.addresses
-        known = {"cluster": record.cluster, "partitions": record.partitions, "actors": actors, "addresses": [*actors.values()]}
+        known = {"cluster": record.cluster, **state.layouts.serving.fields, "actors": actors, "addresses": [*actors.values()]}
         return await where([*state.connections(state.stores).values()], state.limits, known)

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from operator import attrgetter
 from typing import Any, Protocol
 
 from trilogue.actors.net.addresses import split_address
@@ -51,11 +52,13 @@ class SupervisorState:
         self.is_current = asyncio.Event()  # set while `desired` is known to be up to date
         self.tokens_may_be_stale = False  # True if some machine may still have outdated tokens
         self.leaving: frozenset[str] = frozenset()  # machines that Ray is draining or that no longer match `--on`
+        self.layouts = desired.record.layouts  # The newest known, from the record or from the register.
         self.set_desired(desired)
         self.watched = {actor: WatchedActor() for actor in self.actors}
 
     def set_desired(self, desired: Desired) -> None:
         self.desired, self.trust.token = replace(desired, host=self.desired.host), desired.token
+        self.layouts = max(self.layouts, desired.record.layouts, key=attrgetter("step"))
         self.stores, self.sessions = store_names(desired.record), session_names(desired.record)
         self.others = tuple(name for name in supervisor_names(desired.record) if name != self.name)
         self.actors = (*self.stores, *self.sessions, *self.others)

@@ -15,10 +15,12 @@ from trilogue.actors.net.addresses import join_address
 from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.server import Server, listen_preferring
 from trilogue.actors.net.tokens import Trust
+from trilogue.actors.protocol.layout import DIVISION_SINCE
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.runtime.process import aligned_delay_s, guarded, settle_process, spawn
 from trilogue.cluster.control.assignment import AssignmentTickEvent
 from trilogue.cluster.control.coordinator import Coordinator
+from trilogue.cluster.control.divider import Divider
 from trilogue.cluster.control.growth import Growth
 from trilogue.cluster.control.leadership import Leadership
 from trilogue.cluster.control.reconfiguration import Reconfigurer
@@ -50,7 +52,8 @@ class Supervisor:
         self._coordinator, self._run_files = Coordinator(state, leadership), RunFileUpdater(state, leadership)
         self._watcher = ActorWatcher(state, leadership, self._coordinator, self._run_files, book, self._tick)
         self._reconfigurer, self._gateways = Reconfigurer(self._watcher), GatewayList(limits)
-        requests = SupervisorRequests(state, leadership, self._reconfigurer, self._gateways, self.status)
+        self._divider = Divider(state, leadership, self._coordinator, self._reconfigurer)
+        requests = SupervisorRequests(state, leadership, self._reconfigurer, self._divider, self._gateways, self.status)
         info = {"role": SUPERVISOR, "name": name, "cluster": desired.record.cluster, "pid": os.getpid()}
         self._server = Server(state.trust, info, guarded(requests.on_message), lambda _: None, lambda *_: None, limits)
         self._listening = asyncio.Event()
@@ -67,10 +70,13 @@ class Supervisor:
         for name in state.watched:
             self._watcher.watch(name)
         spawn(self._reconfigurer.run(), "reconfiguration")
+        spawn(self._divider.run(), "divisions")
         spawn(self._run_files.poll_facts(), "polls of the run file")
         while True:
             await asyncio.sleep(aligned_delay_s(state.limits.supervisor_ping_ms / 2000))
             self._tick()
+            if state.layouts.serving.generation:
+                self._server.require(DIVISION_SINCE)
             # Publish a new voter set promptly: with a stale set, a takeover may wait 2 s for a lost machine.
             if self._coordinator.register.voter_set != self._coordinator.voter_set:
                 self._coordinator.publish()
@@ -115,7 +121,7 @@ class Supervisor:
         """Return the state of the watched actors and each partition's owner. `trilogue status` and startup call this."""
         state = self._state
         record = self._state.desired.record
-        serving = self._coordinator.assignment.serving()
+        serving = self._coordinator.assignment.serving()[: state.layouts.serving.partitions]
         return {
             "role": "supervisor",
             "name": state.name,
@@ -153,6 +159,8 @@ class Supervisor:
                 }
                 for number, one in enumerate(serving)
             },
+            "generation": state.layouts.serving.generation,
+            "division": self._divider.status(),
             "spare_sessions": self._coordinator.assignment.spares(),
             "gateways": self._gateways.status(state.clock()),
             "failovers": sum(one.failovers for one in serving),

@@ -25,6 +25,7 @@ from trilogue.actors.runtime.platforms import check_platform
 from trilogue.client import ownership
 from trilogue.client.connection.discovery import SUPERVISORS, DiscoveredSystem, forget, namespace_of, remember
 from trilogue.cluster import files
+from trilogue.cluster.changes import grow
 from trilogue.cluster.config.descriptions import grace_in_words
 from trilogue.cluster.config.keep_rules import Keep
 from trilogue.cluster.config.quantities import KeepBytes, KeepFor, SettingsWarning, warn
@@ -35,6 +36,8 @@ from trilogue.cluster.locate import LocatedSystem, locate, wait_for
 from trilogue.cluster.machines import adopt, living_nodes
 from trilogue.cluster.on_ray.head import head_environment, join, keep_logs, start_private
 from trilogue.cluster.on_ray.startup import call_actor, check_free, end_actors, sized_for_cluster, start_lock, start_system
+from trilogue.cluster.status import gather, record_in
+from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import run, shell_command_line
 
 
@@ -76,10 +79,16 @@ class Cluster:
 
     def status(self) -> dict[str, Any]:
         """Return the current status, in the format of `trilogue status --json`. Raises `Unavailable` if no actor responds."""
-        from trilogue.cluster.status import gather
+        return dict(self._status())
 
+    def _status(self) -> SystemStatus:
         known = _run_file_of(self._desired) or self._known
-        return dict(run(gather(LocatedSystem(known.addresses, self.token, known, tls=known.tls))))
+        return run(gather(LocatedSystem(known.addresses, self.token, known, tls=known.tls)))
+
+    def _grow(self, partitions: int, timeout_s: float) -> None:
+        grow(LocatedSystem(self.addresses, self.token, self._known, tls=self._known.tls), partitions, timeout_s, lambda _: None)
+        self._desired = replace(self._desired, record=record_in(self._status()) or self._desired.record)
+        self._known = _run_file_of(self._desired) or self._known
 
     def shutdown(self) -> None:
         """Stop the system's actors, and Ray if `launch` started it. The data is kept.
@@ -142,14 +151,15 @@ def launch(
 
     If this process is connected to a Ray cluster, the system runs there. If not, `launch` joins the Ray at `ray_address`, or
     starts a private Ray that stops with the system. If the same system is already running on that Ray, `launch` returns the
-    system unchanged.
+    system unchanged, except that it adds partitions.
 
-    Existing data keeps its numbers of partitions and copies. Retention and TLS settings persist across launches that omit them.
+    The numbers of partitions and copies, and the retention and TLS settings, persist across launches that omit them.
     By default all messages are kept. If both `keep_for` and `keep_bytes` are set, a message is deleted as soon as either limit
     applies. Reading a deleted message raises `HistoryTrimmed`.
 
     Args:
-        partitions: The number of partitions for new data. Default: 4, or on a cluster two per machine, up to 64.
+        partitions: The number of partitions. If the system has fewer, it grows to this number, which must be a multiple, also
+            while it runs. Default for new data: one for each machine or each four cores, up to 64.
         copies: The number of copies of each message, for new data. Default: 3.
         stores: The total number of stores, which any later launch may raise. Default: `copies + 1`, or on a cluster enough
             per node to survive the loss of any node. Instead of a number, you can pass one URL per store (`file://DIR`,
@@ -215,6 +225,9 @@ def launch(
     cluster = _find_or_start(settings, ray_address, timeout_s, data_is_given=data is not None)
     with contextlib.ExitStack() as stack:  # A warning filter may turn the warning into an exception.
         stack.push(cluster)
+        # A program that starts again with its old number does not abandon an operator's division.
+        if settings.partitions is not None and settings.partitions > cluster._desired.record.partitions:
+            cluster._grow(settings.partitions, timeout_s)
         if warning := grace_in_words(cluster._desired.record, cluster._desired.data):
             warn(f"{warning}, or launch(confirm_keep=True)" if cluster._created else warning, SettingsWarning)
         stack.pop_all()

@@ -33,9 +33,10 @@ from trilogue.actors.runtime.locks import DirectoryLock
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.actors.status import StoreStatus
 from trilogue.cluster import files
+from trilogue.cluster.config.partitions import partitions_for
 from trilogue.cluster.config.placement import check_on, fitting, own_directory, plan
 from trilogue.cluster.config.ports import check_host, choose_ports, listening
-from trilogue.cluster.config.settings import Settings, open_data, partitions_for, redis_credentials, split_listen
+from trilogue.cluster.config.settings import Settings, open_data, redis_credentials, split_listen
 from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, Desired, RayRun, RunFile, store_names
 from trilogue.cluster.locate import LocatedSystem, first_responding_address, stop_workers, wait_for
 from trilogue.cluster.machines import System, check_tls, find_stores, keep, living_nodes, note, on_each, others

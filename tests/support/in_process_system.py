@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import functools
 import inspect
+import os
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
@@ -14,6 +15,8 @@ from typing import Any
 import pytest
 
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.layout import LAYOUTS_LOG, Layouts
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.runtime import process
 from trilogue.actors.session import actor as session_actor
@@ -23,13 +26,15 @@ from trilogue.client.durable import parked_list
 from trilogue.client.management import group_status, operator_commands
 from trilogue.client.workers import group_start, worker
 from trilogue.cluster import App
-from trilogue.cluster.locate import LocatedSystem
+from trilogue.cluster.locate import LocatedSystem, ask, connection_to
 from trilogue.testing.in_process import InProcessActors
 from virtual_time import monotonic_ns
 
 TOKEN = "the token"
 PARTITIONS = 2
 DEADLINE_S = 200.0
+GENERATION = int(os.environ.get("TRILOGUE_TEST_GENERATION", "0"))
+"""Above 0, the system starts as if it had been divided, so that the numbers of its logs differ from those of its partitions."""
 
 
 class System:
@@ -38,11 +43,36 @@ class System:
     client: Client
 
     async def start(self, root: Path) -> None:
-        actors = InProcessActors(PARTITIONS, TOKEN, cluster="c", host="127.0.0.1", directory=root)
+        actors = InProcessActors(PARTITIONS, TOKEN, cluster="c", host="127.0.0.1", directory=root, generation=GENERATION)
+        self._actors = actors
         await actors.start()
         self.root, self.close = root, actors.close
         self.store_address, self.known = actors.store_address, LocatedSystem(actors.addresses, TOKEN, None)
         self.session_actors = actors._actors[1:]
+
+    async def divide(self, partitions: int) -> None:
+        """Take the steps of a division, as the Supervisor does. Return when the old logs are dropped."""
+        actors = self._actors
+        await self._announce(actors.layouts.begun(partitions))
+        children = [await actors.start_writer(log) for log in actors.layouts.children.logs]
+        await _until_all(children, "is_ready")
+        await self._announce(actors.layouts.switched(), *self.session_actors, *children)
+        await _until_all(children, "is_verified")
+        for parent in self.session_actors:  # A real one would exit.
+            parent._log._attempt = None
+            await parent._server.close()
+        await self._announce(actors.layouts.ended(), *children)
+        self.session_actors = children
+        self.known = LocatedSystem([await child.ready() for child in children], TOKEN, None)
+
+    async def _announce(self, layouts: Layouts, *writers: session_actor.SessionActor) -> None:
+        self._actors.layouts = layouts
+        for writer in writers:
+            async with connection_to(await writer.ready(), TOKEN) as connection:
+                connection.send([MessageType.LAYOUTS, layouts.numbers])
+                await connection.request(MessageType.PING)
+        text = " ".join(map(str, layouts.numbers))
+        await ask(self.store_address, TOKEN, MessageType.FENCE, LAYOUTS_LOG, layouts.step, text, "")
 
     def new_client(self, limits: Limits = DEFAULT_LIMITS) -> Client:
         return Client("alice", address=",".join(self.known.addresses), token=TOKEN, limits=limits)
@@ -73,6 +103,13 @@ class System:
 
     async def bodies(self, session: str) -> list[bytes]:
         return [message.body for message in await self.client.history(session, last=10_000)]
+
+
+async def _until_all(children: list[session_actor.SessionActor], wanted: str) -> None:
+    for child in children:
+        while not (status := (await child.status())["inheritance"] or {}).get(wanted):
+            assert not status.get("problem"), status
+            await asyncio.sleep(0.01)
 
 
 def in_system(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:

@@ -34,11 +34,11 @@ import msgpack
 
 from trilogue.actors.protocol.delivery.pattern_pages import Chunk, PageBuilder, chunks_of
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, divide, share_of
+from trilogue.actors.protocol.format.handler_sessions import ALARMS as ALARMS
 from trilogue.actors.protocol.format.records import SESSION, Run, pack_records, unpack_items
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.limits import Limits
 
-ALARMS: Final = f"{RESERVED}alarms/"
 PAGE_OVERHEAD_BYTES: Final = 128
 COMMITS_BEHIND_MAX: Final = 4096
 """A pattern reader must read from a store if it lags by more than this many batches of committed frames."""

@@ -42,6 +42,7 @@ from trilogue.actors.protocol.format.records import (
     FIRST_SEQ,
     FLOOR,
     GONE,
+    INHERITED,
     KEYED,
     KIND,
     KINDS_SINCE,
@@ -130,7 +131,7 @@ def last_stored(frame: bytes | memoryview) -> int | None:
 
 def holds_only_watermarks(frame: bytes | memoryview) -> bool:
     """Return whether an intact frame has no records other than those that retention logs."""
-    return all(item[KIND] in (FLOOR, EXPIRY) for item, _, _ in items_of(frame))
+    return all(item[KIND] in (FLOOR, EXPIRY, INHERITED) for item, _, _ in items_of(frame))
 
 
 def version_needed(frame: bytes | memoryview) -> int:

@@ -19,6 +19,11 @@ from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RESERVED, partiti
 COMMITS: Final = f"{RESERVED}commits/"
 RESULTS: Final = f"{RESERVED}results/"
 STATES: Final = f"{RESERVED}states/"
+ALARMS: Final = f"{RESERVED}alarms/"
+CHECKPOINTS: Final = f"{RESERVED}checkpoints/"
+PARKED: Final = f"{RESERVED}parked/"
+TAKEOVERS: Final = f"{RESERVED}takeovers/"
+WORKERS: Final = f"{RESERVED}workers/"
 CLASS_NAMES: Final = f"{RESERVED}class-names"
 """Each partition has a session of this name (`name_in_partition`). Its newest message lists the system's actor classes."""
 PLAIN_NAME_BYTES_MAX: Final = 160

@@ -18,14 +18,16 @@ numbers n = first_n + k and seq = first_seq + k. The kinds are:
     CLEARED [14, session, Properties, stored_at_us]     a REVISED for a partial deletion, which may end inside a run
     EDIT  [10, session, seq, revision, stored_at_us, body or None]   the message's new body; None erases it permanently
     EXPIRY [13, [[pattern, upto, kept] …], stored_at_us]   low watermarks by session name (`ExpiryRule`, ``watermarks``)
+    INHERITED [15, [crc …], is_last, [run, messages …], stored_at_us]   begins a frame that was copied from a divided log
+    SEALED [16, partitions, generation, frame, stored_at_us]   ends a log that is divided (``inherited_frames``)
 
 If any message of a RUN or KEYED has headers, the record ends with one further item, [packed headers …] (``headers``). A new
 record kind would not work for this: a worker of wire version 5 skips records of unknown kinds, and would miss the messages.
 Such a worker simply ignores an extra item.
 
 Readers receive a KEYED as a RUN without the keys. They receive an edited message as a separate run of kind REPLACED or ERASED.
-In a compacted frame, a string replaces each removed body. The string is the body's hex digest if the message has an unexpired
-key, and is empty in all other cases. A message's headers are removed together with its body.
+In a compacted or inherited frame, a string replaces each removed body. The string is the body's hex digest if the message
+has an unexpired key, and is empty in all other cases. A message's headers are removed together with its body.
 """
 
 from __future__ import annotations
@@ -54,7 +56,9 @@ REPLACED = 11
 ERASED = 12
 EXPIRY = 13
 CLEARED = 14
-KINDS_SINCE = {EXPIRY: 7, CLEARED: 9}
+INHERITED = 15
+SEALED = 16
+KINDS_SINCE = {EXPIRY: 7, CLEARED: 9, INHERITED: 9, SEALED: 9}
 """The record kinds that older stores cannot read, with the wire version that introduced each."""
 EDITS = {RUN: "", REPLACED: "replaced", ERASED: "erased"}
 """Maps each kind of run that readers receive to its value of `Message.edit`."""
@@ -214,10 +218,35 @@ class Revised(NamedTuple):
     stored_at_us: int
 
 
+class Inherited(NamedTuple):
+    """The first record of a frame that a child has copied from its parent."""
+
+    kind: int
+    crcs: list[int]  # This frame's header CRC in each earlier log, the parent's last.
+    is_last: bool  # Whether the parent's log has ended with this frame.
+    elsewhere: list[int]  # The pairs of `messages_before`.
+    stored_at_us: int  # That of the parent's last record in this frame, or 0.
+
+    @property
+    def messages_before(self) -> dict[int, int]:
+        """For the k-th run that a pattern reader counts, the number of messages just before it that are in other partitions."""
+        return dict(zip(self.elsewhere[::2], self.elsewhere[1::2], strict=True))
+
+
+class Sealed(NamedTuple):
+    """Says that the log has ended with `frame`, and that the logs of this layout continue it."""
+
+    kind: int
+    partitions: int
+    generation: int
+    frame: int
+    stored_at_us: int
+
+
 Numbered = Run | Skip | Alias | TrimmedRun
 """The record types that use up a sender's message number (n)."""
 
-Unnumbered = TrimRecord | LowWatermark | Expiry | ClockJumps | Revised | Edit
+Unnumbered = TrimRecord | LowWatermark | Expiry | ClockJumps | Revised | Edit | Inherited | Sealed
 """The record types that do not use up a sender's message number (n)."""
 
 Record = Numbered | Unnumbered
@@ -320,6 +349,10 @@ def _is_revised(revised: Revised) -> bool:
     return [*map(type, revised.properties)] == _PROPERTIES_TYPES
 
 
+def _is_inherited(record: Inherited) -> bool:
+    return {*map(type, record.crcs + record.elsewhere)} == {int} and len(record.elsewhere) % 2 == 0
+
+
 class _Layout(NamedTuple):
     """How to read one kind of record: its class, the possible types of its items, and a check of their values."""
 
@@ -338,6 +371,8 @@ _LAYOUTS: Final = {
     EXPIRY: _Layout(Expiry, [[int, list, int]], lambda expiry: all(map(_is_expiry_rule, expiry.rules))),
     REVISED: _Layout(Revised, [[int, str, list, int]], _is_revised),
     CLEARED: _Layout(Revised, [[int, str, list, int]], _is_revised),
+    INHERITED: _Layout(Inherited, [[int, list, bool, list, int]], _is_inherited),
+    SEALED: _Layout(Sealed, [[int, int, int, int, int]], lambda sealed: sealed.partitions > 0),
     EDIT: _Layout(
         Edit,
         [[int, str, int, int, int, body] for body in (bytes, str, type(None))],

@@ -44,9 +44,9 @@ class MessageType(IntEnum):
     REPLY = 1
     # [id] -> [role, name]
     PING = 2
-    # [id] -> {cluster, partitions, addresses, actors, writers}: locate each partition's writer, and learn of other actors to
-    # query. `writers` is omitted if the writers are unknown. When a Supervisor sends WHERE, it adds {name: address} for all
-    # actors, so that a store can include these addresses in its own responses
+    # [id] -> {cluster, partitions, generation, addresses, actors, writers}: locate each log's writer, and learn of other actors
+    # to query. `writers` is omitted if the writers are unknown, and `generation` (``layout``) if it is 0. When a Supervisor
+    # sends WHERE, it adds {name: address} for all actors, so that a store can include these addresses in its own responses
     WHERE = 3
     # [id] -> a map for status output
     STATUS = 4
@@ -78,6 +78,8 @@ class MessageType(IntEnum):
     # [partitions, generation]: this SessionActor's log has ended, and the system now has this ``layout``. It is sent on every
     # connection, also after the WAITING that greets a new one. Since version 9
     DIVIDED = 183
+    # [[number …]]: a Supervisor tells a SessionActor the `Layouts`. Since version 9
+    LAYOUTS = 184
 
     # ---------------------------------------------------------------- a client to a SessionActor
 

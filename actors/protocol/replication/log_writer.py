@@ -17,6 +17,8 @@ Pure. A `LogWriter` lives for one epoch and starts where ``takeover`` ends. Stor
    that has the same index but an older epoch (`tests/model`).
 7. When the log is idle, one empty frame notifies the stores of the last commit (`committed_upto`), so that they can serve the
    committed frames.
+8. A divided log must keep its `ending` (``format.inherited_frames``). So in a sealed log, the frame of rule 6 repeats the seal.
+   A child that is still copying gets no such frame: its frames' contents do not depend on their writer.
 
 The per-frame steps `propose` and `stored` are separate methods with plain arguments and results. Going through the events and
 effects of `handle` would cost 6.6 µs per frame instead of 3.0.
@@ -28,7 +30,8 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 
 from trilogue.actors.protocol.format.frames import encode_frame
-from trilogue.actors.protocol.format.records import pack_records
+from trilogue.actors.protocol.format.inherited_frames import ending_of
+from trilogue.actors.protocol.format.records import Inherited, pack_records
 from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse
 from trilogue.actors.protocol.invariants import require, violated
 from trilogue.actors.protocol.limits import Limits
@@ -127,9 +130,12 @@ class LogWriter:
         self._now_ms = 0
         self._committed_at_tick = committed
         self._waiting_since_ms = 0  # when the wait for the next commit began
-        if tail:
+        self.has_tail = bool(tail)
+        self.ending = ending_of(tail[-1].data) if tail else None  # That of the tail.
+        if tail and not isinstance(self.ending, Inherited):
             self.has_room = True
-            self.propose(pack_records([]), 0)
+            records = [] if self.ending is None else [self.ending]
+            self.propose(pack_records(records), len(records))
             self.open_at = self.last_index
 
     @property

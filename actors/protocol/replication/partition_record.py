@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.layout import LAYOUTS_KEY, Layouts
 
 Identity = tuple[str, int]
 """A store's UUID and incarnation."""
@@ -57,6 +58,11 @@ class PartitionRecord(NamedTuple):
 def record_key(partition: int) -> str:
     """Return the partition's key in the register."""
     return f"partition/{partition}"
+
+
+def register_keys(layouts: Layouts) -> tuple[str, ...]:
+    """Return all keys that the register must keep."""
+    return *map(record_key, layouts.logs), *([LAYOUTS_KEY] if layouts.step else [])
 
 
 def is_member(member: Replica, identity: Identity) -> bool:

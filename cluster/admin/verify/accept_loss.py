@@ -38,7 +38,7 @@ def replace_lost_frames(data: Path, record: ClusterRecord) -> None:
         stores = [store for name in store_names(record) if (store := scan_store(data, record, name, opened)) is not None]
         writable = [store for store in stores if not record.server_of(store.name)]
         fills: dict[str, list[FillRecord]] = {}
-        for partition in range(record.partitions if stores else 0):
+        for partition in record.layouts.serving.logs if stores else ():
             for frame in _placeholders(partition, stores):
                 header = header_of(frame, len(frame))
                 holders = (store for store in writable if store.held.crc_at(partition, header.index) == header.header_crc)

@@ -35,11 +35,13 @@ from trilogue.actors.protocol.format.records import (
     Alias,
     ClockJumps,
     Expiry,
+    Inherited,
     LowWatermark,
     Properties,
     Record,
     Revised,
     Run,
+    Sealed,
     TrimmedRun,
     TrimRecord,
     keys_of,
@@ -48,6 +50,7 @@ from trilogue.actors.protocol.format.records import (
 )
 from trilogue.actors.protocol.format.watermarks import NO_WATERMARKS
 from trilogue.actors.protocol.ids import follows, partition_of
+from trilogue.actors.protocol.layout import partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.timing.log_clock import Times, ago
@@ -215,7 +218,7 @@ class PartitionChecker:
         if len(crcs) < sum(copy.first <= index for copy in self._copies.values()):
             return
         del self._waiting[index]
-        where = f"partition {self.partition} frame {index}"
+        where = f"partition {partition_number(self.partition)} frame {index}"
         if len({crc for crc in crcs.values() if crc is not None}) > 1:
             shown = ", ".join(f"{name} {crc:#010x}" for name, crc in crcs.items() if crc is not None)
             self.findings.add("disagree", where, f"the stores hold different frames: {shown}")
@@ -251,8 +254,10 @@ class PartitionChecker:
         if isinstance(record, ClockJumps):
             self._keys.take_jumps(record)
             return
+        if isinstance(record, Inherited | Sealed):
+            return
         session = record.session
-        if (partition := partition_of(session, self._partitions)) != self.partition:
+        if (partition := partition_of(session, self._partitions)) != partition_number(self.partition):
             self.findings.add("misplaced", where, f"session {session!r} belongs to partition {partition}")
         if isinstance(record, Revised | Edit):
             self._check_revision(where, record)
@@ -302,7 +307,7 @@ class PartitionChecker:
             self.findings.add("revision", where, f"session {session!r}: revision {revision} after {before}")
 
     def _where(self, store: str, index: int) -> str:
-        return f"{store} partition {self.partition} frame {index}"
+        return f"{store} partition {partition_number(self.partition)} frame {index}"
 
 
 class TrimChecker:

@@ -16,12 +16,13 @@ from typing import Any, NamedTuple
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue.actors.protocol.layout import generation_of, partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.status import StoreStatus
 from trilogue.cluster.admin.verify.log_checker import Findings, PartitionChecker
 from trilogue.cluster.files import read_record
 from trilogue.cluster.locate import LocatedSystem, connection_to
-from trilogue.cluster.status import gather, stores_in
+from trilogue.cluster.status import gather, layout_in, stores_in
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Bars
 
@@ -44,7 +45,8 @@ async def verify(system: LocatedSystem, bars: Bars) -> dict[str, Any]:
     status = await gather(system)
     responding = stores_in(status["actors"])
     findings = Findings()
-    partitions = len(status["partitions"])
+    layout = layout_in(status)
+    partitions = layout.partitions
     log_id = _log_id(system)
     async with AsyncExitStack() as stack:
         connections: dict[str, Connection] = {}
@@ -62,16 +64,20 @@ async def verify(system: LocatedSystem, bars: Bars) -> dict[str, Any]:
                 continue
             for partition in held:
                 holders.setdefault(partition, []).append(store)
-            if beyond := [partition for partition in held if partition >= partitions]:
+            if beyond := [
+                partition
+                for partition in held
+                if generation_of(partition) == layout.generation and partition not in layout.logs
+            ]:
                 findings.add("misplaced", store, f"it holds frames of partitions {beyond}, which do not exist")
-        for partition, about in enumerate(status["partitions"]):
+        for number, (partition, about) in enumerate(zip(layout.logs, status["partitions"], strict=True)):
             stores = [name for name in about["stores"] or holders.get(partition, []) if name in connections]
             firsts = {name: _first_index(responding[name], partition) for name in stores}
             checker = PartitionChecker(partition, partitions, firsts, log_id, DEFAULT_LIMITS.frame_bytes_max, findings)
             try:
                 await _read_partition(checker, firsts, connections, int(about["committed"] or 0), bars)
             except (TrilogueError, Refused) as error:
-                findings.add("unreachable", f"partition {partition}", f"{error}: it was not read completely")
+                findings.add("unreachable", f"partition {number}", f"{error}: it was not read completely")
     counts = {key: getattr(findings, key) for key in ("frames", "bytes", "messages", "skips", "aliases", "sessions", "senders")}
     seconds = time.monotonic() - started
     return findings.report(seconds, cluster=status["cluster"], partitions=partitions, stores=sorted(connections), counts=counts)
@@ -84,36 +90,36 @@ async def _read_partition(
 
     Each store's log must reach frame `committed`.
     """
-    partition, findings = checker.partition, checker.findings
+    partition, number, findings = checker.partition, partition_number(checker.partition), checker.findings
     copies = [
         StoreCopy(store, connections[store], first, await _last_index(connections[store], partition))
         for store, first in firsts.items()
     ]
     if not copies:
         if committed:
-            findings.add("unreachable", f"partition {partition}", "none of its stores responds")
+            findings.add("unreachable", f"partition {number}", "none of its stores responds")
         return
     begin = min(copy.first_index for copy in copies)
     if begin > 1:
         text = f"the frames before {begin} have not been backfilled to its stores yet: try again later"
-        findings.add("unreachable", f"partition {partition}", text)
+        findings.add("unreachable", f"partition {number}", text)
         return
     for copy in copies:
         if copy.first_index > 1:
-            text = f"{copy.store} is still being backfilled: it has partition {partition} from frame {copy.first_index} on"
+            text = f"{copy.store} is still being backfilled: it has partition {number} from frame {copy.first_index} on"
             findings.notes.append(text)
     end = min(copy.last_index for copy in copies)
     for copy in copies:
         if copy.last_index < committed:
             text = f"it holds {copy.last_index} frames, but {committed} are committed"
-            findings.add("missing", f"{copy.store} partition {partition}", text)
+            findings.add("missing", f"{copy.store} partition {number}", text)
         elif copy.last_index > end:
             more = copy.last_index - end
-            findings.notes.append(f"{copy.store} holds {more} frames of partition {partition} that are not on all stores (yet)")
+            findings.notes.append(f"{copy.store} holds {more} frames of partition {number} that are not on all stores (yet)")
     while any(checker.next_index(copy.store) <= end for copy in copies):
         await asyncio.gather(*(_read_page(checker, copy, end) for copy in copies))
         done = min(checker.next_index(copy.store) for copy in copies) - 1
-        bars.advance(f"partition {partition}", done, end)
+        bars.advance(f"partition {number}", done, end)
     for copy in copies:
         await _scan_for_trims(checker, copy, end)
     checker.finish(end)
@@ -145,7 +151,8 @@ async def _read_page(checker: PartitionChecker, copy: StoreCopy, end: int) -> No
     elif frames:
         checker.take(copy.store, frames)
     else:
-        raise Unavailable(f"{copy.store} returns no frame {first} of partition {checker.partition}, but has {copy.last_index}")
+        number = partition_number(checker.partition)
+        raise Unavailable(f"{copy.store} returns no frame {first} of partition {number}, but has {copy.last_index}")
 
 
 async def _read_frames(copy: StoreCopy, partition: int, first: int, last: int) -> list[bytes] | Refused:

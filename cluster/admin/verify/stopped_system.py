@@ -19,6 +19,7 @@ from trilogue.actors.journal.medium import Medium
 from trilogue.actors.journal.scan import Damage, Scanner
 from trilogue.actors.protocol.errors import Corrupt, DataError, DirectoryUnusable, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import header_of
+from trilogue.actors.protocol.layout import generation_of, partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.store.contents import StoreContents
 from trilogue.cluster.admin.verify.log_checker import Findings, PartitionChecker
@@ -95,7 +96,8 @@ def verify_down(data: Path, bars: Bars) -> dict[str, Any]:
                     if file not in files and not record.server_of(store.name):
                         files.append(file)
         for partition in sorted({partition for store in stores for partition in store.held.partitions()}):
-            lost += _check_partition(record, partition, stores, findings, bars)
+            if generation_of(partition) == record.layouts.serving.generation:
+                lost += _check_partition(record, partition, stores, findings, bars)
     counts = {key: getattr(findings, key) for key in ("frames", "bytes", "messages", "skips", "sessions", "senders")}
     names, seconds = sorted(store.name for store in stores), time.monotonic() - started
     facts = {"cluster": record.cluster, "data": str(data), "partitions": record.partitions, "stores": names, "counts": counts}
@@ -116,6 +118,8 @@ def scan_store(data: Path, record: ClusterRecord, name: str, opened: ExitStack) 
     held = StoreContents(record.log_id, DEFAULT_LIMITS)
     scanner = Scanner(medium, identity, held.replay)
     scanner.run(medium.segments())
+    for log in filter(record.layouts.has_dropped, [*held.state.partitions]):
+        held.drop(log)
     return ScannedStore(name, medium, held, scanner)
 
 
@@ -139,8 +143,9 @@ def _open_medium(data: Path, record: ClusterRecord, name: str, opened: ExitStack
 
 def _check_partition(record: ClusterRecord, partition: int, stores: list[ScannedStore], findings: Findings, bars: Bars) -> int:
     """Check the partition's log, reading each frame from any store that has it. Return the number of lost frames."""
-    if partition >= record.partitions:
-        findings.add("misplaced", f"partition {partition}", "the stores hold frames of this partition, which does not exist")
+    number = partition_number(partition)
+    if partition not in record.layouts.serving.logs:
+        findings.add("misplaced", f"partition {number}", "the stores hold frames of this partition, which does not exist")
         return 0
     chain, lost = chain_of(partition, stores), 0
     checker = PartitionChecker(
@@ -153,10 +158,10 @@ def _check_partition(record: ClusterRecord, partition: int, stores: list[Scanned
             lost += 1
         else:
             checker.take(ANY_STORE, [frame])
-        bars.advance(f"partition {partition}", index, len(chain))
+        bars.advance(f"partition {number}", index, len(chain))
     checker.finish(len(chain))
     findings.notes += [
-        f"{store.name} lacks frames of partition {partition}, such as frame {lacks[0]}: `trilogue up` backfills them"
+        f"{store.name} lacks frames of partition {number}, such as frame {lacks[0]}: `trilogue up` backfills them"
         for store in stores
         if (lacks := store.held.state.partition(partition).lacks)
     ]

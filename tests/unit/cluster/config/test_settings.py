@@ -26,6 +26,7 @@ from trilogue.actors.protocol.errors import (
     UsageError,
 )
 from trilogue.cluster.config.descriptions import describe_retention, protection
+from trilogue.cluster.config.partitions import partitions_for
 from trilogue.cluster.config.placement import RayNode, own_directory, plan
 from trilogue.cluster.config.quantities import KEEP_BYTES_MAX, KEEP_S_MAX, bytes_of, bytes_text, seconds_of, time_text
 from trilogue.cluster.config.settings import (
@@ -35,7 +36,6 @@ from trilogue.cluster.config.settings import (
     check_running,
     open_data,
     option_text,
-    partitions_for,
     redis_credentials,
     settings_of,
     split_listen,

@@ -1,0 +1,178 @@
+"""Builds a child's frames from those of its parent, when a partition is divided (``layout``). Pure. Rules:
+
+1. The child's frame k has those records of the parent's frame k that concern the child, in order and unchanged, except that
+   internal sessions are renamed (`name_in_partition`).
+2. The commits, results and states of a session follow that session. A handler group's other internal sessions describe the
+   whole partition, so each child gets a copy, and ignores what concerns the others.
+3. Each such frame begins with an `Inherited` record, which keeps positions and marks valid.
+4. A parent's log ends with frames that hold only a `Sealed` record. The first one becomes the child's last inherited frame.
+5. So the first record of a log's last frame tells whether the log may take messages (`ending_of`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import Any, Final
+
+import msgpack
+
+from trilogue.actors.protocol.format.compacted_frame import header_of, items_of, payload_of_records
+from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES
+from trilogue.actors.protocol.format.handler_sessions import (
+    ALARMS,
+    CHECKPOINTS,
+    CLASS_NAMES,
+    COMMITS,
+    PARKED,
+    RESULTS,
+    STATES,
+    TAKEOVERS,
+    WORKERS,
+    name_in_partition,
+    plain_name,
+)
+from trilogue.actors.protocol.format.records import (
+    BODIES,
+    GONE,
+    INHERITED,
+    KEYED,
+    KIND,
+    RUN,
+    SEALED,
+    SESSION,
+    Inherited,
+    Run,
+    Sealed,
+    TrimmedRun,
+    pack_records,
+    unpack_record,
+)
+from trilogue.actors.protocol.ids import HIDDEN, RESERVED, partition_of
+from trilogue.actors.protocol.layout import Layout
+
+CACHED_NAMES_MAX: Final = 65_536
+_OF_ONE_SESSION: Final = COMMITS, RESULTS, STATES
+_OF_A_PARTITION: Final = CHECKPOINTS, ALARMS, PARKED, TAKEOVERS, WORKERS, CLASS_NAMES
+_FIRST_KINDS: Final = bytes([INHERITED]), bytes([SEALED])
+
+
+def marker_in(frame: bytes) -> Inherited | Sealed | None:
+    """Return an intact frame's first record if it concerns a division."""
+    payload = payload_of_records(frame)
+    # Look at the record's kind before decoding it, because it may be a large run.
+    at = {0xDC: 3, 0xDD: 5}.get(payload[0], 1) + 1 if payload else 0
+    if payload[at : at + 1] not in _FIRST_KINDS:
+        return None
+    item, _, _ = next(items_of(frame))
+    record = unpack_record(item)
+    return record if isinstance(record, Inherited | Sealed) else None
+
+
+def ending_of(frame: bytes) -> Inherited | Sealed | None:
+    """Return the record by which a log that ends with this frame takes no messages, or None if it takes them (rule 5)."""
+    marker = marker_in(frame)
+    return None if isinstance(marker, Inherited) and marker.is_last else marker
+
+
+class ChildFilter:
+    """Selects the records of one child. Pass the parent's frames in order.
+
+    The names of internal sessions have only a digest of a long session name. So the filter remembers the child's sessions with
+    such names. Before it continues a log, pass the names in that log to `note`.
+    """
+
+    def __init__(self, layout: Layout, partition: int) -> None:
+        self._layout = layout
+        self._partition = partition
+        self._digests: set[str] = set()  # One for each of the child's sessions whose name is long or unprintable.
+        self._internal_name = lru_cache(CACHED_NAMES_MAX)(self._renamed)
+
+    def note(self, sessions: Iterable[str]) -> None:
+        """Note sessions of the child."""
+        for session in sessions:
+            if (plain := plain_name(session)) is not session and plain not in self._digests:
+                self._digests.add(plain)
+                self._internal_name.cache_clear()
+
+    def name_of(self, session: str) -> str | None:
+        """Return the child's name for a session of the parent, or None if the child does not get that session."""
+        if session.startswith(RESERVED):
+            return self._internal_name(session)
+        return session if self._is_here(session) else None
+
+    def _is_here(self, session: str) -> bool:
+        return partition_of(session, self._layout.partitions) == self._partition
+
+    def _renamed(self, session: str) -> str | None:
+        name, _, _ = session.rpartition("~")
+        if not name.startswith((*_OF_ONE_SESSION, *_OF_A_PARTITION)):
+            return session if self._is_here(session) else None
+        if name.startswith(_OF_ONE_SESSION):
+            *_, handled = name.split("/", 3)
+            if not (handled in self._digests if handled.startswith(RESERVED) else self._is_here(handled)):
+                return None
+        elif name.startswith(WORKERS) and self._partition:
+            return None
+        return name_in_partition(name, self._partition, self._layout.partitions)
+
+    def inherit(self, frame: bytes) -> tuple[bytes, int]:
+        """Return the payload of the child's frame for an intact frame of its parent, and the number of its records."""
+        view = memoryview(frame)
+        parts: list[bytes | memoryview] = []
+        crcs = [header_of(frame, ANY_FRAME_BYTES).header_crc]
+        earlier: dict[int, int] = {}  # The `elsewhere` of the parent, if it has inherited this frame itself.
+        elsewhere: dict[int, int] = {}
+        runs = kept_runs = 0
+        is_last = False
+        item: list[Any] = []
+        for item, offset, size in items_of(frame):
+            kind = item[KIND]
+            if kind == INHERITED:
+                inherited = Inherited._make(item)
+                crcs, earlier = [*inherited.crcs, *crcs], inherited.messages_before
+                continue
+            if kind == SEALED:
+                is_last = Sealed._make(item).generation == self._layout.generation
+                continue
+            session = item[SESSION]
+            if type(session) is not str:  # Retention and clock jumps concern all sessions.
+                parts.append(view[offset : offset + size])
+                continue
+            if (name := self.name_of(session)) is session:
+                parts.append(view[offset : offset + size])
+                self.note((session,))
+            elif name is not None:
+                parts.append(pack_records([kind, name, *item[SESSION + 1 :]]))
+            if kind in (RUN, KEYED, GONE) and not session.startswith(HIDDEN):
+                missing = earlier.pop(runs, 0) + (0 if name else _messages_in(item))
+                if missing:
+                    elsewhere[kept_runs] = elsewhere.get(kept_runs, 0) + missing
+                runs += 1
+                kept_runs += name is not None
+        if earlier:
+            elsewhere[kept_runs] = elsewhere.get(kept_runs, 0) + sum(earlier.values())
+        stored_at_us = unpack_record(item).stored_at_us if item else 0
+        marker = Inherited(INHERITED, crcs, is_last, [number for pair in elsewhere.items() for number in pair], stored_at_us)
+        return b"".join([msgpack.Packer().pack_array_header(len(parts) + 1), pack_records([*marker]), *parts]), len(parts) + 1
+
+
+def _messages_in(item: list[Any]) -> int:
+    return TrimmedRun._make(item).messages if item[KIND] == GONE else len(item[BODIES])
+
+
+def counted_runs(records: Iterable[object]) -> Iterable[Run | TrimmedRun]:
+    """Yield a frame's runs. Runs without a session stand for the messages that have gone to other partitions."""
+    elsewhere: dict[int, int] = {}
+    runs = 0
+    for record in records:
+        if isinstance(record, Inherited):
+            elsewhere = record.messages_before
+        elif isinstance(record, Run | TrimmedRun):
+            if elsewhere and not record.session.startswith(HIDDEN):
+                if runs in elsewhere:
+                    yield TrimmedRun(GONE, "", "", 0, 0, 0, elsewhere.pop(runs), [])
+                runs += 1
+            yield record
+    if elsewhere:
+        yield TrimmedRun(GONE, "", "", 0, 0, 0, sum(elsewhere.values()), [])

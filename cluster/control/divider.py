@@ -1,0 +1,176 @@
+"""Leads a division of the partitions (``protocol.layout``) through its steps. The children do the copying. Rules:
+
+1. Each step is a compare-and-set in the register. So a division that was abandoned never switches, and one that has switched is
+   never abandoned, even if two Supervisors lead.
+2. The children take over once all are ready. The parents' logs are dropped once all children are verified.
+3. The ClusterRecord gets each step before the next one is taken, because it determines how many SessionActors there are.
+4. Nothing is kept elsewhere, so any Supervisor can continue.
+"""
+
+import asyncio
+import contextlib
+import logging
+import secrets
+from typing import Any, Final
+
+import msgpack
+
+from trilogue.actors.net.connection import Refused
+from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.layout import DIVISION_SINCE, LAYOUTS_KEY, Layouts
+from trilogue.actors.protocol.register.proposal import ValueWritten
+from trilogue.actors.session.actor import DIVIDED
+from trilogue.actors.status import InheritanceStatus
+from trilogue.cluster.config.partitions import check_growth, space_problem
+from trilogue.cluster.control.coordinator import Coordinator
+from trilogue.cluster.control.leadership import Leadership
+from trilogue.cluster.control.reconfiguration import Reconfigurer
+from trilogue.cluster.control.state import SupervisorState
+from trilogue.cluster.status_types import DivisionStatus
+
+logger = logging.getLogger(__name__)
+
+LOOK_S: Final = 0.1
+IDLE_S: Final = 1.0
+_NOT_BEGUN: Final = InheritanceStatus(copied=0, frames=0, checked=0, is_ready=False, is_verified=False, problem="")
+
+
+class Divider:
+    """Begins, continues and abandons divisions."""
+
+    def __init__(self, state: SupervisorState, leadership: Leadership, coordinator: Coordinator, changes: Reconfigurer) -> None:
+        self._state = state
+        self._leadership = leadership
+        self._coordinator = coordinator
+        self._reconfigurer = changes
+        self._stepping = asyncio.Lock()
+        self._children: list[InheritanceStatus] = []
+        self._may_be_behind = True  # Whether the register may have a step that this Supervisor does not know.
+
+    def status(self) -> DivisionStatus | None:
+        """Return the progress of the running division, or None if there is none."""
+        layouts, children = self._state.layouts, self._children
+        if layouts.children is None or layouts.parents is None:
+            return None
+        frames = sum(one["frames"] for one in children) if all(one["frames"] for one in children) else 0
+        return {
+            "before": layouts.parents.partitions,
+            "partitions": layouts.children.partitions,
+            "step": "copying" if layouts.is_copying else "verifying",
+            "percent": 100 * sum(one["copied"] for one in children) // max(1, frames) if frames else 0,
+            "problem": next(filter(None, (one["problem"] for one in children)), ""),
+        }
+
+    async def run(self) -> None:
+        """While this Supervisor leads, take each step when it is due."""
+        while True:
+            await asyncio.sleep(IDLE_S if self._state.layouts.beside is None else LOOK_S)
+            if not self._leadership.leads:
+                self._may_be_behind = True
+            elif self._coordinator.register.voter_set.number:  # Otherwise no writer has created the register yet.
+                with contextlib.suppress(TrilogueError):  # The next round tries again.
+                    async with self._stepping:
+                        await self._continue()
+
+    async def request(self, partitions: Any) -> dict[str, list[Any]]:
+        """Begin a division into this many partitions, or abandon the running one if it is the present number.
+
+        Return {"partitions": [before, wanted]} if that changes anything. Raises `UsageError` or `Unavailable`.
+        """
+        async with self._stepping:
+            self._may_be_behind = True
+            await self._continue()
+            layouts = self._state.layouts
+            before = (layouts.children or layouts.serving).partitions
+            if partitions == before:
+                return {}
+            if layouts.is_copying and partitions == layouts.serving.partitions:
+                step = layouts.ended()
+            elif layouts.beside is not None:
+                advice = f", or abandon it with --partitions {layouts.serving.partitions}" if layouts.is_copying else ""
+                raise UsageError(f"the system is growing to {before} partitions: wait until that is done{advice}")
+            else:
+                check_growth(before, partitions)
+                await self._check_actors(partitions // before)
+                step = layouts.begun(partitions)
+            if not await self._take(step):
+                raise Unavailable("the partitions were changed meanwhile: see `trilogue status`")
+            await self._record()
+            return {"partitions": [before, partitions]}
+
+    async def _continue(self) -> None:
+        if self._may_be_behind:
+            await self._read()
+        await self._record()
+        layouts = self._state.layouts
+        if layouts.children is None:
+            self._children = []
+            return
+        owners = dict(zip(layouts.logs, self._coordinator.assignment.serving(), strict=True))
+        reports = await asyncio.gather(*(self._status_of(owners[log].owner) for log in layouts.children.logs))
+        # A report may be from an actor that has meanwhile been given another log.
+        found = {(one.get("generation"), one.get("partition")): one.get("inheritance") for one in reports}
+        partitions, generation = layouts.children
+        self._children = [found.get((generation, number)) or _NOT_BEGUN for number in range(partitions)]
+        if not layouts.is_copying:
+            if all(one["is_verified"] for one in self._children):
+                await self._take(layouts.ended())
+            return
+        parents = {owners[log].state for log in layouts.serving.logs}
+        # A parent has ended already if a rescue has set the register back.
+        if f"waiting: {DIVIDED}" in parents or (parents == {"open"} and all(one["is_ready"] for one in self._children)):
+            await self._take(layouts.switched())
+
+    async def _status_of(self, name: str) -> dict[str, Any]:
+        """Return an actor's status, which is empty if it does not respond."""
+        if (connection := self._state.connection_to(name)) is not None:
+            with contextlib.suppress(Unavailable, Refused):
+                return dict(await connection.request(MessageType.STATUS, timeout_ms=self._state.limits.ask_timeout_ms))
+        return {}
+
+    async def _check_actors(self, factor: int) -> None:
+        """Raise `UsageError` unless every actor is of this release, and the stores have room."""
+        state = self._state
+        names = [name for name in state.actors if name not in state.retired_stores]
+        if old := sorted(name for name, connection in state.connections(names).items() if connection.version < DIVISION_SINCE):
+            raise UsageError(f"more partitions need a newer release on every machine: upgrade {', '.join(old)} first")
+        statuses = dict(zip(names, await asyncio.gather(*map(self._status_of, names)), strict=True))
+        if silent := [name for name, status in statuses.items() if not status]:
+            raise Unavailable(f"partitions are added only while all actors respond, and {', '.join(silent)} does not")
+        stores = [one for one in statuses.values() if one["role"] == "store"]
+        if problem := space_problem(stores, state.desired.record.copies, factor):  # type: ignore[arg-type]
+            raise UsageError(problem)
+
+    # ------------------------------------------------------------------ the register and the record
+
+    async def _read(self) -> int:
+        """Adopt the register's layouts, and return their version there. A restored or rescued register may have none."""
+        found = await self._coordinator.register.client.read(LAYOUTS_KEY)
+        self._may_be_behind = False
+        if found.data is not None:
+            numbers, _ = msgpack.unpackb(found.data)
+            self._adopt(Layouts.of(numbers))
+        return found.version
+
+    async def _take(self, step: Layouts) -> bool:
+        """Store the next step, unless another one was stored first (rule 1)."""
+        version = await self._read()
+        if self._state.layouts.step + 1 != step.step:
+            return False
+        self._may_be_behind = True
+        data = msgpack.packb([step.numbers, secrets.token_bytes(8)])  # No two proposals may be equal.
+        if not isinstance(await self._coordinator.register.client.compare_and_set(LAYOUTS_KEY, version, data), ValueWritten):
+            return False
+        self._adopt(step)
+        return True
+
+    def _adopt(self, layouts: Layouts) -> None:
+        if layouts.step > self._state.layouts.step:
+            logger.info("serves %d partitions%s", layouts.serving.partitions, "; a division runs" if layouts.beside else "")
+            self._state.layouts = layouts
+            self._coordinator.publish()
+
+    async def _record(self) -> None:
+        if self._state.desired.record.layouts.step < self._state.layouts.step:
+            await self._reconfigurer.change(lambda record: record.with_layouts(self._state.layouts))

@@ -23,8 +23,7 @@ from typing import TYPE_CHECKING, TypeVar
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import ClientClosed, GivenUp, TrilogueError, Unavailable, Unsent, UsageError
 from trilogue.actors.protocol.format.headers import Headers
-from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.ids import check_key, check_sender, check_session, check_writable, partition_of
+from trilogue.actors.protocol.ids import check_key, check_sender, check_session, check_writable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
 from trilogue.actors.protocol.name_filter import NameFilter
@@ -48,6 +47,7 @@ from trilogue.client.outbox.submit_pacing import Pacer
 from trilogue.client.ownership import CLOSED, NOT_OPEN, ClientOwner
 from trilogue.client.parts import ClientParts
 from trilogue.client.paths import absolute_data_path
+from trilogue.client.reading.bulk import PartitionStores
 from trilogue.client.reading.following import OnTrimmed, PatternSubscription
 from trilogue.client.reading.listing import list_sessions
 from trilogue.client.reading.pattern_source import check_patterns
@@ -416,7 +416,7 @@ class Client:
 
         Raises `Forbidden` if the token may not read the system's status (the right to watch). Also raises `Unavailable`.
         """
-        return await parts_of(self).links.ask(0, policy_in, MessageType.STATUS)
+        return await parts_of(self).links.status(policy_in)
 
     def subscribe(
         self,
@@ -541,8 +541,12 @@ class Client:
         Each edit has `seq`, `revision` and `body`, which is None if erased. Raises the same errors as `heads`.
         """
         bulk = parts_of(self).bulk
-        stores = bulk.stores_of(partition_of(check_session(session), await bulk.partitions()))
-        return [edit async for edit in bulk.all_edits(stores, (session, check_count("after", after, 0, SEQ_MAX)))]
+        start = check_session(session), check_count("after", after, 0, SEQ_MAX)
+
+        async def read(stores: PartitionStores) -> list[Edit]:
+            return [edit async for edit in bulk.all_edits(stores, start)]
+
+        return await bulk.with_stores_of(session, read)
 
     async def _edit(self, session: str, seq: int, body: bytes | None, sender: str | None) -> None:
         session = check_writable(session)

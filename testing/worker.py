@@ -22,7 +22,7 @@ from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.client import Client, parts_of
 from trilogue.client.durable.commits import SPAN_US, GroupSessionNames, HandlerCommit, Parked, commit_of, unpack
-from trilogue.client.durable.partition_io import partition_for, retry_forever
+from trilogue.client.durable.partition_io import PartitionAccess, partition_for, retry_forever
 from trilogue.client.handlers.group import Group
 from trilogue.client.handlers.resources import Resources
 from trilogue.client.handlers.tracebacks import stack_of
@@ -88,8 +88,8 @@ class ProbedWorker(HandlerWorker):
     def _new_outcomes(self, parts: ClientParts) -> CallOutcomes:
         return _ProbedOutcomes(parts, self.seen)
 
-    def _new_partition(self, names: GroupSessionNames) -> _PartitionWorker:
-        self.partitions.append(ProbedPartition(self, names))
+    def _new_partition(self, access: PartitionAccess) -> _PartitionWorker:
+        self.partitions.append(ProbedPartition(self, access))
         return self.partitions[-1]
 
 
@@ -137,8 +137,8 @@ class ProbedPartition(_PartitionWorker):
     _dispatcher: _VirtualDispatcher
     _dispatcher_class = _VirtualDispatcher
 
-    def __init__(self, worker: ProbedWorker, names: GroupSessionNames) -> None:
-        super().__init__(worker, names)
+    def __init__(self, worker: ProbedWorker, access: PartitionAccess) -> None:
+        super().__init__(worker, access)
         self._seen = worker.seen
         self._dispatcher.virtual_us = worker.seen.virtual_us
         self._waits = Counter[HandledSession]()  # How many calls each session awaits.
@@ -233,7 +233,7 @@ class ProbedPartition(_PartitionWorker):
             # Skip the intervals without alarms. Loading all of them would cost 144 lookups for each day that the clock
             # advances.
             span = min((span for span in seen.spans if effect.first <= span <= effect.last), default=None)
-            self._tasks.spawn(self._load_alarms(effect, span), "trilogue-answer")
+            self.tasks.spawn(self._load_alarms(effect, span), "trilogue-answer")
             return
         if isinstance(effect, CallHandlerEffect):
             runs = runs_up_to(effect.runs, effect.commit.cursor + 1) if seen.plan.is_exploring else effect.runs
@@ -265,8 +265,8 @@ class ProbedPartition(_PartitionWorker):
                 return
         super()._written(write, outcome)
 
-    async def _load(self, loads: list[Any]) -> int:
-        count = await super()._load(loads)
+    async def _load(self, loads: list[Any], access: PartitionAccess, names: GroupSessionNames) -> int:
+        count = await super()._load(loads, access, names)
         # Record the loaded commits too, because some were never observed. An operator may have written them, or a worker may
         # have crashed before it got the ack.
         for load in loads:

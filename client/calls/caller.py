@@ -20,7 +20,7 @@ from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import CallTimeout, ClientClosed, ConflictingKey, Forbidden, NoResult, Unavailable
 from trilogue.actors.protocol.format.headers import Content, HeadedBody
 from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
-from trilogue.actors.protocol.ids import partition_of
+from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.sequencing.restricted_calls import CALLERS_SINCE, marked
 from trilogue.actors.runtime.tasks import Timer
@@ -153,7 +153,7 @@ class Caller:
     async def untraced_outcome(self, group: str, session: str, seq: int, timeout_s: float | None) -> bytes:
         """Like `outcome`, for a caller that has its own span."""
         self._check_readable(session)
-        link = self._links.link(partition_of(session, await self._links.partitions()))
+        link = self._links.link((await self._links.layout()).log_of(session))
         self._links.notify(self)
         self._check_version(session)
         self.expect(wait := _Wait(self, group, session, timeout_s, True), seq)
@@ -197,8 +197,8 @@ class Caller:
             problem = error
             self._check_version(session)  # The first attempt may have opened the connection.
 
-        async def once() -> bytes:
-            link = self._links.link(partition_of(session, await self._links.partitions()))
+        async def once(layout: Layout) -> bytes:
+            link = self._links.link(layout.log_of(session))
             connection = await link.readable(self.loop.time() + self._links.limits.answer_s)
             outcome: bytes = await link.poll(
                 QUERY_MS_MAX, MessageType.QUERY, session, group, body, *(caller if connection.version >= CALLERS_SINCE else ())
@@ -208,7 +208,7 @@ class Caller:
         self._check_version(session)
         try:
             async with asyncio.timeout(timeout_s):
-                return await retry_until(math.inf, once, failed)
+                return await retry_until(math.inf, partial(self._links.across, once), failed)
         except TimeoutError:
             raise CallTimeout(f"a read-only call to {session!r} took over {timeout_s:g} s ({problem}): {ADVICE}") from None
 
@@ -243,6 +243,12 @@ class Caller:
         """Declare the called classes and the awaited calls on a new connection (rules 2 and 3)."""
         self._send(link, [MessageType.LISTEN, self._groups])
         self._remind([link], math.inf)
+
+    def divided(self) -> None:
+        """Open the new links of the awaited calls, which `opened` then declares there."""
+        self._outdated.clear()
+        for session, _ in self._expected:
+            self._links.link_of(session)
 
     def returned(self, results: list[Any]) -> None:
         """Pass the outcomes to their callers."""
@@ -368,21 +374,21 @@ class Caller:
     def _timeout(self, wait: _Wait) -> CallTimeout:
         if wait.seq:
             text = f"call {wait.seq} to {wait.session!r} has not returned within {wait.timeout_s:g} s, and may still run"
-            link = self._links.link(partition_of(wait.session, self._links.routes.partitions or 1))
+            link = self._links.link_of(wait.session)
             why = "its SessionActor is too old for calls, so upgrade trilogue there" if link in self._outdated else ADVICE
             return CallTimeout(f"{text}: {why}", wait.seq)
         text = f"a call to {wait.session!r} was not acked within {wait.timeout_s:g} s, and may still run"
         return CallTimeout(f"{text}: {self._links.trouble or 'repeat a call only with the same key'}")
 
     def _remind(self, links: list[PartitionLink], began_before_s: float) -> None:
-        partitions, calls = self._links.routes.partitions or 1, {link.partition: list[Any]() for link in links}
+        calls = {link.log: list[Any]() for link in links}
         for (session, seq), waits in self._expected.items():
             if waits[0].began_s <= began_before_s:
-                calls.get(partition_of(session, partitions), []).extend(
+                calls.get(self._links.known_layout.log_of(session), []).extend(
                     (session, group, seq) for group in {w.group for w in waits}
                 )
         for link in links:
-            self._send_awaits(link, calls[link.partition])
+            self._send_awaits(link, calls[link.log])
 
     def _announce(self) -> None:
         unannounced, self._unannounced = self._unannounced, {}
@@ -401,8 +407,8 @@ class Caller:
             self._outdated.add(link)
 
     def _check_version(self, session: str) -> None:
-        if (partitions := self._links.routes.partitions) is not None:
-            connection = self._links.link(partition_of(session, partitions)).connection
+        if self._links.routes.layout is not None:
+            connection = self._links.link_of(session).connection
             if connection is not None and connection.version < _CALLS_SINCE:
                 raise Unavailable(f"nothing was stored: {connection.peer} is too old for calls, so upgrade trilogue there")
 

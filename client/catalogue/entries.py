@@ -13,10 +13,10 @@ import zlib
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.actors.protocol.ids import RESERVED, partition_of
+from trilogue.actors.protocol.ids import RESERVED
 from trilogue.client.client import Client, parts_of
 from trilogue.client.durable.commits import unpack
-from trilogue.client.durable.partition_io import PartitionAccess
+from trilogue.client.durable.partition_io import PartitionAccess, access_to
 
 CATALOGUE: Final = f"{RESERVED}classes"
 DEFINITIONS: Final = "#/$defs/"
@@ -153,15 +153,13 @@ class Catalogue:
         return self._decoded[name]
 
 
-async def catalogue_access(client: Client) -> PartitionAccess:
-    """Return a `PartitionAccess` for the catalogue's partition."""
-    parts = parts_of(client)
-    return PartitionAccess(parts, partition_of(CATALOGUE, await parts.links.partitions()))
-
-
 async def read_catalogue(client: Client, known: Catalogue | None = None) -> Catalogue:
     """Return the current catalogue, reusing `known` if it is up to date. Raises `Unavailable` or `Forbidden`."""
-    access = await catalogue_access(client)
+    parts = parts_of(client)
+    return await parts.links.across(lambda _: _read_catalogue(access_to(parts, CATALOGUE), known))
+
+
+async def _read_catalogue(access: PartitionAccess, known: Catalogue | None) -> Catalogue:
     if known is not None and (await access.heads([CATALOGUE]))[CATALOGUE] == known.number:
         return known
     [(number, body)] = await access.newest([CATALOGUE])

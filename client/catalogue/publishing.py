@@ -15,18 +15,20 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Final
 
 from trilogue.actors.protocol.errors import TrilogueError, UsageError, VersionMismatch
 from trilogue.actors.protocol.format.handler_sessions import CLASS_NAMES, class_names_in, name_in_partition
 from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import KIB
 from trilogue.actors.protocol.sequencing.restricted_calls import CALLERS_SINCE
 from trilogue.client.calls.interface import ActorInterface
-from trilogue.client.catalogue.entries import CATALOGUE, Catalogue, Entries, catalogue_access, owner_of, read_catalogue
+from trilogue.client.catalogue.entries import CATALOGUE, Catalogue, Entries, owner_of, read_catalogue
 from trilogue.client.client import Client, parts_of
 from trilogue.client.durable.commits import pack
-from trilogue.client.durable.partition_io import PartitionAccess
+from trilogue.client.durable.partition_io import PartitionAccess, access_to
 from trilogue.client.handlers.group import Group
 
 logger = logging.getLogger(__name__)
@@ -47,8 +49,10 @@ async def check_class_names(client: Client, group: Group) -> None:
         _check_names((await read_catalogue(client)).entries, group.name, [one.name for one in interfaces])
     if label := next((method.label for one in interfaces for method in one.methods.values() if method.is_internal), ""):
         links = parts_of(client).links
-        asked = (links.ask(partition, dict, MessageType.STATUS) for partition in range(await links.partitions()))
-        if any(status.get("version", 0) < CALLERS_SINCE for status in await asyncio.gather(*asked)):
+        statuses = await links.across(
+            lambda layout: asyncio.gather(*(links.ask(log, dict, MessageType.STATUS) for log in layout.logs))
+        )
+        if any(status.get("version", 0) < CALLERS_SINCE for status in statuses):
             raise VersionMismatch(f"{group.name} cannot start, because {label} is internal: first upgrade all machines")
 
 
@@ -97,23 +101,27 @@ def _check_names(entries: Entries, group: str, names: Iterable[str]) -> None:
 
 
 async def _change(client: Client, changed: Callable[[Entries], Entries]) -> None:
-    access = await catalogue_access(client)
+    await parts_of(client).links.across(partial(_change_under, client, changed))
+
+
+async def _change_under(client: Client, changed: Callable[[Entries], Entries], layout: Layout) -> None:
+    access = access_to(parts_of(client), CATALOGUE)
     while True:
         current = await read_catalogue(client)
         entries = changed(current.entries)
         if entries == current.entries or await _replace(access, CATALOGUE, current.number, pack(entries)):
             break
     if entries or current.number:
-        await _copy_class_names(client)
+        await _copy_class_names(client, layout)
 
 
-async def _copy_class_names(client: Client) -> None:
+async def _copy_class_names(client: Client, layout: Layout) -> None:
     """Apply rule 4."""
     parts = parts_of(client)
-    count = await parts.links.partitions()
+    count = layout.partitions
 
     async def was_outdated(partition: int, names: list[str]) -> bool:
-        access, session = PartitionAccess(parts, partition), name_in_partition(CLASS_NAMES, partition, count)
+        access, session = PartitionAccess(parts, partition, layout), name_in_partition(CLASS_NAMES, partition, count)
         [(number, body)] = await access.newest([session])
         is_outdated = class_names_in(body or b"") != {*names}
         if is_outdated:

@@ -36,7 +36,7 @@ YIELDS_S: Final = 1.0
 
 
 class BulkWork:
-    """One client's bulk work. `connection_of` returns a partition's open link, and `pump` submits the waiting messages."""
+    """One client's bulk work. `connection_of` returns a log's open link, and `pump` submits the waiting messages."""
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class BulkWork:
         self._loop = asyncio.get_running_loop()
         self._page_turns = asyncio.Semaphore(PAGE_SHARES)
         self._is_watching = False
-        self._asking: set[int] = set()  # The partitions whose response to BULK is due.
+        self._asking: set[int] = set()  # The logs whose response to BULK is due.
         self._read_at = -inf  # When the last large page arrived.
         self._yields_until = -inf
 
@@ -101,10 +101,10 @@ class BulkWork:
             now = self._loop.time()
             is_bulk = cost_bytes(self._outbox.messages, self._outbox.bytes) >= BULK_BYTES or self._read_at > looked_at
             looked_at = now
-            if is_bulk:
-                for partition in self._routes.writers.keys() - self._asking:
-                    self._asking.add(partition)
-                    self._tasks.spawn(self._declare(partition), "trilogue-bulk")
+            if is_bulk and (layout := self._routes.layout) is not None:
+                for log in (self._routes.writers.keys() & layout.logs) - self._asking:
+                    self._asking.add(log)
+                    self._tasks.spawn(self._declare(log), "trilogue-bulk")
             is_yielding = now < self._yields_until
             self._set_yielding(is_yielding)
             if not is_bulk and not is_yielding and not self._asking:
@@ -112,17 +112,17 @@ class BulkWork:
                 return
             await asyncio.sleep(LOOK_S)
 
-    async def _declare(self, partition: int) -> None:
+    async def _declare(self, log: int) -> None:
         # The declaration must use the link if there is one, because that connection would otherwise count as a light user.
-        connection = self._connection_of(partition)
+        connection = self._connection_of(log)
         with contextlib.suppress(TrilogueError, Refused):
             if connection is not None:
                 has_light_user = await connection.request(MessageType.BULK)
             else:
-                has_light_user = await self._routes.ask(self._routes.writers[partition].address, MessageType.BULK)
+                has_light_user = await self._routes.ask(self._routes.writers[log].address, MessageType.BULK)
             if has_light_user is True:
                 self.begin_yielding()
-        self._asking.discard(partition)
+        self._asking.discard(log)
 
     def _set_yielding(self, is_yielding: bool) -> None:
         was_yielding = self.pages.is_on

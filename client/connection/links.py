@@ -14,6 +14,8 @@ and delivered messages back to subscribers. Rules:
    the writer with each ping.
 5. A request is retried, at a new address if needed, until its deadline. A permanent refusal is raised immediately.
 6. A client that has never reached the system still accepts messages. They wait until the partitions are known.
+7. A link belongs to one log (``protocol.layout``). A division ends all links, and moves the pending messages to new ones. A
+   request for a session follows it there. A request for a log, or under a given layout, raises `Divided` instead.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ import asyncio
 import logging
 import math
 import random
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from operator import attrgetter
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -33,12 +35,12 @@ from trilogue.actors.protocol.errors import ProtocolError, TrilogueError, Unavai
 from trilogue.actors.protocol.format.headers import HEADERS_SINCE
 from trilogue.actors.protocol.format.records import EDITS, Run, messages_of, run_of
 from trilogue.actors.protocol.format.wire_messages import ACKED, RETURNED, SUBMIT, MessageType, error_of, has_moved, is_final
-from trilogue.actors.protocol.ids import partition_of
+from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.connection.bulk_work import BULK_BYTES, BULK_MESSAGES, BulkWork
-from trilogue.client.connection.routes import Route, Routes
+from trilogue.client.connection.routes import Divided, Route, Routes
 from trilogue.client.connection.state import ClientStateTracker
 from trilogue.client.outbox.outbox import Outbox
 from trilogue.client.outbox.partition_flow import PartitionFlow
@@ -114,6 +116,9 @@ class ResultListener(Protocol):
     def returned(self, results: list[Any]) -> None:
         """Handle the items of a RETURNED message."""
 
+    def divided(self) -> None:
+        """Handle the end of all links in a division."""
+
 
 class PartitionLink:
     """The connection to one partition's SessionActor."""
@@ -124,7 +129,8 @@ class PartitionLink:
         self.callers: ResultListener | None = None
         self.on_asked: Callable[[Connection, int, str, int, bytes], None] | None = None  # Runs a read-only call on a worker.
         self.on_granted: Callable[[str, int], None] | None = None  # Passes newly granted permits to a worker.
-        self.partition = flow.partition
+        self.log = flow.log
+        self.partition = partition_number(flow.log)
         self.connection: Connection | None = None
         self.readers: dict[int, DeliveryListener] = {}
         self.trouble = "not connected yet"
@@ -142,7 +148,7 @@ class PartitionLink:
         self._proven = False  # True once this connection has carried an ack, a delivery or a response.
         self._gone = asyncio.Event()  # Set when the connection is lost.
         self._readable = asyncio.Event()
-        self._end: TrilogueError | None = None  # Set when the client is closed.
+        self._end: TrilogueError | None = None  # Set when the client is closed, or the log has ended.
         self._draining = False
         # Detection of unresponsive connections (rules 3 and 4).
         self._heard_at = self._pinged_at = 0.0
@@ -156,7 +162,7 @@ class PartitionLink:
         self._tick_min_s = limits.link_tick_min_ms / 1000
         flow.submit_now = self._submit_now
         flow.jitter = random.random()
-        tasks.spawn(self._run(), f"trilogue-link-{self.partition}")
+        self._running = tasks.spawn(self._run(), f"trilogue-link-{self.partition}")
 
     # ------------------------------------------------------------------ submissions
 
@@ -217,7 +223,7 @@ class PartitionLink:
         """
         while self.connection is None or not self._readable.is_set():
             if self._end is not None:
-                raise self._end
+                raise type(self._end)(*self._end.args)
             try:
                 async with asyncio.timeout_at(deadline):
                     await self._readable.wait()
@@ -257,7 +263,7 @@ class PartitionLink:
                 outcome = self._error_of(connection, refused)
             except TrilogueError as error:
                 outcome = error
-            if self._end is None:
+            if self._end is None or isinstance(self._end, Divided):
                 then(outcome)
 
         connection.start_request(message_type, *items).add_done_callback(responded)
@@ -315,6 +321,15 @@ class PartitionLink:
         self._end = error
         self._readable.set()
 
+    def retire(self) -> None:
+        """Stop for good, because a division has ended the log."""
+        self._end = Divided()
+        self._running.cancel()
+        connection = self.connection
+        self._lost("it was divided")
+        if connection is not None:
+            connection.close("the partition was divided")
+
     def _set_trouble(self, trouble: str) -> None:
         self.trouble = trouble
         self.tried = True
@@ -326,7 +341,7 @@ class PartitionLink:
         attempt = 0
         lost_at = 0.0
         while True:
-            if await self._routes.other(self.partition, self._route, reconnect_after_s(attempt, random.random())):
+            if await self._routes.other(self.log, self._route, reconnect_after_s(attempt, random.random())):
                 attempt = 0
             attempt += 1
             is_new = useful = self._proven = False
@@ -354,9 +369,9 @@ class PartitionLink:
 
     async def _next_route(self, lost_at: float) -> Route | None:
         """Return the route to connect to, or None if the only known writer is the one that was just lost (rule 2)."""
-        if self._routes.writers.get(self.partition) in (None, self._route):
+        if self._routes.writers.get(self.log) in (None, self._route):
             await self._routes.refresh()
-        route = self._routes.writers.get(self.partition)
+        route = self._routes.writers.get(self.log)
         if route is None:
             raise Unavailable(f"partition {self.partition} has no SessionActor yet: see `trilogue status` for the reason")
         if route == self._route and self._loop.time() - lost_at < self._limits.old_route_ms / 1000:
@@ -390,7 +405,7 @@ class PartitionLink:
         routes = self._routes
         address = route.address
         connecting = asyncio.ensure_future(routes.connect(address, on_message=self._on_message, on_closed=self._on_closed))
-        moved = asyncio.ensure_future(routes.elsewhere(self.partition, route, self._check_s))
+        moved = asyncio.ensure_future(routes.elsewhere(self.log, route, self._check_s))
         try:
             await asyncio.wait((connecting, moved), return_when=asyncio.FIRST_COMPLETED)
             if not connecting.done():
@@ -408,7 +423,10 @@ class PartitionLink:
 
     def _lost(self, trouble: str) -> None:
         self.connection = None
-        self._readable.clear()
+        if self._end is None:
+            self._readable.clear()
+        else:
+            self._readable.set()  # Its waiters raise `_end`.
         self.flow.closed()
         for reader in list(self.readers.values()):
             reader.lost()
@@ -423,6 +441,9 @@ class PartitionLink:
 
     def _on_message(self, connection: Connection, message: list[Any]) -> None:
         if connection is not self.connection:
+            if self._end is not None:
+                connection.close("the link has ended")
+                return
             if self.connection is not None or not self._connecting:
                 return
             self.connection = connection  # This message arrived before `connect` returned.
@@ -478,23 +499,26 @@ class PartitionLink:
             case MessageType.LIGHT_USER:
                 self._links.bulk.begin_yielding()
             case MessageType.OPEN:
-                _, partition, epoch, _, _ = message
-                self._on_open(connection, partition, epoch)
+                _, log, epoch, _, _ = message
+                self._on_open(connection, log, epoch)
             case MessageType.WAITING:
-                _, partition, text, readable = message
-                self._on_waiting(connection, partition, text, readable)
+                _, log, text, readable = message
+                self._on_waiting(connection, log, text, readable)
+            case MessageType.DIVIDED:
+                _, partitions, generation = message
+                self._routes.note_division(connection, partitions, generation)
             case _:
                 raise ValueError("the client received a message of an unexpected type")
 
-    def _on_open(self, connection: Connection, partition: int, epoch: int) -> None:
-        if partition != self.partition:
-            self.leave(connection, f"{connection.peer} has partition {partition} now")
+    def _on_open(self, connection: Connection, log: int, epoch: int) -> None:
+        if log != self.log:
+            self.leave(connection, f"{connection.peer} has partition {partition_number(log)} now")
         elif not self.flow.opened(epoch):
-            self.leave(connection, f"{connection.peer} has lost partition {partition} to epoch {self.flow.epoch}")
+            self.leave(connection, f"{connection.peer} has lost partition {self.partition} to epoch {self.flow.epoch}")
         else:
             if self._route is None or epoch > self._route.epoch:  # Trust the epoch that the SessionActor itself reports.
                 self._route = Route(epoch, connection.peer)
-                self._routes.note(partition, self._route)
+                self._routes.note(log, self._route)
             self.flow.takes_headers = connection.version >= HEADERS_SINCE
             self._routes.dialer.answered()
             self._set_trouble("")
@@ -503,8 +527,8 @@ class PartitionLink:
                 self.callers.opened(self)
             self.pump()
 
-    def _on_waiting(self, connection: Connection, partition: int, text: str, readable: bool) -> None:
-        if partition != self.partition:
+    def _on_waiting(self, connection: Connection, log: int, text: str, readable: bool) -> None:
+        if log != self.log:
             self.leave(connection, f"{connection.peer} does not have partition {self.partition}: {text}")
             return
         self._routes.dialer.answered()
@@ -579,7 +603,7 @@ class PartitionLink:
 
     async def _leave_if_moved(self, connection: Connection) -> None:
         assert self._route is not None
-        await self._routes.elsewhere(self.partition, self._route, 0.0)
+        await self._routes.elsewhere(self.log, self._route, 0.0)
         self._move_watch = None
         is_quiet = self._loop.time() - self._heard_at >= self._check_s
         if connection is self.connection and (is_quiet or not self.flow.is_open):
@@ -611,21 +635,23 @@ class Links:
         self._outbox = outbox
         self._tasks = tasks
         self._tracker = tracker
-        self._links: dict[int, PartitionLink] = {}
+        self._links: dict[int, PartitionLink] = {}  # By log.
         self._callers: ResultListener | None = None
         self._loop = asyncio.get_running_loop()
         self.unresponsive_until: dict[str, float] = {}  # Bulk reads try each of these stores last until the given time.
-        self._known = asyncio.Event()  # Set once the number of partitions is known.
+        self._known = asyncio.Event()  # Set once the layout is known.
+        self._has_divided = asyncio.Event()  # Set by the next division.
         self._trouble = "not connected yet"
         self._end: TrilogueError | None = None  # Set when the client is closed.
         outbox.on_trouble = self.note
+        routes.on_divided = self._divide
 
     def begin(self) -> None:
         """Start looking up the number of partitions, retrying indefinitely."""
-        if self.routes.partitions is None:
+        if self.routes.layout is None:
             self._tasks.spawn(self._discover_partitions(), "trilogue-learn")
         else:
-            self._reached(self.routes.partitions)
+            self._reached(self.routes.layout)
 
     def pump(self) -> None:
         """Submit the waiting messages of all partitions."""
@@ -639,20 +665,29 @@ class Links:
             flows = sorted(flows, key=attrgetter("turn_at"))
         for flow in flows:
             if flow.waiting:
-                self.link(flow.partition).pump()
+                self.link(flow.log).pump()
 
-    def _connection_of(self, partition: int) -> Connection | None:
-        link = self._links.get(partition)
+    def _connection_of(self, log: int) -> Connection | None:
+        link = self._links.get(log)
         return link.connection if link is not None else None
 
-    def link(self, partition: int) -> PartitionLink:
-        """Return the partition's link, creating it on first use."""
-        link = self._links.get(partition)
+    def link(self, log: int) -> PartitionLink:
+        """Return the log's link, creating it on first use. Raises `Divided` if the log has ended."""
+        link = self._links.get(log)
         if link is None:
-            flow = self._outbox.flow(partition)
-            link = self._links[partition] = PartitionLink(flow, self, self._tasks)
+            if self.has_ended(log):
+                raise Divided
+            link = self._links[log] = PartitionLink(self._outbox.flow(log), self, self._tasks)
             link.callers = self._callers
         return link
+
+    def link_of(self, session: str) -> PartitionLink:
+        """Return the link of the session's log. The layout must be known."""
+        return self.link(self.known_layout.log_of(session))
+
+    def has_ended(self, log: int) -> bool:
+        """Return whether a division has ended the log. The layout must be known."""
+        return log < self.known_layout.logs.start
 
     def notify(self, callers: ResultListener) -> list[PartitionLink]:
         """Pass the results of calls on all current and future links to `callers`, and return the current links."""
@@ -661,8 +696,8 @@ class Links:
             link.callers = callers
         return [*self._links.values()]
 
-    async def partitions(self, deadline: float | None = None) -> int:
-        """Return the number of partitions. Raises `Unavailable` at `deadline` if the system was never reached."""
+    async def layout(self, deadline: float | None = None) -> Layout:
+        """Return the newest known layout. Raises `Unavailable` at `deadline` if the system was never reached."""
         if not self._known.is_set():
             try:
                 async with asyncio.timeout_at(deadline or self.deadline()):
@@ -671,8 +706,42 @@ class Links:
                 raise Unavailable(self.trouble) from None
         if self._end is not None:
             raise self._end
-        assert self.routes.partitions is not None
-        return self.routes.partitions
+        return self.known_layout
+
+    @property
+    def known_layout(self) -> Layout:
+        """Like `layout`, once that has returned."""
+        assert self.routes.layout is not None
+        return self.routes.layout
+
+    async def across(self, work: Callable[[Layout], Awaitable[Result]], deadline: float | None = None) -> Result:
+        """Return the result of `work` under the newest layout. If a division interrupts it, repeat it under the new one."""
+        while True:
+            layout = await self.layout(deadline)
+            try:
+                return await work(layout)
+            except Divided:
+                if self.routes.layout == layout:  # The work depends on an even earlier layout.
+                    raise
+
+    async def after(self, layout: Layout) -> Layout:
+        """Wait until a division has replaced `layout`, and return the new one."""
+        while await self.layout() == layout:
+            await self._has_divided.wait()
+        return self.known_layout
+
+    async def within(self, layout: Layout, work: Coroutine[Any, Any, Result]) -> Result:
+        """Return the result of `work`. If a division replaces `layout` first, cancel the work and raise `Divided`."""
+        working, divided = asyncio.ensure_future(work), asyncio.ensure_future(self.after(layout))
+        try:
+            await asyncio.wait((working, divided), return_when=asyncio.FIRST_COMPLETED)
+            if self.routes.layout != layout:
+                raise Divided
+            return await working
+        finally:
+            working.cancel()
+            divided.cancel()
+            await asyncio.gather(working, divided, return_exceptions=True)
 
     def deadline(self) -> float:
         """Return the deadline, in event loop time, for a request that starts now and for its retries."""
@@ -686,24 +755,28 @@ class Links:
         *items: Any,
         check: Callable[[Connection], None] | None = None,
         deadline: float | None = None,
+        layout: Layout | None = None,
     ) -> Result:
         """Retry a request until `read` accepts the response, and return the result of `read`.
 
-        The request goes to the SessionActor of `where`, which is a session or a partition. `check` is called with the
-        connection before each attempt, and may raise. Pass `deadline` to keep the deadline of earlier attempts.
+        The request goes to the SessionActor of `where`, which is a session or a log. `check` is called with the connection
+        before each attempt, and may raise. Pass `deadline` to keep the deadline of earlier attempts. Pass `layout` if the
+        request is valid only under that layout (rule 7).
         """
         deadline = deadline or self.deadline()
 
+        def log_in(newest: Layout) -> int:
+            return where if isinstance(where, int) else (layout or newest).log_of(where)
+
         def once() -> Awaitable[Result]:
-            if check is None and self._end is None and (partitions := self.routes.partitions) is not None:
-                link = self._links.get(where if isinstance(where, int) else partition_of(where, partitions))
+            if check is None and self._end is None and (newest := self.routes.layout) is not None:
+                link = self._links.get(log_in(newest))
                 if link is not None and link.connection is not None and link.is_readable:  # A fast path with fewer awaits.
                     return link.ask(link.connection, read, message_type, *items)
-            return when_readable()
+            return self.across(when_readable, deadline)
 
-        async def when_readable() -> Result:
-            partitions = await self.partitions(deadline)
-            link = self.link(where if isinstance(where, int) else partition_of(where, partitions))
+        async def when_readable(newest: Layout) -> Result:
+            link = self.link(log_in(newest))
             connection = await link.readable(deadline)
             if check is not None:
                 check(connection)
@@ -712,13 +785,18 @@ class Links:
         try:
             return await retry_until(deadline, once)
         except Unavailable as error:
-            what = f"partition {where}" if isinstance(where, int) else f"session {where!r}"
+            what = f"partition {partition_number(where)}" if isinstance(where, int) else f"session {where!r}"
             raise Unavailable(f"{message_type.name} of {what} failed: {error}; try again later") from None
+
+    async def status(self, read: Read[Result]) -> Result:
+        """Like `ask`, for the STATUS of partition 0."""
+        return await self.across(lambda layout: self.ask(layout.logs[0], read, MessageType.STATUS))
 
     def close(self, error: TrilogueError) -> None:
         """Close all connections and fail pending requests with `error`. Call this after the tasks have stopped."""
         self._end = error
         self._known.set()
+        self._has_divided.set()
         for link in self._links.values():
             link.close(error)
         self.routes.close()
@@ -731,11 +809,11 @@ class Links:
     def note(self) -> None:
         """Update the client's connection state, ignoring partitions whose first connection attempt is still in progress."""
         links = [link for link in self._links.values() if link.tried]
-        reached = any(link.connection is not None for link in links) or (self.routes.partitions is not None and not links)
+        reached = any(link.connection is not None for link in links) or (self.routes.layout is not None and not links)
         self._tracker.update(self._all_trouble(links), reached)
 
     def _all_trouble(self, links: Iterable[PartitionLink]) -> str:
-        if self.routes.partitions is None:
+        if self.routes.layout is None:
             network = [f"the system was not reached yet: {self._trouble}"]
         else:
             network = [link.why() for link in links if link.trouble]
@@ -749,15 +827,28 @@ class Links:
                 raise Unavailable(str(error)) from None
 
         await retry_until(math.inf, once, self._not_reached)
-        assert self.routes.partitions is not None
-        self._reached(self.routes.partitions)
+        assert self.routes.layout is not None
+        self._reached(self.routes.layout)
 
     def _not_reached(self, error: Unavailable) -> None:
         self._trouble = str(error)
         self.note()
 
-    def _reached(self, partitions: int) -> None:
-        self._outbox.route(partitions)
+    def _reached(self, layout: Layout) -> None:
+        self._outbox.route(*layout)
         self._known.set()
         self.note()
         self.pump()
+
+    def _divide(self, layout: Layout) -> None:
+        """Apply rule 7."""
+        if self._end is not None:
+            return
+        ended, self._links = self._links, {}
+        for link in ended.values():
+            link.retire()
+        self._reached(layout)
+        if self._callers is not None:
+            self._callers.divided()
+        self._has_divided.set()
+        self._has_divided = asyncio.Event()

@@ -29,6 +29,7 @@ from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, Unavai
 from trilogue.actors.protocol.format.records import Run, messages_in
 from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
 from trilogue.actors.protocol.ids import check_session, partition_of
+from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.connection.bulk_work import BULK_MESSAGES
 from trilogue.client.connection.links import Links, runs_of
@@ -45,8 +46,8 @@ Since = datetime | timedelta
 Item = TypeVar("Item")
 Decode = Callable[[str, Any, int], list[Item] | None]
 """Decodes (session, raw runs, after) into items. Returns None unless the runs follow seq `after` without a gap."""
-AskAbout = Callable[[list[str]], Awaitable[list[Item]]]
-"""Requests one item for each of these sessions, which are in one partition."""
+AskAbout = Callable[[list[str], Layout], Awaitable[list[Item]]]
+"""Requests one item for each of these sessions, which are in one partition of the layout."""
 
 
 class Start(int):
@@ -117,10 +118,14 @@ class Extent(NamedTuple):
 
 
 class History:
-    """Reads and trims sessions for one client."""
+    """Reads and trims sessions for one client.
 
-    def __init__(self, links: Links) -> None:
+    A division renames internal sessions. If the names were chosen under a `layout`, every call raises `Divided` after its end.
+    """
+
+    def __init__(self, links: Links, layout: Layout | None = None) -> None:
         self.links = links
+        self.layout = layout
         self._messages_max = links.limits.history_messages_max
 
     async def history(
@@ -143,7 +148,7 @@ class History:
         read = partial(_read_newest, session, self.links.heads.of(session))
         bulk = self.links.bulk
         count = 1 if bulk.pages.is_on and last >= BULK_MESSAGES else min(last, self._messages_max)
-        newest, head = await self.links.ask(session, read, MessageType.NEWEST, session, count)
+        newest, head = await self.links.ask(session, read, MessageType.NEWEST, session, count, layout=self.layout)
         self.links.heads.note(session, head)
         if count >= BULK_MESSAGES:
             bulk.has_read(len(newest), 0)
@@ -180,23 +185,17 @@ class History:
         A `timedelta` is measured in log time, so this machine's clock does not matter.
         """
         time = check_since(since)
-        partitions = await self.links.partitions()
-        groups: dict[int, list[str]] = {}
-        for session in sessions:
-            groups.setdefault(partition_of(session, partitions), []).append(session)
-        found: dict[str, TimePosition] = {}
+        check = needs(MessageType.SEEK, "since=")
 
-        async def seek_in(partition: int, names: list[str]) -> None:
-            at = 0
-            check = needs(MessageType.SEEK, "since=")
-            while some := names[at : at + self.links.limits.subscribe_sessions_max]:
+        async def seek_in(names: list[str], layout: Layout) -> list[TimePosition]:
+            log = layout.log_of(names[0])
+            found: list[TimePosition] = []
+            while some := names[len(found) : len(found) + self.links.limits.subscribe_sessions_max]:
                 read = partial(_read_positions, some, self.links.heads.of_all(some))
-                positions = await self.links.ask(partition, read, MessageType.SEEK, partition, some, *time, check=check)
-                found.update(zip(some, positions, strict=False))
-                at += len(positions)
+                found += await self.links.ask(log, read, MessageType.SEEK, log, some, *time, check=check)
+            return found
 
-        await asyncio.gather(*map(seek_in, groups, groups.values()))
-        return found
+        return await self._of_each(sessions, seek_in)
 
     async def page(self, session: str, after: int, limit: int, *size: int) -> tuple[list[Run], int]:
         """Return a gapless page of runs after seq `after`, and the session's last seq. At the session's end the page is empty.
@@ -222,7 +221,9 @@ class History:
                 raise Unavailable(f"the history of session {session!r} after {after} is empty, although its head is {head}")
             return items, head
 
-        items, head = await self.links.ask(session, read, MessageType.HISTORY, session, after, page_limit, *size)
+        items, head = await self.links.ask(
+            session, read, MessageType.HISTORY, session, after, page_limit, *size, layout=self.layout
+        )
         self.links.heads.note(session, head)
         return items, head
 
@@ -236,7 +237,7 @@ class History:
                 raise Unavailable(f"TRIM of session {session!r} before {before} got the invalid response {str(response)[:80]}")
             return response
 
-        return await self.links.ask(session, read, MessageType.TRIM, session, before)
+        return await self.links.ask(session, read, MessageType.TRIM, session, before, layout=self.layout)
 
     async def heads(self, sessions: Iterable[str]) -> dict[str, int]:
         """Implement `Client.heads`."""
@@ -250,41 +251,44 @@ class History:
 
     async def extent(self, session: str) -> Extent:
         """Like `extents`, for one valid session name."""
-        [extent] = await self._extents_chunk([session])
+        [extent] = await self._extents_chunk([session], self.layout)
         return extent
 
-    async def extents_by_partition(self, groups: list[list[str]]) -> list[list[Extent]]:
-        """Like `extents`. The sessions' names must be valid, and each inner list must be in one partition."""
-        return await self._by_partition(groups, self._extents_chunk)
+    async def extents_by_partition(self, groups: list[list[str]], layout: Layout) -> list[list[Extent]]:
+        """Like `extents`. The sessions' names must be valid, and each inner list must be in one partition of `layout`."""
+        return await self._by_partition(groups, layout, self._extents_chunk)
 
     async def _of_each(self, sessions: Iterable[str], ask: AskAbout[Item]) -> dict[str, Item]:
         wanted = list(dict.fromkeys(check_session(session) for session in sessions))
         if not wanted:
             return {}
-        partitions = await self.links.partitions()
-        groups: dict[int, list[str]] = {}
-        for session in wanted:
-            groups.setdefault(partition_of(session, partitions), []).append(session)
-        found: dict[str, Item] = {}
-        for group, items in zip(groups.values(), await self._by_partition([*groups.values()], ask), strict=True):
-            found.update(zip(group, items, strict=True))
-        return {session: found[session] for session in wanted}
 
-    async def _by_partition(self, groups: list[list[str]], ask: AskAbout[Item]) -> list[list[Item]]:
+        async def under(layout: Layout) -> dict[str, Item]:
+            groups: dict[int, list[str]] = {}
+            for session in wanted:
+                groups.setdefault(partition_of(session, layout.partitions), []).append(session)
+            found: dict[str, Item] = {}
+            for group, items in zip(groups.values(), await self._by_partition([*groups.values()], layout, ask), strict=True):
+                found.update(zip(group, items, strict=True))
+            return {session: found[session] for session in wanted}
+
+        return await (self.links.across(under) if self.layout is None else under(self.layout))
+
+    async def _by_partition(self, groups: list[list[str]], layout: Layout, ask: AskAbout[Item]) -> list[list[Item]]:
         async def of(group: list[str]) -> list[Item]:
             size = self.links.limits.heads_sessions_max
             items: list[Item] = []
             for at in range(0, len(group), size):
-                items += await ask(group[at : at + size])
+                items += await ask(group[at : at + size], layout)
             return items
 
         return await asyncio.gather(*map(of, groups))
 
-    async def _heads_chunk(self, sessions: list[str]) -> list[int]:
+    async def _heads_chunk(self, sessions: list[str], layout: Layout | None) -> list[int]:
         read = partial(self._read_heads, sessions, self.links.heads.of_all(sessions))
-        return await self.links.ask(sessions[0], read, MessageType.HEADS, sessions)
+        return await self.links.ask(sessions[0], read, MessageType.HEADS, sessions, layout=layout)
 
-    async def _extents_chunk(self, sessions: list[str]) -> list[Extent]:
+    async def _extents_chunk(self, sessions: list[str], layout: Layout | None) -> list[Extent]:
         seen = self.links.heads.of_all(sessions)
 
         def read(response: Any) -> list[Extent]:
@@ -296,8 +300,8 @@ class History:
 
         with contextlib.suppress(VersionMismatch):
             check = needs(MessageType.EXTENTS, "EXTENTS")
-            return await self.links.ask(sessions[0], read, MessageType.EXTENTS, sessions, check=check)
-        return [Extent(head, 0) for head in await self._heads_chunk(sessions)]
+            return await self.links.ask(sessions[0], read, MessageType.EXTENTS, sessions, check=check, layout=layout)
+        return [Extent(head, 0) for head in await self._heads_chunk(sessions, layout)]
 
     def _read_heads(self, sessions: list[str], seen: list[int], response: Any) -> list[int]:
         if type(response) is not list or len(response) != len(sessions) or {*map(type, response)} != {int}:

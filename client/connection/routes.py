@@ -15,6 +15,8 @@
 6. The query order also alternates between machines, since all addresses of a machine fail together. An address is *stale* if it
    has failed and the last response did not list it. Stale addresses accumulate over time, and would use up the attempts that
    rule 1 allows. So a look-up queries only one of them, unless no other address responds.
+7. Routes are kept by log number (``protocol.layout``). If responses have different layouts, the greater one wins. A DIVIDED
+   message counts as a response.
 """
 
 from __future__ import annotations
@@ -34,10 +36,21 @@ from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
+from trilogue.actors.protocol.layout import GENERATIONS_MAX, Layout
 from trilogue.actors.protocol.limits import ADDRESSES_MAX, WHERE_AT_ONCE, Limits
 from trilogue.actors.protocol.timing.backoff import ReconnectPacer
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.connection.discovery import DiscoveredSystem
+
+
+class Divided(TrilogueError):
+    """A request names a log that a division has ended. If it was a write, it may have been stored before that.
+
+    This is not an `Unavailable`, because a retry cannot succeed. `Links.across` repeats the work under the new layout.
+    """
+
+    def __init__(self, text: str = "the system's partitions were divided meanwhile: repeat the call") -> None:
+        super().__init__(text)
 
 
 class Dialer:
@@ -103,8 +116,9 @@ class Routes:
         self.source = found.source
         self.addresses: dict[str, None] = dict.fromkeys(found.addresses)  # In query order.
         self.cluster: str | None = None
-        self.partitions: int | None = None
-        self.writers: dict[int, Route] = {}
+        self.layout: Layout | None = None
+        self.on_divided: Callable[[Layout], None] = lambda _: None  # Called when a greater layout replaces a known one.
+        self.writers: dict[int, Route] = {}  # By log.
         self.dialer = Dialer(limits)
         self._find = find
         self._limits = limits
@@ -119,31 +133,51 @@ class Routes:
         self._requests = 0  # Number of requests in flight.
         self._idle = Timer(self._close_if_idle)
 
-    def note(self, partition: int, route: Route) -> None:
-        """Record the partition's writer, unless a writer with a higher epoch is known."""
-        known = self.writers.get(partition)
+    def note(self, log: int, route: Route) -> None:
+        """Record the log's writer, unless a writer with a higher epoch is known."""
+        known = self.writers.get(log)
         if known is None or (route.epoch >= known.epoch and route != known):
-            self.writers[partition] = route
+            self.writers[log] = route
             self._changed.set()
             self._changed = asyncio.Event()
 
-    async def other(self, partition: int, than: Route | None, within_s: float) -> bool:
-        """Wait up to `within_s`, without polling, for a route to the partition other than `than`. Return True if found."""
+    async def other(self, log: int, than: Route | None, within_s: float) -> bool:
+        """Wait up to `within_s`, without polling, for a route to the log other than `than`. Return True if found."""
         try:
             async with asyncio.timeout(within_s):
-                while self.writers.get(partition) in (None, than):
+                while self.writers.get(log) in (None, than):
                     await self._changed.wait()
         except TimeoutError:
             return False
         return True
 
-    async def elsewhere(self, partition: int, than: Route, first_s: float) -> None:
-        """Wait until the partition has a route other than `than`. Start polling the system after `first_s` seconds."""
+    async def elsewhere(self, log: int, than: Route, first_s: float) -> None:
+        """Wait until the log has a route other than `than`. Start polling the system after `first_s` seconds."""
         wait_s = first_s
-        while not await self.other(partition, than, wait_s):
+        while not await self.other(log, than, wait_s):
             wait_s = self._limits.look_ms / 1000
             with contextlib.suppress(TrilogueError):
                 await self.refresh()
+
+    def note_division(self, connection: Connection, partitions: int, generation: int) -> None:
+        """Record the layout in a DIVIDED message, unless it comes from another system."""
+        if connection.peer_info.get("cluster") == self.cluster:
+            self._note_layout(connection.peer, Layout(partitions, generation))
+
+    def _note_layout(self, address: str, layout: Layout) -> None:
+        if not 0 < layout.partitions <= PARTITIONS_MAX:
+            raise ProtocolError(f"{address} reports {layout.partitions} partitions: the maximum is {PARTITIONS_MAX}")
+        if type(layout.generation) is not int or not 0 <= layout.generation < GENERATIONS_MAX:
+            raise ProtocolError(f"{address} reports an invalid generation of its partitions")
+        if (known := self.layout) is None:
+            self.layout = layout
+        elif layout != known:
+            earlier, later = sorted((known, layout))
+            if later.generation <= earlier.generation or later.partitions % earlier.partitions:
+                raise _other_system(address)
+            if later is layout:
+                self.layout = layout
+                self.on_divided(layout)
 
     async def refresh(self) -> None:
         """Look up the writers. Raises `NotAuthorized`, or `Unavailable` if no actor responds; `writers` is then unchanged."""
@@ -229,18 +263,16 @@ class Routes:
                 pass
             case _:
                 raise ProtocolError(f"{address} sent a WHERE response that this version cannot parse: upgrade the older side")
-        if not 0 < partitions <= PARTITIONS_MAX:
-            raise ProtocolError(f"{address} reports {partitions} partitions: the maximum is {PARTITIONS_MAX}")
-        if self.cluster not in (None, cluster) or self.partitions not in (None, partitions):
-            raise ProtocolError(f"{address} belongs to another system than this client's: open a new Client for it")
+        if self.cluster not in (None, cluster):
+            raise _other_system(address)
+        self._note_layout(address, Layout(partitions, response.get("generation", 0)))
         self.cluster = cluster
-        self.partitions = partitions
         others = [a for a in response.get("addresses") or () if isinstance(a, str)]
-        for partition, writer in response.get("writers", {}).items():
+        for log, writer in response.get("writers", {}).items():
             match writer:
                 case [int(epoch), str(where)]:
                     others.append(where)
-                    self.note(partition, Route(epoch, where))
+                    self.note(log, Route(epoch, where))
         new = [where for where in others if where not in self.addresses]
         self.addresses = dict.fromkeys([*new, *self.addresses][:ADDRESSES_MAX])
         self._named = {*others}
@@ -300,8 +332,10 @@ class Routes:
     def _on_message(self, connection: Connection, message: list[Any]) -> None:
         """Record the route in an OPEN message, which a spare SessionActor broadcasts when it takes over a partition."""
         match message:
-            case [MessageType.OPEN, int(partition), int(epoch), *_] if connection.peer_info.get("cluster") == self.cluster:
-                self.note(partition, Route(epoch, connection.peer))
+            case [MessageType.OPEN, int(log), int(epoch), *_] if connection.peer_info.get("cluster") == self.cluster:
+                self.note(log, Route(epoch, connection.peer))
+            case [MessageType.DIVIDED, int(partitions), int(generation)]:
+                self.note_division(connection, partitions, generation)
 
     def _close_if_idle(self) -> None:
         if not self._requests:
@@ -312,6 +346,10 @@ class Routes:
         self._idle.stop()
         for connection in list(self._kept.values()):
             connection.close("the client closes")
+
+
+def _other_system(address: str) -> ProtocolError:
+    return ProtocolError(f"{address} belongs to another system than this client's: open a new Client for it")
 
 
 def _severity(error: TrilogueError) -> int:

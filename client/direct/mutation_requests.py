@@ -30,6 +30,7 @@ from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, HEADER
 from trilogue.actors.protocol.format.records import Properties
 from trilogue.actors.protocol.format.wire_messages import LARGE_BODIES_SINCE, MessageType
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED, producer_id_of, sender_id_of
+from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import SMALL_BODY_BYTES_MAX
 from trilogue.actors.protocol.sequencing.mutations import (
     ANY,
@@ -79,18 +80,20 @@ class MutationSender:
         """Return the session's last seq and properties."""
         return await self._ask(Mutation(session))
 
-    async def once(self, mutation: Mutation, sender: str) -> MutationResult:
-        """Apply the mutation exactly once. This client allocates the mutation number that deduplicates retries."""
-        result = await self.on_channel(self.take_channel(), mutation, sender)
+    async def once(self, mutation: Mutation, sender: str, layout: Layout | None = None) -> MutationResult:
+        """Apply the mutation exactly once, under a number that this client allocates. `layout` is as for `History`."""
+        result = await self.on_channel(self.take_channel(), mutation, sender, layout)
         return result._replace(outcome=MutationOutcome.DONE) if result.outcome == MutationOutcome.DUPLICATE else result
 
     def take_channel(self) -> Channel:
         """Return a channel for the caller's sole use."""
         return self._channels.pop() if self._channels else Channel(RELAYED + secrets.token_hex(_CHANNEL_BYTES), 0)
 
-    async def on_channel(self, channel: Channel, mutation: Mutation, sender: str) -> MutationResult:
+    async def on_channel(
+        self, channel: Channel, mutation: Mutation, sender: str, layout: Layout | None = None
+    ) -> MutationResult:
         """Send the mutation, then free the channel for reuse. If this raises, the caller keeps the channel for a retry."""
-        result = await self._ask(_numbered(mutation, channel.sender_id(sender), number_of(channel.epoch, 0)))
+        result = await self._ask(_numbered(mutation, channel.sender_id(sender), number_of(channel.epoch, 0)), layout)
         if channel.epoch < EPOCH_MAX:
             self._channels.append(Channel(channel.outbox_id, channel.epoch + 1))
         return result
@@ -146,7 +149,7 @@ class MutationSender:
         if result.outcome != MutationOutcome.DONE:
             raise InvalidRange(f"session {session!r} has no message {seq}, or it was deleted: nothing was changed")
 
-    async def _ask(self, mutation: Mutation) -> MutationResult:
+    async def _ask(self, mutation: Mutation, layout: Layout | None = None) -> MutationResult:
         seen = self._links.heads.of(mutation.session)
         size_bytes = mutation.size_bytes
         was_sent = False
@@ -168,7 +171,9 @@ class MutationSender:
                 check_head(mutation.session, head, seen)
             return MutationResult(outcome, seq, head, last_n, Properties._make(properties), *stored_on)
 
-        result = await self._links.ask(mutation.session, read, MessageType.RELAY, mutation.item, check=check_writer)
+        result = await self._links.ask(
+            mutation.session, read, MessageType.RELAY, mutation.item, check=check_writer, layout=layout
+        )
         if result.outcome == MutationOutcome.TOO_OLD:
             raise VersionMismatch(HEADERS_NEED_UPGRADE)
         if result.outcome == MutationOutcome.TOO_LARGE:

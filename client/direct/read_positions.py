@@ -21,6 +21,7 @@ from typing import NamedTuple
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, InvalidSession, SessionClosed, Unavailable
 from trilogue.actors.protocol.ids import POSITIONS, check_sender, check_session, partition_of
+from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.mutations import ANY, APPEND, Mutation, MutationOutcome
 from trilogue.client.connection.queries import SEQ_MAX, History, check_count
 from trilogue.client.direct.mutation_requests import MutationSender
@@ -75,10 +76,13 @@ class Positions:
 
     async def unread(self, member: str, may_read: Callable[[str], object] | None) -> dict[str, int]:
         """Implement `Client.unread`, restricted to the sessions that `may_read` accepts."""
+        return await self._history.links.across(partial(self._unread, member, may_read))
+
+    async def _unread(self, member: str, may_read: Callable[[str], object] | None, layout: Layout) -> dict[str, int]:
         known = await self._load(member)
         positions = [some.copy() for some in known.positions.values()]
         sessions = [[*filter(may_read, some)] for some in positions]
-        extents = await self._history.extents_by_partition(sessions)
+        extents = await self._history.extents_by_partition(sessions, layout)
         return {
             session: max(0, last_seq - max(some[session], deleted_upto))
             for some, names, found in zip(positions, sessions, extents, strict=True)
@@ -122,8 +126,9 @@ class Positions:
 
     async def _load(self, member: str) -> MemberPositions:
         session = check_session(POSITIONS + check_sender(member))
-        partitions = await self._history.links.partitions()
-        known = self._kept[member].known if member in self._kept else MemberPositions(partitions)
+        partitions = (await self._history.links.layout()).partitions
+        cached = self._kept.get(member)
+        known = cached.known if cached is not None and cached.known.partitions == partitions else MemberPositions(partitions)
         limits = self._limits
         while True:
             try:

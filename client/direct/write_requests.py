@@ -7,6 +7,7 @@ They bypass the outbox. Rules:
 3. If a number is taken by a trimmed message, the SessionActor reports a duplicate even if the new body differs. So after a
    duplicate, `write` reads the stored body and compares it.
 4. Runs with and without headers never share a WRITE, because a WRITE with headers cannot be sent to an older SessionActor.
+5. A run is posted for one log. If a division ends that log, the run's outcome is `Divided`.
 """
 
 from __future__ import annotations
@@ -30,12 +31,14 @@ from trilogue.actors.protocol.errors import (
 )
 from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, HEADERS_SINCE, Content, run_columns
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType, error_of, is_final
-from trilogue.actors.protocol.ids import partition_of, sender_id_of
+from trilogue.actors.protocol.ids import sender_id_of
+from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, Written
 from trilogue.actors.protocol.sequencing.sequencer import MESSAGE_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, RUN_ITEMS
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.connection.queries import History
+from trilogue.client.connection.routes import Divided
 from trilogue.client.ownership import CLOSED
 
 UNKNOWN = "may be stored (repeat the call to find out)"
@@ -47,7 +50,7 @@ _Response = tuple[tuple[int, int, int], list[Written | TrilogueError]]
 class _Write(NamedTuple):
     """One WRITE, with a callback for each run. `deadline` is in event loop time."""
 
-    partition: int
+    log: int
     runs: list[list[Any]]
     callbacks: list[OnOutcome]
     deadline: float
@@ -57,29 +60,33 @@ class Writes:
     """The conditional writes of one client."""
 
     def __init__(self, history: History, tasks: Tasks) -> None:
-        self._history = history
         self._links = history.links
         self._limits = history.links.limits
         self._tasks = tasks
-        self._waiting: defaultdict[int, deque[tuple[list[Any], OnOutcome]]] = defaultdict(deque)  # by partition
+        self._waiting: defaultdict[int, deque[tuple[list[Any], OnOutcome]]] = defaultdict(deque)  # by log
         self._in_flight: Counter[int] = Counter()
         self._in_tasks: Counter[int] = Counter()  # WRITEs sent by background tasks. Later WRITEs must not overtake them.
-        self._due: set[int] = set()  # Partitions whose runs are sent in the next event loop iteration.
+        self._due: set[int] = set()  # Logs whose runs are sent in the next event loop iteration.
         self._loop = asyncio.get_running_loop()
         self._is_closed = False
         self._stored_on = 0, 0, 0  # From the latest response, for its acks: (epoch, number of copies, number of machines).
         self._callers: set[asyncio.Future[Any]] = set()
 
-    async def write(self, session: str, sender: str, n: int, content: Content, outbox_id: str = SHARED_ID) -> Ack:
-        """Implement `Client.write`. The caller has validated the arguments."""
-        partition = partition_of(session, await self._links.partitions())
+    async def write(
+        self, session: str, sender: str, n: int, content: Content, outbox_id: str = SHARED_ID, layout: Layout | None = None
+    ) -> Ack:
+        """Implement `Client.write`. The caller has validated the arguments. `layout` is as for `History`."""
         sender_id = sender_id_of(sender, outbox_id)
-        done: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        self._callers.add(done)
-        done.add_done_callback(self._callers.discard)
         body = content if isinstance(content, bytes) else content.body
-        self.post(partition, session, sender_id, n, [content], partial(self._resolve, done))
-        written, (epoch, copies, machines) = await done
+        while True:
+            log = (layout or await self._links.layout()).log_of(session)
+            done: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+            self._callers.add(done)
+            done.add_done_callback(self._callers.discard)
+            self.post(log, session, sender_id, n, [content], partial(self._resolve, done))
+            written, (epoch, copies, machines) = await done
+            if layout is not None or not isinstance(written, Divided):
+                break
         what = f"number {n} of {sender!r} in session {session!r}"
         if isinstance(written, Forbidden):
             raise written
@@ -91,22 +98,22 @@ class Writes:
             raise error_of(written.code, f"{what} was not stored: {HEADERS_NEED_UPGRADE}")
         if written.code not in (Code.OK, Code.CONFLICTING_RETRY):
             raise error_of(written.code, f"{what} was refused: {Code(written.code).name}")
-        if written.code or (written.duplicate and not await self._is_stored(session, written.number, body, what)):
+        if written.code or (written.duplicate and not await self._is_stored(session, written.number, body, what, layout)):
             raise ConflictingRetry(f"{what} is taken: read the session's new messages, and retry with the next free number")
         self._links.heads.note(session, written.number)
         return Ack(session, written.number, sender, sender_id, n, copies, epoch, written.duplicate, machines)
 
-    def post(self, partition: int, session: str, sender_id: str, first_n: int, bodies: list[Any], notify: OnOutcome) -> None:
-        """Enqueue a run, as a list of `Content`, for a session of this partition. Its size must not exceed `body_bytes_max`."""
+    def post(self, log: int, session: str, sender_id: str, first_n: int, bodies: list[Any], notify: OnOutcome) -> None:
+        """Enqueue a run, as a list of `Content`, for a session of this log. Its size must not exceed `body_bytes_max`."""
         times = [time_ns() // 1000] * len(bodies)
         if len(bodies) > 1 or type(bodies[0]) is not bytes:
             run = [session, sender_id, first_n, times, *run_columns(bodies, [])]
         else:
             run = [session, sender_id, first_n, times, bodies]
-        self._waiting[partition].append((run, notify))
-        if partition not in self._due:
-            self._due.add(partition)
-            self._loop.call_soon(self._send_due, partition)
+        self._waiting[log].append((run, notify))
+        if log not in self._due:
+            self._due.add(log)
+            self._loop.call_soon(self._send_due, log)
 
     def close(self) -> None:
         """Fail all pending calls. Call this after the tasks have stopped."""
@@ -118,32 +125,32 @@ class Writes:
         if not done.done():
             done.set_result((outcome, self._stored_on))
 
-    async def _is_stored(self, session: str, seq: int, body: bytes, what: str) -> bool:
+    async def _is_stored(self, session: str, seq: int, body: bytes, what: str, layout: Layout | None) -> bool:
         self._links.heads.note(session, seq)
         try:
-            return [one.body for one in await self._history.history(session, seq - 1, 1, None)] == [body]
+            return [one.body for one in await History(self._links, layout).history(session, seq - 1, 1, None)] == [body]
         except HistoryTrimmed:
             return False
         except (Unavailable, Forbidden) as error:
             raise Unavailable(f"{what} {UNKNOWN}: {error}") from None
 
-    def send(self, partition: int) -> bool:
-        """Send the partition's posted runs now, as far as `writes_at_once_max` allows. Return whether any were sent."""
-        waiting = self._waiting[partition]
-        before = self._in_flight[partition]
-        while waiting and self._in_flight[partition] < self._limits.writes_at_once_max and not self._is_closed:
-            write = _Write(partition, *self._take(waiting), self._links.deadline())
-            self._in_flight[partition] += 1
-            link = self._links.link(partition)
-            if link.is_readable and len(write.runs[0]) == RUN_ITEMS and not self._in_tasks[partition]:
+    def send(self, log: int) -> bool:
+        """Send the log's posted runs now, as far as `writes_at_once_max` allows. Return whether any were sent."""
+        waiting = self._waiting[log]
+        before = self._in_flight[log]
+        while waiting and self._in_flight[log] < self._limits.writes_at_once_max and not self._is_closed:
+            write = _Write(log, *self._take(waiting), self._links.deadline())
+            self._in_flight[log] += 1
+            link = None if self._links.has_ended(log) else self._links.link(log)
+            if link is not None and link.is_readable and len(write.runs[0]) == RUN_ITEMS and not self._in_tasks[log]:
                 link.ask_now(_read, partial(self._responded, write), MessageType.WRITE, write.runs)
             else:
                 self._ask_in_task(write)
-        return self._in_flight[partition] > before
+        return self._in_flight[log] > before
 
-    def _send_due(self, partition: int) -> None:
-        self._due.remove(partition)
-        self.send(partition)
+    def _send_due(self, log: int) -> None:
+        self._due.remove(log)
+        self.send(log)
 
     def _responded(self, write: _Write, response: _Response | TrilogueError) -> None:
         if isinstance(response, Unavailable):
@@ -156,28 +163,28 @@ class Writes:
 
     def _ask_in_task(self, write: _Write) -> None:
         if not self._is_closed:
-            self._in_tasks[write.partition] += 1
+            self._in_tasks[write.log] += 1
             self._tasks.spawn(self._ask(write), "trilogue-write")
 
     async def _ask(self, write: _Write) -> None:
-        partition, runs, _, deadline = write
+        log, runs, _, deadline = write
         outcomes: list[Written | TrilogueError]
         check = _HeadersCheck() if len(runs[0]) > RUN_ITEMS else None
         try:
-            response = await self._links.ask(partition, _read, MessageType.WRITE, runs, check=check, deadline=deadline)
+            response = await self._links.ask(log, _read, MessageType.WRITE, runs, check=check, deadline=deadline)
             self._stored_on, outcomes = response
         except _TooOld:
             outcomes = [Written(Code.TOO_OLD, 0, False)] * len(runs)
         except TrilogueError as error:
             outcomes = [error] * len(runs)
-        self._in_tasks[partition] -= 1
+        self._in_tasks[log] -= 1
         self._notify(write, outcomes)
 
     def _notify(self, write: _Write, outcomes: list[Written | TrilogueError]) -> None:
-        self._in_flight[write.partition] -= 1
+        self._in_flight[write.log] -= 1
         for notify, outcome in zip(write.callbacks, outcomes, strict=True):
             notify(outcome)
-        self.send(write.partition)
+        self.send(write.log)
 
     def _take(self, waiting: deque[tuple[list[Any], OnOutcome]]) -> tuple[list[list[Any]], list[OnOutcome]]:
         """Dequeue the runs of the next WRITE, which holds at most one run per session and sender."""

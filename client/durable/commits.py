@@ -11,6 +11,9 @@
 K is the lowest number that puts the internal session in the same partition as the sessions that it describes. Retention removes
 superseded commits and checkpoints. The other sessions are trimmed by the code that writes them (``actors.session.retention``).
 
+A division renames these sessions, and keeps their seqs and sender numbers. Commits and results follow their session. The others
+are copied to each new partition, so their readers skip the sessions of other partitions (`GroupSessionNames.has`).
+
 All workers write commits and checkpoints under one sender id, `WRITER`. A worker that has read message k of such a session
 writes the next one with n = k + 1. If several workers do so, only one succeeds. Later versions may append fields to these
 records.
@@ -28,7 +31,7 @@ from trilogue.actors.protocol.delivery.feeds import ALARMS
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.handler_sessions import COMMITS, RESULTS, Results, name_in_partition, plain_name
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, joined, split
-from trilogue.actors.protocol.ids import RESERVED, sender_id_of
+from trilogue.actors.protocol.ids import RESERVED, partition_of, sender_id_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.client.durable.trails import with_skipped, with_timer
 
@@ -253,6 +256,26 @@ class HandlerCommit(NamedTuple):
         fields[_ARCHIVE] = identity, n + is_due, is_due
         return tuple.__new__(HandlerCommit, fields)
 
+    def renamed(self, names: GroupSessionNames) -> HandlerCommit:
+        """Return this commit with the current names of the internal sessions to which it sends.
+
+        A commit that precedes a division has the former names. The sessions have kept this handler's numbers.
+        """
+        refused = self.parked.refused if self.parked is not None else ()
+        targets = {*self.next_n, *(target for target, *_ in (*self.sends, *refused))}
+        moved = {target: name for target in targets if (name := names.renamed(target)) != target}
+        if not moved:
+            return self
+
+        def sends(former: Sequence[Send]) -> list[Send]:
+            return [(moved.get(target, target), *rest) for target, *rest in former]
+
+        return self._replace(
+            sends=sends(self.sends),
+            next_n={moved.get(target, target): n for target, n in self.next_n.items()},
+            parked=self.parked and self.parked._replace(refused=sends(refused)),
+        )
+
     def writes(self, names: GroupSessionNames, session: str) -> Sequence[Send]:
         """Return what must be written before the next commit: the sends, and the results if this commit archives them."""
         if not self.archive:
@@ -354,6 +377,14 @@ class GroupSessionNames:
     def sender(self, session: str) -> str:
         """Return the sender name under which the handler of `session` sends."""
         return f"@{self.group}/{plain_name(session)}"
+
+    def has(self, session: str) -> bool:
+        """Return whether the session is in this partition."""
+        return partition_of(session, self.partitions) == self.partition
+
+    def renamed(self, session: str) -> str:
+        """Return this partition's name for an internal session of a related partition. Any other name stays."""
+        return self._here(session.rpartition("~")[0]) if session.startswith(RESERVED) else session
 
     def _here(self, name: str) -> str:
         return name_in_partition(name, self.partition, self.partitions)

@@ -9,7 +9,8 @@
    bodies. The next chunk's number is taken first, so that a slow worker cannot add a chunk afterwards (``state_io``).
 4. A last commit ends the hold. Its state is empty, and its cursor is the session's last deleted seq. Commit numbers do not
    restart. The handler's sender id is derived from a commit number, so no sender id is reused.
-5. If anything else commits between the hold and the last commit, or a new group appears, everything is repeated.
+5. If anything else commits between the hold and the last commit, a new group appears, or the partitions are divided,
+   everything is repeated.
 """
 
 from __future__ import annotations
@@ -20,12 +21,12 @@ from functools import partial
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError
-from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, check_writable, partition_of, sender_id_of
+from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, check_writable, sender_id_of
 from trilogue.actors.protocol.sequencing.conditional_writes import Written
-from trilogue.actors.protocol.sequencing.mutations import ANY, DELETE, Mutation, MutationOutcome
+from trilogue.actors.protocol.sequencing.mutations import ANY, MutationOutcome
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.durable.commits import FORGETTING, GroupSessionNames, HandlerCommit, Parked, Send, commit_of, pack
-from trilogue.client.durable.partition_io import PartitionAccess
+from trilogue.client.durable.partition_io import PartitionAccess, access_to
 from trilogue.client.durable.state_log import states_of
 from trilogue.client.parts import ClientParts
 
@@ -42,44 +43,41 @@ def check_not_own_session(session: str) -> None:
 async def forget(parts: ClientParts, session: str) -> int:
     """Implement `Client.forget`."""
     check_not_own_session(check_writable(session))
-    forgetting = _Forgetting(parts, session, await parts.links.partitions())
-    links = forgetting.access.links
+    links = parts.links
+    await links.layout()
     links.routes.trust.need_all_rights("forget a session")
     try:
-        return await retry_until(links.deadline(), forgetting.attempt)
+        return await retry_until(links.deadline(), partial(links.across, lambda _: _Forgetting(parts, session).attempt()))
     except Unavailable as error:
         raise Unavailable(f"session {session!r} may be partly forgotten, and paused: repeat the call ({error})") from None
 
 
-async def delete_past(parts: ClientParts, names: GroupSessionNames, session: str, cursor: int, number: int) -> None:
+async def delete_past(access: PartitionAccess, names: GroupSessionNames, session: str, cursor: int, number: int) -> None:
     """Delete what precedes commit `number`, with which a handler has forgotten its own session, and that commit too.
 
     The handler's worker then writes the next commit. If it fails to, the session starts anew, as any session without a commit.
     """
-    result = await parts.mutations.once(Mutation(session, DELETE, if_head=cursor, seq=cursor), "operator")
+    result = await access.delete(session, cursor, cursor)
     if result.outcome == MutationOutcome.OVERTAKEN:  # Later messages must stay, and an earlier release can only delete all.
-        await parts.history.trim(session, cursor + 1)
+        await access.history.trim(session, cursor + 1)
     commits = names.commits(session)
     results = names.results(session)
     states = states_of(names, session)
-    heads = await parts.history.heads([results, states])
+    heads = await access.history.heads([results, states])
     # Read the commits' head second. If it is unchanged, nothing in those sessions is newer than the forgetting.
-    if (await parts.history.heads([commits]))[commits] == number:
-        await parts.mutations.once(Mutation(results, DELETE, if_head=heads[results]), "operator")
+    if (await access.history.heads([commits]))[commits] == number:
+        await access.delete(results, heads[results])
         if heads[states]:
-            await parts.mutations.once(Mutation(states, DELETE, if_head=heads[states]), "operator")
-        await parts.mutations.once(Mutation(commits, DELETE, if_head=number), "operator")
+            await access.delete(states, heads[states])
+        await access.delete(commits, number)
 
 
 class _Forgetting:
     """The steps of forgetting one session."""
 
-    def __init__(self, parts: ClientParts, session: str, partitions: int) -> None:
+    def __init__(self, parts: ClientParts, session: str) -> None:
         self._session = session
-        self._partitions = partitions
-        self._partition = partition_of(session, partitions)
-        self.access = PartitionAccess(parts, self._partition)
-        self._mutations = parts.mutations
+        self.access = access_to(parts, session)
 
     async def attempt(self) -> int:
         """Run all steps, and return the last forgotten seq. Raises `Unavailable` if they must be repeated."""
@@ -89,7 +87,7 @@ class _Forgetting:
             await self._delete(session, if_head=0)
             return 0
         groups = await access.groups()
-        names = {group: GroupSessionNames(group, self._partition, self._partitions) for group in groups}
+        names = {group: access.names_of(group) for group in groups}
         holds = {
             group: await retry_until(access.links.deadline(), partial(self._hold, names[group]))
             for group, exists in groups.items()
@@ -115,7 +113,7 @@ class _Forgetting:
         name = names.commits(self._session)
         [(number, body)] = await access.newest([name])
         if body is not None:
-            commit = commit_of(body)
+            commit = commit_of(body).renamed(names)
             sends = [*commit.writes(names, session), *(commit.parked.refused if commit.parked is not None else ())]
             sends = [(*numbers, contents) for (*numbers, _), contents in zip(sends, commit.contents_of(sends), strict=True)]
             await asyncio.gather(*(self._send(names.sender(session), send) for send in sends))
@@ -142,14 +140,14 @@ class _Forgetting:
         outcome: asyncio.Future[Written | TrilogueError] = asyncio.get_running_loop().create_future()
         sender_id = sender_id_of(sender, f"{identity:0{OUTBOX_ID_HEX_DIGITS}x}")
         self.access.writes.post(
-            partition_of(target, self._partitions), target, sender_id, first_n, bodies, partial(_resolve, outcome)
+            self.access.layout.log_of(target), target, sender_id, first_n, bodies, partial(_resolve, outcome)
         )
         if isinstance(error := await outcome, TrilogueError):
             raise error
 
     async def _delete(self, session: str, if_head: int = ANY) -> int:
         """Delete a session if its last seq is `if_head`, and return the seq up to which it is deleted."""
-        result = await self._mutations.once(Mutation(session, DELETE, if_head=if_head), "operator")
+        result = await self.access.delete(session, if_head)
         if result.outcome not in (MutationOutcome.DONE, MutationOutcome.MISSING):
             raise Unavailable(f"session {session!r} was changed concurrently")
         return result.properties.after

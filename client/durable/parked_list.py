@@ -36,7 +36,8 @@ async def noted_as_parked(access: PartitionAccess, names: GroupSessionNames) -> 
     Some of these sessions may have resumed since.
     """
     runs = await access.whole(names.parked, (await access.heads([names.parked]))[names.parked])
-    return {body.decode(): seq for run in runs for seq, body in enumerate(run.bodies, run.first_seq)}
+    noted = {body.decode(): seq for run in runs for seq, body in enumerate(run.bodies, run.first_seq)}
+    return {session: seq for session, seq in noted.items() if names.has(session)}
 
 
 async def review_parked(access: PartitionAccess, names: GroupSessionNames) -> None:

@@ -1,6 +1,7 @@
 """Reads and writes of one partition for workers and operators, batched across sessions where possible.
 
-Every call raises `Unavailable` if the system does not respond before the request deadline.
+Every call raises `Unavailable` if the system does not respond before the request deadline. It raises `Divided` once the
+partition's log has ended, because the names of its internal sessions are then outdated.
 """
 
 from __future__ import annotations
@@ -19,6 +20,9 @@ from trilogue.actors.protocol.format.compacted_frame import is_compacted, payloa
 from trilogue.actors.protocol.format.records import KEYED, RUN, Run, size_of, unpack_items
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import check_session, partition_of, sender_of
+from trilogue.actors.protocol.layout import Layout
+from trilogue.actors.protocol.sequencing.mutations import ANY, DELETE, Mutation, MutationResult
+from trilogue.client.connection.queries import History
 from trilogue.client.durable.commits import AT_ONCE, CHECKPOINTS, REMOVED, WRITER, GroupSessionNames, check_group, pack
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange, SessionBounds, each
@@ -33,15 +37,22 @@ async def retry_forever(once: Callable[[], Awaitable[T]]) -> T:
 
 
 class PartitionAccess:
-    """Reads and writes one partition through an open client."""
+    """Reads and writes one partition through an open client. The default `layout` is the newest."""
 
-    def __init__(self, parts: ClientParts, partition: int) -> None:
-        self.history = parts.history
+    def __init__(self, parts: ClientParts, partition: int, layout: Layout | None = None) -> None:
+        self.parts = parts
+        self.layout = layout or parts.links.known_layout
+        self.partition = partition
+        self.log = self.layout.logs[partition]
+        self.history = History(parts.links, self.layout)
         self.writes = parts.writes
         self.links = parts.links
         self.limits = parts.links.limits
         self._bulk = parts.bulk
-        self._partition = partition
+
+    def names_of(self, group: str) -> GroupSessionNames:
+        """Return the group's session names in this partition."""
+        return GroupSessionNames(check_group(group), self.partition, self.layout.partitions)
 
     async def heads(self, sessions: Iterable[str]) -> dict[str, int]:
         """Return the last seq of each session."""
@@ -54,7 +65,7 @@ class PartitionAccess:
         """
         found: dict[str, list[Run]] = {span.session: [] for span in spans}
         room = self.limits.history_bytes_max
-        stores = self._bulk.stores_of(self._partition)
+        stores = self._bulk.stores_of(self.log)
         async with aclosing(self._bulk.runs(stores, each(spans), passes_over_gone=True)) as pages:
             async for runs in pages:
                 for run in runs:
@@ -98,7 +109,7 @@ class PartitionAccess:
 
     async def committed(self) -> int:
         """Return the number of the last committed frame."""
-        return await self._bulk.stores_of(self._partition).committed()
+        return await self._bulk.stores_of(self.log).committed()
 
     async def frames(self, above: int, upto: int) -> tuple[int, list[Any]]:
         """Read the feed's runs from a store, from frame `above` + 1 to at most `upto`. Return (last frame read, runs)."""
@@ -115,23 +126,27 @@ class PartitionAccess:
             return above + len(frames), runs
 
         last = min(upto, above + self.limits.page_messages_max)
-        return await self._bulk.stores_of(self._partition).ask(read, MessageType.FRAMES, above + 1, last)
+        return await self._bulk.stores_of(self.log).ask(read, MessageType.FRAMES, above + 1, last)
 
     async def workers(self) -> dict[str, dict[str, bool]]:
         """Return the workers that poll this partition, as {group: {worker: whether it owns the partition}}."""
-        return await self.links.ask(self._partition, lambda status: dict(status.get("workers", {})), MessageType.STATUS)
+        return await self.links.ask(self.log, lambda status: dict(status.get("workers", {})), MessageType.STATUS)
 
     async def write_next(self, session: str, number: int, body: bytes) -> bool:
         """Write message `number` of an internal session, unless that number is taken. Return True on success."""
         try:
-            await self.writes.write(session, sender_of(WRITER), number, body)
+            await self.writes.write(session, sender_of(WRITER), number, body, layout=self.layout)
         except (ConflictingRetry, NumberTooHigh):
             return False
         return True
 
     async def note(self, session: str, body: bytes) -> int:
         """Append a message to an internal `$trilogue/` session unconditionally, and return its seq."""
-        return (await self.writes.write(session, "operator", 1, body, secrets.token_hex(16))).seq
+        return (await self.writes.write(session, "operator", 1, body, secrets.token_hex(16), self.layout)).seq
+
+    async def delete(self, session: str, if_head: int = ANY, seq: int = 0) -> MutationResult:
+        """Delete the session if its last seq is `if_head`. `seq` is as in a `Mutation`."""
+        return await self.parts.mutations.once(Mutation(session, DELETE, if_head=if_head, seq=seq), "operator", self.layout)
 
     async def wake(self, names: GroupSessionNames, session: str) -> None:
         """Make the partition's worker reload the session."""
@@ -143,30 +158,61 @@ class PartitionAccess:
         found = zip(sessions, await self.newest(sessions), strict=True)
         return {session.removeprefix(CHECKPOINTS).rpartition("~")[0]: body != REMOVED for session, (_, body) in found}
 
-    async def named(self, prefix: str, *, reserved: bool = True) -> AsyncGenerator[SessionBounds, None]:
-        """Yield the sessions whose names are `prefix` plus a suffix. `$trilogue/` sessions are omitted unless `reserved`."""
-        async with aclosing(self._bulk.sessions(self._bulk.stores_of(self._partition), prefix, reserved=reserved)) as sessions:
+    async def named(self, prefix: str, above: str = "", *, reserved: bool = True) -> AsyncGenerator[SessionBounds, None]:
+        """Yield the sessions whose names are `prefix` plus a suffix, and sort after `above`.
+
+        `$trilogue/` sessions are omitted unless `reserved`.
+        """
+        stores = self._bulk.stores_of(self.log)
+        async with aclosing(self._bulk.sessions(stores, max(prefix, above), reserved=reserved)) as sessions:
             async for bounds in sessions:
                 if not bounds.session.startswith(prefix):
                     return
                 yield bounds
 
 
-async def all_partitions(parts: ClientParts, group: str) -> list[tuple[PartitionAccess, GroupSessionNames]]:
-    """Return a `PartitionAccess` and the group's session names for each partition.
+Partition = tuple[PartitionAccess, GroupSessionNames]
+"""A partition, and one group's session names in it."""
 
-    Raises `Forbidden` for a restricted token.
-    """
-    count = await parts.links.partitions()
+
+async def all_partitions(parts: ClientParts, group: str) -> list[Partition]:
+    """Return all partitions of the newest layout. Raises `Forbidden` for a restricted token."""
+    layout = await parts.links.layout()
     parts.links.routes.trust.need_all_rights("run or manage handlers")
-    return [(PartitionAccess(parts, number), GroupSessionNames(check_group(group), number, count)) for number in range(count)]
+    accesses = (PartitionAccess(parts, number, layout) for number in range(layout.partitions))
+    return [(access, access.names_of(group)) for access in accesses]
 
 
-async def partition_for(parts: ClientParts, group: str, session: str) -> tuple[PartitionAccess, GroupSessionNames]:
-    """Return a `PartitionAccess` and the group's session names for the partition of `session`."""
-    count = await parts.links.partitions()
-    number = partition_of(check_session(session), count)
-    return PartitionAccess(parts, number), GroupSessionNames(check_group(group), number, count)
+async def with_all_partitions(parts: ClientParts, group: str, work: Callable[[list[Partition]], Awaitable[T]]) -> T:
+    """Return the result of `work` for `all_partitions`. A division makes the work start again."""
+
+    async def once(_: Layout) -> T:
+        return await work(await all_partitions(parts, group))
+
+    return await parts.links.across(once)
+
+
+def access_to(parts: ClientParts, session: str) -> PartitionAccess:
+    """Return the access to the session's partition in the newest layout, which must be known."""
+    return PartitionAccess(parts, partition_of(check_session(session), parts.links.known_layout.partitions))
+
+
+async def partition_for(parts: ClientParts, group: str, session: str) -> Partition:
+    """Return the partition of `session` in the newest layout."""
+    await parts.links.layout()
+    access = access_to(parts, session)
+    return access, access.names_of(group)
+
+
+async def with_partition_for(
+    parts: ClientParts, group: str, session: str, work: Callable[[PartitionAccess, GroupSessionNames], Awaitable[T]]
+) -> T:
+    """Return the result of `work` for `partition_for`. A division makes the work start again."""
+
+    async def once(_: Layout) -> T:
+        return await work(*await partition_for(parts, group, session))
+
+    return await parts.links.across(once)
 
 
 async def workers_of(access: PartitionAccess, names: GroupSessionNames) -> dict[str, bool]:

@@ -4,6 +4,7 @@
 2. If a writer does not know the session's last seq, or finds its number taken, it reads that seq. It continues only if its
    commit is still the newest after that. So once forgetting has replaced the commit and taken a number, no chunk can follow.
 3. A reader that misses a chunk has an outdated commit, unless that commit is still the newest.
+4. After a division, a writer continues in the session's new partition, as it does after an unknown outcome.
 """
 
 from __future__ import annotations
@@ -15,8 +16,9 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
 from trilogue.actors.protocol.sequencing.conditional_writes import Written
+from trilogue.client.connection.routes import Divided
 from trilogue.client.durable.commits import WRITER, GroupSessionNames, HandlerCommit, commit_of
-from trilogue.client.durable.partition_io import PartitionAccess
+from trilogue.client.durable.partition_io import PartitionAccess, partition_for
 from trilogue.client.durable.state_log import LogReader, StoredState, inline, is_manifest, states_of
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.values.collections.references import State
@@ -48,19 +50,25 @@ async def write_chunks(
     head: int | None = last_seq or None
     seqs = []
     for chunk in chunks:
-        while head is None or not await _write(access, names.partition, states, head + 1, chunk):
-            head = (await attempts(partial(access.heads, [states])))[states]
-            if (await attempts(partial(access.heads, [commits])))[commits] > number:
-                return None
+        while True:
+            try:
+                if head is not None and await _write(access, states, head + 1, chunk):
+                    break
+                head = (await attempts(partial(access.heads, [states])))[states]
+                if (await attempts(partial(access.heads, [commits])))[commits] > number:
+                    return None
+            except Divided:
+                access, names = await partition_for(access.parts, names.group, session)
+                states, commits, head = states_of(names, session), names.commits(session), None
         head += 1
         seqs.append(head)
     return seqs
 
 
-async def _write(access: PartitionAccess, partition: int, states: str, number: int, chunk: bytes) -> bool:
+async def _write(access: PartitionAccess, states: str, number: int, chunk: bytes) -> bool:
     """Return whether this write has certainly stored the chunk."""
     done: asyncio.Future[Written | TrilogueError] = asyncio.get_running_loop().create_future()
-    access.writes.post(partition, states, WRITER, number, [chunk], lambda one: None if done.done() else done.set_result(one))
+    access.writes.post(access.log, states, WRITER, number, [chunk], lambda one: None if done.done() else done.set_result(one))
     outcome = await done
     if isinstance(outcome, Written):
         return not outcome.code and not outcome.duplicate

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import NamedTuple, TypedDict
 
 from trilogue.actors.protocol.globs import matches
@@ -12,7 +13,7 @@ from trilogue.client.client import Client, parts_of
 from trilogue.client.durable.checkpoints import checkpoint_of
 from trilogue.client.durable.commits import GroupSessionNames, Parked
 from trilogue.client.durable.parked_list import cursors_of, noted_as_parked
-from trilogue.client.durable.partition_io import PartitionAccess, all_partitions, workers_of
+from trilogue.client.durable.partition_io import Partition, PartitionAccess, with_all_partitions, workers_of
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.workers.notices import pattern_conflict, read_notices
 
@@ -59,7 +60,10 @@ class _PartitionStatus(NamedTuple):
 
 async def status(client: Client, group: str) -> GroupStatus:
     """Return the group's status."""
-    partitions = await all_partitions(parts_of(client), group)
+    return await with_all_partitions(parts_of(client), group, partial(_status, group))
+
+
+async def _status(group: str, partitions: list[Partition]) -> GroupStatus:
     workers: dict[str, list[int]] = {}
     for number, found in enumerate(await asyncio.gather(*(workers_of(*one) for one in partitions))):
         for name, is_owner in found.items():
@@ -140,7 +144,8 @@ async def unfinished(access: PartitionAccess, names: GroupSessionNames) -> tuple
     """
     [(_, body)] = await access.newest([names.checkpoints])
     checkpoint, upto = checkpoint_of(body, wall_us()), await access.committed()
-    found, frame = dict(checkpoint.busy), checkpoint.frame
+    found = {session: seq for session, seq in checkpoint.busy.items() if names.has(session)}
+    frame = checkpoint.frame
     clock = asyncio.get_running_loop().time
     end_s = clock() + access.limits.status_ms / 1000
     while frame < upto and len(found) < access.limits.status_sessions_max and clock() < end_s:

@@ -7,13 +7,15 @@ commit sessions would not work: in their names, a long or unprintable session na
 from __future__ import annotations
 
 import re
+from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.actors.protocol.ids import HIDDEN, SESSION_BYTES_MAX, check_session, partition_of
+from trilogue.actors.protocol.ids import HIDDEN, SESSION_BYTES_MAX, check_session
 from trilogue.client.client import Client, parts_of
+from trilogue.client.connection.routes import Divided
 from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit, commit_of
 from trilogue.client.durable.partition_io import PartitionAccess, all_partitions
 from trilogue.client.handlers.group import Group, Handler
@@ -37,12 +39,8 @@ class Selection(NamedTuple):
         return session[len(self.id_prefix) :]
 
 
-class Page(NamedTuple):
-    """Sessions of one partition, each with its newest commit."""
-
-    access: PartitionAccess
-    names: GroupSessionNames
-    commits: dict[str, HandlerCommit]
+Page = dict[str, HandlerCommit]
+"""Sessions, each with its newest commit."""
 
 
 def select(group: Group, what: type | str) -> Selection:
@@ -72,21 +70,30 @@ def id_prefix_of(handler: Handler) -> str:
 
 async def ids(client: Client, selection: Selection) -> list[str]:
     """Implement `App.ids`."""
-    return sorted([selection.id_of(session) async for page in pages(client, selection) for session in page.commits])
+    return sorted([selection.id_of(session) async for page in pages(client, selection) for session in page])
 
 
 async def pages(client: Client, selection: Selection) -> AsyncGenerator[Page, None]:
     """Yield the selected sessions that have a state, partition by partition and in name order within each."""
+    parts, group = parts_of(client), selection.group.name
     size = PAGE_SESSIONS_FIRST
-    for access, names in await all_partitions(parts_of(client), selection.group.name):
-        async with aclosing(_sessions(access, names, selection)) as sessions:
-            while some := await _take(sessions, size):
-                newest = await access.newest([*map(names.commits, some)])
-                size_bytes = sum(len(body or b"") for _, body in newest)
-                size = max(1, min(PAGE_SESSIONS_MAX, 2 * size, PAGE_BYTES * len(some) // (size_bytes + 1)))
-                found = ((session, commit_of(body)) for session, (_, body) in zip(some, newest, strict=True) if body)
-                if commits := {session: commit for session, commit in found if commit.state}:
-                    yield Page(access, names, commits)
+    unread = deque((one, "") for one in await all_partitions(parts, group))  # Each with the last name that was read there.
+    while unread:
+        (access, names), above = unread.popleft()
+        try:
+            async with aclosing(_sessions(access, names, selection, above)) as sessions:
+                while some := await _take(sessions, size):
+                    newest = await access.newest([*map(names.commits, some)])
+                    above = some[-1]
+                    size_bytes = sum(len(body or b"") for _, body in newest)
+                    size = max(1, min(PAGE_SESSIONS_MAX, 2 * size, PAGE_BYTES * len(some) // (size_bytes + 1)))
+                    found = ((session, commit_of(body)) for session, (_, body) in zip(some, newest, strict=True) if body)
+                    if commits := {session: commit for session, commit in found if commit.state}:
+                        yield commits
+        except Divided:
+            for child, its_names in await all_partitions(parts, group):
+                if child.layout.ancestor(child.partition, names.partitions) == names.partition:
+                    unread.append(((child, its_names), above))
 
 
 async def _take(sessions: AsyncIterator[str], count: int) -> list[str]:
@@ -96,8 +103,10 @@ async def _take(sessions: AsyncIterator[str], count: int) -> list[str]:
     return taken
 
 
-async def _sessions(access: PartitionAccess, names: GroupSessionNames, selection: Selection) -> AsyncGenerator[str, None]:
-    """Yield the partition's selected sessions, whether or not they have a commit."""
+async def _sessions(
+    access: PartitionAccess, names: GroupSessionNames, selection: Selection, above: str
+) -> AsyncGenerator[str, None]:
+    """Yield the partition's selected sessions that sort after `above`, whether or not they have a commit."""
     group, handler, only, _ = selection
 
     def is_selected(session: str) -> bool:
@@ -106,10 +115,10 @@ async def _sessions(access: PartitionAccess, names: GroupSessionNames, selection
     prefix = only or re.split(r"[*?\[]", handler.pattern, maxsplit=1)[0]
     # The scan excludes the prefix itself, which may also be a session's name.
     is_name = 0 < len(prefix.encode()) <= SESSION_BYTES_MAX
-    if is_name and is_selected(prefix) and partition_of(prefix, names.partitions) == names.partition:
+    if is_name and prefix > above and is_selected(prefix) and names.has(prefix):
         yield prefix
     if only is None:
-        async with aclosing(access.named(prefix, reserved=False)) as found:
+        async with aclosing(access.named(prefix, above, reserved=False)) as found:
             async for bounds in found:
                 if is_selected(bounds.session):
                     yield bounds.session

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from functools import partial
 from typing import Any, Final, Literal
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, SessionParked, Unavailable, UsageError
+from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.catalogue.publishing import free_class_names
 from trilogue.client.client import Client, parts_of
@@ -24,7 +26,13 @@ from trilogue.client.durable.commits import (
     pack,
 )
 from trilogue.client.durable.parked_list import review_parked
-from trilogue.client.durable.partition_io import PartitionAccess, all_partitions, partition_for, workers_of
+from trilogue.client.durable.partition_io import (
+    Partition,
+    PartitionAccess,
+    with_all_partitions,
+    with_partition_for,
+    workers_of,
+)
 from trilogue.client.durable.state_io import current_state
 from trilogue.client.durable.state_log import all_states
 from trilogue.client.durable.states import StateCodec
@@ -44,14 +52,19 @@ HUNG_US: Final = 1_000_000
 
 async def groups(client: Client) -> list[str]:
     """Return the names of all groups that were created and not removed."""
-    access = PartitionAccess(parts_of(client), 0)
-    access.links.routes.trust.need_all_rights("manage handlers")
-    return sorted(group for group, exists in (await access.groups()).items() if exists)
+    parts = parts_of(client)
+    parts.links.routes.trust.need_all_rights("manage handlers")
+    found = await parts.links.across(lambda layout: PartitionAccess(parts, 0, layout).groups())
+    return sorted(group for group, exists in found.items() if exists)
 
 
 async def remove(client: Client, group: str) -> int:
     """Delete the group's states, results and timers, and count its sessions. Raises `UsageError` if it has workers."""
-    partitions, removed = await all_partitions(parts_of(client), group), 0
+    return await with_all_partitions(parts_of(client), group, partial(_remove, client, group))
+
+
+async def _remove(client: Client, group: str, partitions: list[Partition]) -> int:
+    removed = 0
     if any(await asyncio.gather(*(workers_of(*one) for one in partitions))):
         raise UsageError(f"{group} has workers: `trilogue handlers stop {group}` first")
     await free_class_names(client, group)
@@ -73,13 +86,13 @@ async def remove(client: Client, group: str) -> int:
 
 async def state(client: Client, group: Group, session: str, after: int, timeout_s: float | None) -> Any:
     """Implement `App.state`."""
-    access, names = await partition_for(parts_of(client), group.name, session)
-    handler = group.handler_of(session)
+    parts = parts_of(client)
+    handler = group.handler_of(check_session(session))
     if handler is None:
         raise UsageError(f"{group.name} has no handler for session {session!r}: its patterns are {group.patterns}")
     try:
         async with asyncio.timeout(timeout_s):
-            commit = await _commit_with(client, access, names.commits(session), after)
+            commit = await with_partition_for(parts, group.name, session, partial(_commit_with, client, session, after))
     except TimeoutError:
         text = f"{group.name} has not handled message {after} of session {session!r} within {timeout_s:g} s"
         raise Unavailable(f"{text}: is a worker running? See `trilogue handlers status`") from None
@@ -91,7 +104,7 @@ async def state(client: Client, group: Group, session: str, after: int, timeout_
         if traceback:
             error.add_note(parked.reason)
         raise error
-    _, stored = await current_state(access, names, session, commit)
+    _, stored = await with_partition_for(parts, group.name, session, partial(current_state, session=session, commit=commit))
     return StateCodec(handler.state).load(stored)
 
 
@@ -102,19 +115,26 @@ def _is_stuck(commit: HandlerCommit) -> bool:
     return not parked.retry_us or parked.retry_us - parked.since_us > PATIENCE_US
 
 
-async def _commit_with(client: Client, access: PartitionAccess, name: str, seq: int) -> HandlerCommit:
+async def _commit_with(
+    client: Client, session: str, seq: int, access: PartitionAccess, names: GroupSessionNames
+) -> HandlerCommit:
     """Wait until the newest commit shows that message `seq` is handled or the session is parked. Return that commit."""
+    name = names.commits(session)
     while True:
         [(number, body)] = await access.newest([name])
         commit = commit_of(body) if body is not None else HandlerCommit(0)
         if commit.cursor >= seq or _is_stuck(commit):
             return commit
         with contextlib.suppress(HistoryTrimmed):
-            async with client.subscribe(name, after=number) as messages:
-                async for message in messages:
-                    commit = commit_of(message.body)
-                    if commit.cursor >= seq or _is_stuck(commit):
-                        return commit
+            return await access.links.within(access.layout, _later_commit_with(client, name, number, seq))
+
+
+async def _later_commit_with(client: Client, name: str, number: int, seq: int) -> HandlerCommit:
+    async with client.subscribe(name, after=number) as messages:
+        while True:
+            commit = commit_of((await anext(messages)).body)
+            if commit.cursor >= seq or _is_stuck(commit):
+                return commit
 
 
 async def order(client: Client, group: str, session: str, what: Order) -> bool:
@@ -122,10 +142,11 @@ async def order(client: Client, group: str, session: str, what: Order) -> bool:
 
     Raises `UsageError` if the command cannot be applied.
     """
-    access, names = await partition_for(parts_of(client), group, session)
-    name, seen = names.commits(session), list[tuple[object, ...]]()
+    parts, seen = parts_of(client), list[tuple[object, ...]]()
+    await parts.links.layout()
 
-    async def once() -> bool:
+    async def once(access: PartitionAccess, names: GroupSessionNames) -> bool:
+        name = names.commits(session)
         [(number, body)] = await access.newest([name])
         commit = commit_of(body) if body is not None else await _beginning(access, names, session)
         head = (await access.heads([session]))[session]
@@ -138,9 +159,9 @@ async def order(client: Client, group: str, session: str, what: Order) -> bool:
             raise Unavailable(f"a worker kept changing session {session!r} concurrently: try again")
         return changed is not None
 
-    has_changed = await retry_until(access.links.deadline(), once)
+    has_changed = await retry_until(parts.links.deadline(), partial(with_partition_for, parts, group, session, once))
     if what == "pause":
-        await access.note(names.parked, session.encode())
+        await with_partition_for(parts, group, session, lambda access, names: access.note(names.parked, session.encode()))
     return has_changed
 
 
@@ -177,5 +198,9 @@ def _changed(commit: HandlerCommit, what: Order, head: int) -> HandlerCommit | N
 
 async def forget_unparked(client: Client, group: str) -> None:
     """Run `review_parked` in each partition."""
-    for one in await all_partitions(parts_of(client), group):
-        await review_parked(*one)
+
+    async def review(partitions: list[Partition]) -> None:
+        for one in partitions:
+            await review_parked(*one)
+
+    await with_all_partitions(parts_of(client), group, review)

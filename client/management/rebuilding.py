@@ -17,8 +17,9 @@ from typing import Final, NamedTuple
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.client.client import Client, parts_of
+from trilogue.client.connection.routes import Divided
 from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit, commit_of, pack
-from trilogue.client.durable.partition_io import PartitionAccess, workers_of
+from trilogue.client.durable.partition_io import PartitionAccess, with_partition_for, workers_of
 from trilogue.client.durable.state_io import read_state, write_chunks
 from trilogue.client.durable.state_log import (
     StoredState,
@@ -69,20 +70,30 @@ async def rebuild(client: Client, selection: Selection) -> RebuildReport:
     counts, refused = {True: 0, False: 0}, dict[str, str]()
     sent = SentReplies(parts_of(client), selection.group.name)
 
-    async def work(access: PartitionAccess, names: GroupSessionNames, sessions: list[str]) -> None:
+    async def rebuild_one(session: str, access: PartitionAccess, names: GroupSessionNames) -> bool:
+        try:
+            return await _SessionRebuild(access, names, selection.handler, session, sent, resources).run()
+        except Refusal:
+            if access.links.has_ended(access.log):  # The replayed handler may have failed in a read of the ended log.
+                raise Divided from None
+            raise
+
+    async def work(sessions: list[str]) -> None:
         while sessions:
             session = sessions.pop()
             try:
-                has_changed = await _SessionRebuild(access, names, selection.handler, session, sent, resources).run()
+                has_changed = await with_partition_for(
+                    parts_of(client), selection.group.name, session, partial(rebuild_one, session)
+                )
                 counts[has_changed] += 1
             except Refusal as refusal:
                 refused[session] = str(refusal)
 
     replaced = test_replacements[-1] if test_replacements else {}
     async with opened(selection.group.resources, replaced) as resources, aclosing(pages(client, selection)) as found:
-        async for access, names, commits in found:
+        async for commits in found:
             sessions = [*commits]
-            tasks = [asyncio.ensure_future(work(access, names, sessions)) for _ in range(SESSIONS_AT_ONCE_MAX)]
+            tasks = [asyncio.ensure_future(work(sessions)) for _ in range(SESSIONS_AT_ONCE_MAX)]
             try:
                 await asyncio.gather(*tasks)
             finally:

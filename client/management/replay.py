@@ -202,6 +202,6 @@ class Replay:
 
     async def history(self, session: str, after: int, upto: int) -> list[Message]:
         try:
-            return await self._access.history.left(session, after, upto)
+            return await self._access.parts.history.left(session, after, upto)
         except Unavailable as error:
             self._refuse(f"reads the history, which failed: {error}")

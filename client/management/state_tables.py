@@ -14,6 +14,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import ROUND_HALF_EVEN, Decimal
 from decimal import Context as DecimalContext
 from enum import Enum
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import pyarrow as pa
@@ -21,8 +22,10 @@ import pydantic
 from pydantic_core import to_json
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.client.client import Client
+from trilogue.client.client import Client, parts_of
+from trilogue.client.durable.partition_io import with_partition_for
 from trilogue.client.durable.state_io import current_state
+from trilogue.client.durable.state_log import is_manifest
 from trilogue.client.durable.states import StateCodec
 from trilogue.client.management.listing import PAGE_BYTES, Selection, pages
 from trilogue.client.values.arrays import as_lists, is_numpy, is_numpy_scalar
@@ -103,10 +106,13 @@ async def _rows(client: Client, selection: Selection) -> AsyncGenerator[Rows, No
             raise UsageError(f"session {session!r}: {error}") from error.__cause__
 
     async with aclosing(pages(client, selection)) as found:
-        async for access, names, commits in found:
+        async for commits in found:
             rows, size_bytes = [], 0
             for session, commit in commits.items():
-                _, state = await current_state(access, names, session, commit)
+                state: State = commit.state
+                if is_manifest(commit.state):
+                    read = partial(current_state, session=session, commit=commit)
+                    _, state = await with_partition_for(parts_of(client), selection.group.name, session, read)
                 if state:  # Otherwise the session was forgotten meanwhile.
                     rows.append((selection.id_of(session), load(session, state)))
                     size_bytes += len(state) if isinstance(state, bytes) else state.size_bytes

@@ -18,7 +18,8 @@ from collections.abc import Callable, Iterable
 
 from trilogue.actors.protocol.errors import Forbidden, MessageTooLarge, Overloaded, TrilogueError, Unsent, UsageError
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, Headers, content_of, pack_headers
-from trilogue.actors.protocol.ids import KEY_BYTES_MAX, check_sender, check_session, check_writable, partition_of
+from trilogue.actors.protocol.ids import KEY_BYTES_MAX, check_sender, check_session, check_writable
+from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import CONFLICTS_KEPT_MAX, Limits
 from trilogue.actors.protocol.rights import Rights
 from trilogue.client.outbox.bulk_window import BulkWindow
@@ -49,8 +50,8 @@ class Outbox:
         self.limits = limits
         self.outbox_id = fresh_id()
         self.queues: dict[tuple[str, str], SenderQueue] = {}
-        self.flows: dict[int, PartitionFlow] = {}  # By partition.
-        self.partitions: int | None = None  # Known once the system has been reached.
+        self.flows: dict[int, PartitionFlow] = {}  # By log.
+        self.layout: Layout | None = None  # Known once the system has been reached.
         self.heads = Heads()
         self.dirty: list[SenderQueue] = []
         self.messages = 0
@@ -156,8 +157,8 @@ class Outbox:
             if len(self.queues) >= self.limits.lanes_max:
                 self.forget_idle()
             queue = self.queues[(session, sender)] = SenderQueue(session, sender, self.outbox_id)
-            if self.partitions is not None:
-                self.flow(partition_of(session, self.partitions)).add(queue)
+            if self.layout is not None:
+                self.flow(self.layout.log_of(session)).add(queue)
         return queue
 
     def _queue_named(self, session: str, sender: str | None) -> SenderQueue:
@@ -223,18 +224,24 @@ class Outbox:
             self.dirty.append(queue)
             self.wake()
 
-    def route(self, partitions: int) -> None:
-        """Assign each sender queue to its `PartitionFlow`, once the number of partitions is known."""
-        if self.partitions is None:
-            self.partitions = partitions
-            for queue in self.queues.values():
-                self.flow(partition_of(queue.session, partitions)).add(queue)
+    def route(self, partitions: int, generation: int = 0) -> None:
+        """Assign each sender queue to its `PartitionFlow`, once the layout is known, and again after each division."""
+        if (layout := Layout(partitions, generation)) == self.layout:
+            return
+        for flow in self.flows.values():
+            flow.closed()
+            flow.waiting.clear()
+        self.flows.clear()
+        self.layout = layout
+        for queue in self.queues.values():
+            queue.queued = False
+            self.flow(layout.log_of(queue.session)).add(queue)
 
-    def flow(self, partition: int) -> PartitionFlow:
-        """Return the partition's `PartitionFlow`, creating it on first use."""
-        flow = self.flows.get(partition)
+    def flow(self, log: int) -> PartitionFlow:
+        """Return the log's `PartitionFlow`, creating it on first use."""
+        flow = self.flows.get(log)
         if flow is None:
-            flow = self.flows[partition] = PartitionFlow(partition, self)
+            flow = self.flows[log] = PartitionFlow(log, self)
         return flow
 
     # ------------------------------------------------------------------ message numbering

@@ -90,8 +90,8 @@ class FlowOwner(Protocol):
 class PartitionFlow:
     """The sender queues of one partition: builds submissions, tracks messages in flight, and handles the responses."""
 
-    def __init__(self, partition: int, outbox: FlowOwner) -> None:
-        self.partition = partition
+    def __init__(self, log: int, outbox: FlowOwner) -> None:
+        self.log = log
         self.queues: dict[tuple[str, str], SenderQueue] = {}  # By (session, sender_id).
         self.is_open = False
         self.takes_headers = True  # False while the SessionActor is too old for headers.

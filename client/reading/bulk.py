@@ -18,13 +18,14 @@ session's history. Rules:
 6. If a store sends nothing for `hedge_ms` after a request, the request also goes to the next store. All reads of the client
    then try the unresponsive store last, for the next `request_timeout_ms`. A store that is still sending a large response
    counts as responsive.
+7. A read belongs to one log. After a division it continues while the stores keep that log, and then raises `Divided`.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -36,6 +37,7 @@ from trilogue.actors.protocol.errors import HistoryTrimmed, ProtocolError, Unava
 from trilogue.actors.protocol.format.records import Run, part_of, unpack_record
 from trilogue.actors.protocol.format.wire_messages import Code, HistoryRange, MessageType, error_of, is_final
 from trilogue.actors.protocol.ids import RESERVED
+from trilogue.actors.protocol.layout import partition_number
 from trilogue.actors.protocol.messages import Edit
 from trilogue.client.connection.links import Links, Read, Result
 from trilogue.client.connection.queries import History
@@ -207,10 +209,11 @@ def page_problem(pending: list[Window], page: RecordsPage) -> str | None:
 class PartitionStores:
     """Sends requests to the stores that hold the whole partition, preferring those on `host`."""
 
-    def __init__(self, links: Links, partition: int, host: str | None) -> None:
+    def __init__(self, links: Links, log: int, host: str | None) -> None:
         self.serving = ""  # Address of the store that responded last.
         self._links = links
-        self._partition = partition
+        self._log = log
+        self._partition = partition_number(log)
         self._host = host
         self._hedge_s = links.limits.hedge_ms / 1000
         self._penalty_s = links.limits.request_timeout_ms / 1000
@@ -228,7 +231,7 @@ class PartitionStores:
                 named = await self._load_holders()
                 # A FRAMES request carries its own upper bound.
                 upto = () if message_type == MessageType.FRAMES else (named.committed,)
-                request = message_type, self._partition, *upto, *items
+                request = message_type, self._log, *upto, *items
                 self.serving, response = await self._first_response(named.addresses, *request)
                 try:
                     return read(response)
@@ -269,7 +272,7 @@ class PartitionStores:
 
         async with self._holders_lock:
             if self._holders is None:
-                self._holders = await self._links.ask(self._partition, read, MessageType.HOLDERS, self._partition)
+                self._holders = await self._links.ask(self._log, read, MessageType.HOLDERS, self._log)
             return self._holders
 
     async def _first_response(self, addresses: list[str], *request: Any) -> tuple[str, Any]:
@@ -319,13 +322,9 @@ class BulkReader:
         self._history = history
         self._links = history.links
 
-    async def partitions(self) -> int:
-        """Return the number of partitions."""
-        return await self._links.partitions()
-
     @property
     def cluster(self) -> str:
-        """The system's id, which is known after `partitions` has returned."""
+        """The system's id, which is known after `Links.layout` has returned."""
         return self._links.routes.cluster or ""
 
     @property
@@ -337,9 +336,13 @@ class BulkReader:
         """See `Client.heads`."""
         return await self._history.heads(sessions)
 
-    def stores_of(self, partition: int, host: str | None = None) -> PartitionStores:
-        """Return a reader of the partition's stores. It sees everything that is committed before its first request."""
-        return PartitionStores(self._links, partition, host)
+    def stores_of(self, log: int, host: str | None = None) -> PartitionStores:
+        """Return a reader of the log's stores. It sees everything that is committed before its first request."""
+        return PartitionStores(self._links, log, host)
+
+    async def with_stores_of(self, session: str, read: Callable[[PartitionStores], Awaitable[Result]]) -> Result:
+        """Return the result of `read` for the stores of the session's log. A division makes the read start again."""
+        return await self._links.across(lambda layout: read(self.stores_of(layout.log_of(session))))
 
     async def sessions(
         self, stores: PartitionStores, above: str = "", *, reserved: bool = False
@@ -394,9 +397,9 @@ class BulkReader:
             for edit in edits:
                 yield edit
 
-    def marks_of(self, partition: int) -> PartitionMarks:
-        """Return the source of the partition's marks."""
-        return PartitionMarks(self._links, partition)
+    def marks_of(self, log: int) -> PartitionMarks:
+        """Return the source of the log's marks."""
+        return PartitionMarks(self._links, log)
 
     async def deleted(self, stores: PartitionStores, sessions: list[str]) -> list[int]:
         """Return the seq up to which each session is deleted, or 0. Call this only if the partition gives out marks."""

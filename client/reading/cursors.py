@@ -5,6 +5,8 @@ big-endian). The array starts with a digest of the system's id. Then come four n
 `passed` of its `LogPosition`, how many frames later its `Mark` lies, and the mark's CRC.
 
 A cursor without marks begins with "c1", and has only the first two numbers. Earlier releases read and write only that form.
+
+A cursor stays valid when the partitions are divided: each new partition takes its ancestor's numbers (``protocol.layout``).
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ import contextlib
 import hashlib
 from collections.abc import Sequence
 from itertools import chain
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 from zlib import crc32
 
 import msgpack
@@ -22,6 +24,7 @@ import msgpack
 from trilogue.actors.protocol.delivery.pattern_pages import NUMBER_END, LogPosition
 from trilogue.actors.protocol.errors import InvalidRange
 from trilogue.actors.protocol.format.marks import NO_MARK, Mark
+from trilogue.actors.protocol.layout import Layout
 
 START: Final = "start"
 NOW: Final = "now"
@@ -29,6 +32,7 @@ _UNMARKED: Final = "c1"
 _MARKED: Final = "c2"
 _CRC_BYTES: Final = 4
 
+Item = TypeVar("Item")
 Position = tuple[int, int]
 """The numbers of a `LogPosition`. A plain tuple is faster to create for each message."""
 
@@ -46,11 +50,22 @@ class Cursor(NamedTuple):
     system: bytes
     positions: list[SavedPosition]
 
-    def positions_in(self, cluster: str, partitions: int) -> list[SavedPosition]:
-        """Return the positions. Raises `InvalidRange` if the cursor is from another system."""
-        if (self.system, len(self.positions)) != (_digest_of(cluster), partitions):
+    def positions_in(self, cluster: str, layout: Layout) -> list[SavedPosition]:
+        """Return the position in each partition. Raises `InvalidRange` if the cursor does not fit this system."""
+        count = len(self.positions)
+        if self.system != _digest_of(cluster) or not count:
             raise InvalidRange("this cursor is from another system: connect to that system, or start again without the cursor")
-        return self.positions
+        if layout.partitions % count:
+            raise InvalidRange(
+                f"this cursor is for {count} partitions, but the system has {layout.partitions}, as after a restore from a "
+                "backup: start again without the cursor"
+            )
+        return inherited(self.positions, layout)
+
+
+def inherited(items: Sequence[Item], layout: Layout) -> list[Item]:
+    """Return the item of each partition's ancestor. `items` has one for each partition of an earlier layout."""
+    return [items[layout.ancestor(partition, len(items))] for partition in range(layout.partitions)]
 
 
 def _digest_of(cluster: str) -> bytes:

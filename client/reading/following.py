@@ -6,6 +6,7 @@
    another writer.
 3. The cursor advances at the moment when the program gets a message, or a `HistoryTrimmed` for missing messages.
 4. The cursor has a mark for each partition, so it is refused if the log is later set back to before it (``marks``).
+5. A division ends all tasks. Once the program has read their pages, each new partition continues at its ancestor's position.
 """
 
 from __future__ import annotations
@@ -21,16 +22,18 @@ from types import TracebackType
 from typing import Any, Protocol
 
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.delivery.pattern_pages import Filters, Gap
+from trilogue.actors.protocol.delivery.pattern_pages import Filters, Gap, LogPosition
 from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, UsageError
 from trilogue.actors.protocol.format.marks import Mark
+from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.connection.links import Links
+from trilogue.client.connection.routes import Divided
 from trilogue.client.ownership import CLOSED, ClientOwner
 from trilogue.client.reading.bulk import BulkReader
-from trilogue.client.reading.cursors import NOW, START, Position, cursor_text, parse_cursor
-from trilogue.client.reading.pattern_source import MarkedSpan, MessagePage, PatternSource, open_sources
+from trilogue.client.reading.cursors import NOW, START, Position, cursor_text, inherited, parse_cursor
+from trilogue.client.reading.pattern_source import MarkedSpan, MessagePage, PatternSource, open_sources, sources_in
 
 OnTrimmed = Callable[[HistoryTrimmed], object] | None
 
@@ -102,13 +105,17 @@ class PatternSubscription:
         self._on_trimmed = on_trimmed
         self._positions: list[Position] = []
         self._marks: list[Mark] = []
+        self._spans: list[MarkedSpan] = []  # From where each partition's task began.
+        self._is_divided = False
+        self._filters = filters
+        self._size_bytes = size_bytes or self._links.limits.credit_bytes_max
         self._steps: deque[Step] = deque()  # The rest of the page that the program is reading.
         self._pages: deque[tuple[int, MessagePage, asyncio.Event]] = deque()  # At most one for each partition.
         self._running: set[asyncio.Task[None]] = set()
         self._changed = asyncio.Event()
         self._error: BaseException | None = None
         self._is_closed = False
-        self._spawn(self._begin(filters, size_bytes or self._links.limits.credit_bytes_max))
+        self._spawn(self._links.across(self._begin))
 
     @property
     def cursor(self) -> str:
@@ -206,6 +213,8 @@ class PatternSubscription:
                 raise self._error
             elif self._running:
                 await self._wait()
+            elif self._is_divided:
+                self._continue_in(self._links.known_layout)
             else:
                 break
         return False
@@ -218,6 +227,8 @@ class PatternSubscription:
         async def run() -> None:
             try:
                 await work
+            except Divided:
+                self._is_divided = True
             except TrilogueError as error:
                 self._fail(error)
 
@@ -242,10 +253,23 @@ class PatternSubscription:
         for task in self._running:
             task.cancel()
 
-    async def _begin(self, filters: Filters, size_bytes: int) -> None:
-        opened = await open_sources(self._links, self._bulk, filters, self._start, size_bytes)
-        self._marks = [marked.start_mark for _, marked in opened]
-        self._positions = [marked.span.start for _, marked in opened]
+    async def _begin(self, layout: Layout) -> None:
+        opened = await open_sources(self._links, self._bulk, layout, self._filters, self._start, self._size_bytes)
+        self._read(opened)
+
+    def _continue_in(self, layout: Layout) -> None:
+        """Apply rule 5."""
+        self._is_divided = False
+        spans = [
+            MarkedSpan(marked.span._replace(start=LogPosition(*position)), mark, marked.last_mark)
+            for marked, position, mark in zip(self._spans, self._positions, self._marks, strict=True)
+        ]
+        sources = sources_in(self._links, self._bulk, layout, self._filters, self._size_bytes)
+        self._read([*zip(sources, inherited(spans, layout), strict=True)])
+
+    def _read(self, opened: list[tuple[PatternSource, MarkedSpan]]) -> None:
+        self._spans = [marked for _, marked in opened]
+        self._marks, self._positions = [one.start_mark for one in self._spans], [one.span.start for one in self._spans]
         for partition, (source, marked) in enumerate(opened):
             self._spawn((self._read_live if self._is_live else self._read_stored)(partition, source, marked))
 

@@ -12,9 +12,11 @@ import asyncio
 import math
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import SessionInfo
 from trilogue.actors.protocol.name_filter import NameFilter, check_listing
 from trilogue.client.connection.links import Links
@@ -25,7 +27,7 @@ from trilogue.client.connection.queries import LIMIT_MAX, check_count, needs
 class _PartitionScan:
     """The position of a listing in one partition. `ticket` comes from the last response, and is None if no sessions remain."""
 
-    partition: int
+    log: int
     after: str
     ticket: int | None = 0
 
@@ -36,7 +38,13 @@ async def list_sessions(
     """Implement `Client.sessions`. `on_long_scan` is called whenever a store cuts a response short at its work limit."""
     check_listing(wanted.pattern, wanted.prefix, after)
     check_count("limit", limit, 1, LIMIT_MAX)
-    scans = [_PartitionScan(partition, after) for partition in range(await links.partitions())]
+    return await links.across(partial(_listed, links, wanted, after, limit, on_long_scan))
+
+
+async def _listed(
+    links: Links, wanted: NameFilter, after: str, limit: int, on_long_scan: Callable[[], None], layout: Layout
+) -> list[SessionInfo]:
+    scans = [_PartitionScan(log, after) for log in layout.logs]
     share = limit / len(scans)
     count = min(limit, math.ceil(share + 2 * math.sqrt(share)))
     found: list[SessionInfo] = []
@@ -51,9 +59,9 @@ async def list_sessions(
     return found
 
 
-async def sessions_in(links: Links, partition: int, wanted: NameFilter) -> AsyncIterator[list[SessionInfo]]:
-    """Yield the selected sessions of one partition in pages, sorted by name."""
-    scan = _PartitionScan(partition, "")
+async def sessions_in(links: Links, log: int, wanted: NameFilter) -> AsyncIterator[list[SessionInfo]]:
+    """Yield the selected sessions of one log in pages, sorted by name."""
+    scan = _PartitionScan(log, "")
     while scan.ticket is not None:
         yield await _next_page(links, wanted, scan, links.limits.records_sessions_max)
 
@@ -71,9 +79,9 @@ async def _next_page(links: Links, wanted: NameFilter, scan: _PartitionScan, cou
             raise ValueError("the listing does not advance")
         return page, ticket
 
-    request = scan.partition, *wanted, scan.after, scan.ticket, count
+    request = scan.log, *wanted, scan.after, scan.ticket, count
     check = needs(MessageType.LIST, "listing sessions")
-    page, scan.ticket = await links.ask(scan.partition, read, MessageType.LIST, *request, check=check)
+    page, scan.ticket = await links.ask(scan.log, read, MessageType.LIST, *request, check=check)
     if page:
         scan.after = page[-1].session
     return page

@@ -9,6 +9,7 @@ from trilogue.actors.protocol.delivery.pattern_pages import NUMBER_END
 from trilogue.actors.protocol.errors import InvalidRange, VersionMismatch
 from trilogue.actors.protocol.format.marks import EPOCH_STEP, NO_MARK, SET_BACK_EPOCH, Mark
 from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.layout import partition_number
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import needs
 
@@ -34,15 +35,15 @@ def _marked_frame_of(response: Any) -> MarkedFrame | None:
 class PartitionMarks:
     """The marks of one partition. Each call raises `InvalidRange` if the log lacks the frame or the mark `known`."""
 
-    def __init__(self, links: Links, partition: int) -> None:
+    def __init__(self, links: Links, log: int) -> None:
         self._links = links
-        self._partition = partition
+        self._log = log
 
     async def find(self, frame: int | None, known: Mark = NO_MARK) -> MarkedFrame | None:
         """Look up a frame, or with None the last one that has records. Return None while the system is too old for marks."""
         try:
             return await self._links.ask(
-                self._partition, _marked_frame_of, MessageType.MARK, self._partition, frame, known, check=_check_version
+                self._log, _marked_frame_of, MessageType.MARK, self._log, frame, known, check=_check_version
             )
         except VersionMismatch:
             return None
@@ -65,7 +66,8 @@ class PartitionMarks:
         found = await self.find(frame, known)
         if found is None:
             return NO_MARK
-        text = f"partition {self._partition} was restored from a backup or rescued, and an earlier release saved this position"
+        partition = partition_number(self._log)
+        text = f"partition {partition} was restored from a backup or rescued, and an earlier release saved this position"
         if found.epoch >= SET_BACK_EPOCH:
             raise InvalidRange(f'{text}, so it may skip messages: read again from "start" or from "now"')
         if found.epoch >= EPOCH_STEP:  # That may have been long ago, so a refusal would stop readers that are correct.

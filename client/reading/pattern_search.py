@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections import deque
 from contextlib import aclosing
+from functools import partial
 from heapq import merge
 from typing import Final
 
 from trilogue.actors.protocol.delivery.pattern_pages import Gap, LogPosition
 from trilogue.actors.protocol.format.marks import Mark
+from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.connection.links import Links
 from trilogue.client.reading.bulk import BulkReader
@@ -23,7 +25,13 @@ PROBE_BYTES: Final = 16 * 1024
 
 async def newest_matches(links: Links, bulk: BulkReader, patterns: list[str], count: int) -> tuple[list[Message], str]:
     """Return the `count` matching messages that were stored last, and the cursor after them."""
-    opened = await open_sources(links, bulk, [patterns], NOW, links.limits.credit_bytes_max)
+    return await links.across(partial(_newest_matches, links, bulk, patterns, count))
+
+
+async def _newest_matches(
+    links: Links, bulk: BulkReader, patterns: list[str], count: int, layout: Layout
+) -> tuple[list[Message], str]:
+    opened = await open_sources(links, bulk, layout, [patterns], NOW, links.limits.credit_bytes_max)
     newest = deque[Message]()
     for source, marked in opened:
         found = await _last_messages(source, marked.span.last, count)
@@ -53,9 +61,13 @@ async def cursor_before(links: Links, bulk: BulkReader, patterns: list[str], tim
 
     A few older messages may also come after the cursor.
     """
+    return await links.across(partial(_cursor_before, links, bulk, patterns, time_us))
+
+
+async def _cursor_before(links: Links, bulk: BulkReader, patterns: list[str], time_us: int, layout: Layout) -> str:
     positions = list[LogPosition]()
     marks = list[Mark]()
-    for source, marked in await open_sources(links, bulk, [patterns], NOW, PROBE_BYTES * await bulk.partitions()):
+    for source, marked in await open_sources(links, bulk, layout, [patterns], NOW, PROBE_BYTES * layout.partitions):
         low = (await source.origin()).expired  # Matches in frames up to `low` are older than `time_us`.
         high = marked.span.last
         while high - low > 1:

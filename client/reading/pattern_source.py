@@ -25,6 +25,7 @@ from trilogue.actors.protocol.format.marks import MARKS_SINCE, NO_MARK, Mark
 from trilogue.actors.protocol.format.records import GONE, Run, messages_of_all, unpack_items, unpack_record
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import HIDDEN
+from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import needs
@@ -127,15 +128,15 @@ def _origin_of(response: Any) -> Origin:
 
 
 class PatternSource:
-    """Reads one partition in pages of about `size_bytes`. Its calls raise `Unavailable` if the partition does not respond."""
+    """Reads one log in pages of about `size_bytes`. Its calls raise `Unavailable` if it does not respond, or `Divided`."""
 
     def __init__(
-        self, links: Links, bulk: BulkReader, partition: int, filters: Filters, size_bytes: int, host: str | None = None
+        self, links: Links, bulk: BulkReader, log: int, filters: Filters, size_bytes: int, host: str | None = None
     ) -> None:
-        self.marks = PartitionMarks(links, partition)
+        self.marks = PartitionMarks(links, log)
         self._links = links
         self._bulk = bulk
-        self._partition = partition
+        self._log = log
         self._host = host
         self._filters = filters
         self._size_bytes = size_bytes
@@ -147,7 +148,7 @@ class PatternSource:
         """
         position = start if isinstance(start, LogPosition) else LogPosition()
         query = PageQuery(position, self._filters, 0)
-        last = await self._links.ask(self._partition, _last_frame_of, MessageType.FOLLOW, query, check=_check_version)
+        last = await self._links.ask(self._log, _last_frame_of, MessageType.FOLLOW, query, check=_check_version)
         if start == START:
             expired, baseline = await self.origin()
             return LogSpan(LogPosition(expired), last, baseline)
@@ -172,7 +173,7 @@ class PatternSource:
 
     async def origin(self) -> Origin:
         """Return how much of the partition retention has removed."""
-        stores = self._bulk.stores_of(self._partition, self._host)
+        stores = self._bulk.stores_of(self._log, self._host)
         return await stores.ask(_origin_of, MessageType.ORIGIN)
 
     def stored(self, span: LogSpan) -> AsyncGenerator[PatternPage[Run], None]:
@@ -192,7 +193,7 @@ class PatternSource:
 
     async def next(self, position: LogPosition, known: Mark, baseline: Sequence[int]) -> MessagePage:
         """Return the page after `position`, whose mark is `known`. If nothing follows yet, wait for at most `feed_wait_ms`."""
-        link = self._links.link(self._partition)
+        link = self._links.link(self._log)
         query = PageQuery(position, self._filters, self._size_bytes)
         _check_version(connection := await link.readable(self._links.deadline()))
         request = (query, known) if connection.version >= MARKS_SINCE else (query,)
@@ -207,22 +208,23 @@ class PatternSource:
         self, position: LogPosition, last: int, baseline: Sequence[int], decode: Callable[[Any], Entry]
     ) -> PatternPage[Entry]:
         # The stores are looked up for each page, so that the page reflects every edit and trim committed until now.
-        stores = self._bulk.stores_of(self._partition, self._host)
+        stores = self._bulk.stores_of(self._log, self._host)
         query = PageQuery(position, self._filters, self._size_bytes)
         return await stores.ask(lambda response: _page_of(response, decode), MessageType.SCAN, query, last, baseline)
 
 
-async def open_sources(
-    links: Links, bulk: BulkReader, filters: Filters, start: Cursor | str, size_bytes: int
-) -> list[tuple[PatternSource, MarkedSpan]]:
-    """Return a `PatternSource` and its `MarkedSpan` for each partition.
+def sources_in(links: Links, bulk: BulkReader, layout: Layout, filters: Filters, size_bytes: int) -> list[PatternSource]:
+    """Return a `PatternSource` for each partition. `size_bytes` is divided among them."""
+    return [PatternSource(links, bulk, log, filters, -(-size_bytes // layout.partitions)) for log in layout.logs]
 
-    `start` is a cursor, `START` or `NOW`. `size_bytes` is divided among the partitions.
-    """
-    partitions = await bulk.partitions()
+
+async def open_sources(
+    links: Links, bulk: BulkReader, layout: Layout, filters: Filters, start: Cursor | str, size_bytes: int
+) -> list[tuple[PatternSource, MarkedSpan]]:
+    """Like `sources_in`, with each source's `MarkedSpan`. `start` is a cursor, `START` or `NOW`."""
     starts: list[SavedPosition | str]
-    starts = [*start.positions_in(bulk.cluster, partitions)] if isinstance(start, Cursor) else [start] * partitions
-    sources = [PatternSource(links, bulk, partition, filters, -(-size_bytes // partitions)) for partition in range(partitions)]
+    starts = [*start.positions_in(bulk.cluster, layout)] if isinstance(start, Cursor) else [start] * layout.partitions
+    sources = sources_in(links, bulk, layout, filters, size_bytes)
     requests = [asyncio.ensure_future(source.marked_span(one)) for source, one in zip(sources, starts, strict=True)]
     try:
         return [*zip(sources, await asyncio.gather(*requests), strict=True)]

@@ -17,7 +17,7 @@ from typing import Final
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange
-from trilogue.actors.protocol.ids import partition_of
+from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.connection.queries import History
 from trilogue.client.outbox.sqlite_file import OutboxOnDisk
@@ -55,17 +55,17 @@ class SavedCursor:
         """Return the saved seqs of these sessions. Raises `InvalidRange` (rule 3), and waits while the system is down."""
         seqs = {name: seq for name, seq in (await self._file.cursors(self._name)).items() if name in sessions}
         witnesses = await self._file.cursors(self._witnesses)
-        await retry_until(math.inf, partial(self._check_heads, seqs))
+        await retry_until(math.inf, partial(self._history.links.across, partial(self._check_heads, seqs)))
         names = [name for name in seqs if name in witnesses]
         for at in range(0, len(names), CHECKS_AT_ONCE):
             await retry_until(math.inf, partial(self._check_witnesses, names[at : at + CHECKS_AT_ONCE], witnesses))
         return seqs
 
-    async def _check_heads(self, seqs: dict[str, int]) -> None:
+    async def _check_heads(self, seqs: dict[str, int], layout: Layout) -> None:
         history = self._history
         for session, head in (await history.heads(seqs)).items():
             if head < seqs[session]:  # A replaced writer may report that too.
-                marks = PartitionMarks(history.links, partition_of(session, await history.links.partitions()))
+                marks = PartitionMarks(history.links, layout.log_of(session))
                 if await marks.confirm_writer() and (await history.heads([session]))[session] < seqs[session]:
                     raise self._refusal(session)
 

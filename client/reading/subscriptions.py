@@ -18,6 +18,7 @@ at the partition's SessionActor and fills the buffer. Rules:
    future, so new messages are dropped until the first one that was stored at or after it.
 8. A session without a position (`START`) begins after its deleted messages. It has a position once a message is received. In a
    mapping, which cannot leave out a position, 0 stands for `START`.
+9. After a division, new PartitionReaders continue after the last seqs that the former ones received in order.
 """
 
 from __future__ import annotations
@@ -48,7 +49,8 @@ from trilogue.actors.protocol.errors import (
 )
 from trilogue.actors.protocol.format.records import Run, messages_of, part_of
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType, error_of, has_moved, is_final
-from trilogue.actors.protocol.ids import check_session, partition_of
+from trilogue.actors.protocol.ids import check_session
+from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import EARLY_MESSAGES, SHARE_BYTES_MIN, SHARE_MESSAGES_MIN, WINDOW_BYTES, WINDOW_MESSAGES
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.timing.backoff import reconnect_after_s
@@ -56,6 +58,7 @@ from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import ownership
 from trilogue.client.connection.links import Delivery, PartitionLink
 from trilogue.client.connection.queries import START, History, Since, Start, check_after, check_since
+from trilogue.client.connection.routes import Divided
 from trilogue.client.outbox.sqlite_file import OutboxOnDisk
 from trilogue.client.ownership import ClientOwner
 from trilogue.client.reading.saved_cursors import SavedCursor
@@ -145,15 +148,16 @@ class Inbox:
 class PartitionReader:
     """Reads those sessions of a subscription that belong to one partition. The `run` method is its background task."""
 
-    def __init__(self, buffer: Buffer, sessions: StartSeqs, history: History) -> None:
+    def __init__(self, buffer: Buffer, log: int, sessions: StartSeqs, history: History) -> None:
         self.messages = self.size_bytes = 0  # The remaining flow-control credit: how much more the SessionActor may send.
         self._buffer = buffer
         self._history = history
         self._links = history.links
-        self._any_session = next(iter(sessions))
+        self._log = log
         self._early_max = max(EARLY_MESSAGES // len(sessions), 1)
         self._inboxes = {session: Inbox(int(at), self._early_max) for session, at in sessions.items() if at is not None}
-        self._starts = {session: 0 for session, at in sessions.items() if isinstance(at, Start)}  # Where they begin (rule 8).
+        # Where the sessions without a position begin (rule 8).
+        self._starts = {session: int(at) for session, at in sessions.items() if isinstance(at, Start)}
         self._trimmed: HistoryTrimmed | None = None  # A gap at such a start, which a deletion may explain.
         # Runs of `after=None` sessions, buffered until the SUBSCRIBE response reports their starting seq.
         self._before: dict[str, list[Run]] = {session: [] for session in sessions if session not in self._inboxes}
@@ -163,6 +167,12 @@ class PartitionReader:
         self._number = 0
         self._over = False  # True when the subscription at the SessionActor has ended and must be renewed.
         self._work = asyncio.Event()
+
+    @property
+    def positions(self) -> StartSeqs:
+        """Where another reader would have to continue."""
+        known = {session: Start(one.at) if self._is_at_start(session) else one.at for session, one in self._inboxes.items()}
+        return {**dict.fromkeys(self._before), **known}
 
     def give(self, messages: int, size_bytes: int) -> None:
         """Allow the SessionActor to send this many more messages and bytes (flow-control credit)."""
@@ -228,6 +238,8 @@ class PartitionReader:
                     continue
             except Unavailable:
                 pass
+            except Divided:
+                return
             except HistoryTrimmed as trimmed:
                 self._on_trimmed(trimmed)
             except TrilogueError as error:
@@ -261,8 +273,7 @@ class PartitionReader:
 
     async def _subscribe(self) -> bool:
         """Subscribe after the last seqs that were received in order. Return False if the subscription ended meanwhile."""
-        partitions = await self._links.partitions(math.inf)
-        self._link = link = self._links.link(partition_of(self._any_session, partitions))
+        self._link = link = self._links.link(self._log)
         self._connection = connection = await link.readable(math.inf)
         self._number = number = next(_numbers)
         self._over = False
@@ -461,13 +472,29 @@ class Buffer:
         if not sessions:
             self.started.set()
             return
-        partitions = await history.links.partitions(math.inf)
+        while True:
+            layout = await history.links.layout(math.inf)
+            self._start_readers(sessions, layout, history)
+            await history.links.after(layout)
+            sessions = self._stop_readers()
+
+    def _stop_readers(self) -> StartSeqs:
+        """Stop the PartitionReaders, and return where new ones must continue (rule 9)."""
+        for task in self._running[1:]:  # The first task is the caller.
+            task.cancel()
+        del self._running[1:]
+        self._begun.clear()
+        for reader in self._readers:
+            reader.leave()
+        return {session: after for reader in self._readers for session, after in reader.positions.items()}
+
+    def _start_readers(self, sessions: StartSeqs, layout: Layout, history: History) -> None:
         groups: dict[int, dict[str, int | None]] = {}
         for session, after in sessions.items():
-            groups.setdefault(partition_of(session, partitions), {})[session] = after
+            groups.setdefault(layout.log_of(session), {})[session] = after
         self._share_messages = max(WINDOW_MESSAGES // len(groups), SHARE_MESSAGES_MIN)
         self._share_bytes = max(self._window_bytes // len(groups), SHARE_BYTES_MIN)
-        self._readers = [PartitionReader(self, group, history) for group in groups.values()]
+        self._readers = [PartitionReader(self, log, group, history) for log, group in groups.items()]
         self._running += [self._tasks.spawn(reader.run(), "trilogue-partition-reader") for reader in self._readers]
 
 

@@ -7,6 +7,7 @@ passed to Arrow as whole lists. So no Python code loops over messages, except ov
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -15,9 +16,9 @@ from numpy.typing import NDArray
 
 from trilogue.actors.protocol.format.headers import unpack_headers
 from trilogue.actors.protocol.format.records import ERASED, HeadedRun, Run, size_of
-from trilogue.actors.protocol.ids import check_session, partition_of, sender_of
+from trilogue.actors.protocol.ids import check_session, sender_of
 from trilogue.client.connection.queries import SEQ_MAX, Start, check_after, check_count
-from trilogue.client.reading.bulk import BulkReader, SeqRange, each
+from trilogue.client.reading.bulk import BulkReader, PartitionStores, SeqRange, each
 
 
 class Tables(BulkReader):
@@ -33,10 +34,12 @@ class Tables(BulkReader):
         if isinstance(after, Start):
             after = deleted_upto
         upto = head if limit is None else min(head, after + limit)
-        partition = partition_of(session, await self.partitions())
+        return await self.with_stores_of(session, partial(self._table, SeqRange(session, after, upto)))
+
+    async def _table(self, span: SeqRange, stores: PartitionStores) -> pa.Table:
         columns = Columns()
         parts = []
-        async for runs in self.runs(self.stores_of(partition), each([SeqRange(session, after, upto)])):
+        async for runs in self.runs(stores, each([span])):
             for run in runs:
                 columns.take(run)
             parts.append(columns.cut())

@@ -16,6 +16,7 @@ from typing import Final
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
 from trilogue.client.calls.one_way import OutgoingCall
+from trilogue.client.connection.routes import Divided
 from trilogue.client.durable.cancelling import cancel_calls
 from trilogue.client.durable.partition_io import partition_for, retry_forever
 from trilogue.client.parts import ClientParts
@@ -68,7 +69,7 @@ class CallOutcomes:
             async with overdue.turn:
                 if seq not in overdue.tried:
                     seqs = overdue.seqs - overdue.tried
-                    with contextlib.suppress(Unavailable):
+                    with contextlib.suppress(Unavailable, Divided):
                         access, names = await partition_for(self._parts, *actor)
                         overdue.cancelled |= await cancel_calls(access, names, call.session, seqs, Cancellation.TIMED_OUT)
                     overdue.tried |= seqs & overdue.seqs

@@ -469,7 +469,7 @@ class Dispatcher:
         before = handled.commit
         handled.number = number
         handled.commit_bytes = len(body or b"")
-        commit = _NO_COMMIT if body is None else commit_of(body)
+        commit = _NO_COMMIT if body is None else commit_of(body).renamed(self._names)
         # A commit that only cancels calls of a session that has handled nothing does not say where the session begins.
         handled.is_new = body is None or (bool(commit.cancelled) and commit._replace(cancelled={}) == commit_of(_NOTHING))
         if not handled.is_new:
@@ -547,7 +547,7 @@ class Dispatcher:
         """Let the running call continue on the loaded commit if that only cancels later messages (rule 22)."""
         write, handled.lost_write = handled.lost_write, None
         handled.superseded = None
-        newest = _NO_COMMIT if body is None else commit_of(body)
+        newest = _NO_COMMIT if body is None else commit_of(body).renamed(self._names)
         progress = superseded if write is None else write.what
         if newest.only_adds_cancellations_to(superseded) and not any(map(progress.has_begun, newest.cancelled)):
             handled.number, handled.commit = number, superseded._replace(cancelled=newest.cancelled)

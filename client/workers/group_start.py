@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import starmap
 
 from trilogue.actors.protocol.format.records import EXPIRY, KINDS_SINCE
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.pattern_relations import covers, may_overlap
 from trilogue.actors.protocol.retention_policy import policy_in
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.client import Client, parts_of
 from trilogue.client.durable.checkpoints import Checkpoint
 from trilogue.client.durable.commits import REMOVED, SPAN_US, GroupSessionNames, pack
-from trilogue.client.durable.partition_io import PartitionAccess, all_partitions
+from trilogue.client.durable.partition_io import PartitionAccess, with_all_partitions
 from trilogue.client.durable.trimming import trim_all
 from trilogue.client.handlers.group import Group
 
@@ -29,7 +29,7 @@ async def begin_group(client: Client, group: Group) -> None:
             first = Checkpoint(frame, wall_us() // SPAN_US, {}, group.patterns, frame)
             await access.write_next(names.checkpoints, number + 1, pack(first))
 
-    await asyncio.gather(*(begin(*one) for one in await all_partitions(parts_of(client), group.name)))
+    await with_all_partitions(parts_of(client), group.name, lambda partitions: asyncio.gather(*starmap(begin, partitions)))
 
 
 async def _trim_removed_results(access: PartitionAccess, names: GroupSessionNames, removal: int) -> None:
@@ -43,7 +43,7 @@ async def _trim_removed_results(access: PartitionAccess, names: GroupSessionName
 
 async def retention_warnings(client: Client, group: Group) -> list[str]:
     """Describe how the system's retention endangers the group's states or its unhandled messages."""
-    status = await parts_of(client).links.ask(0, dict, MessageType.STATUS)
+    status = await parts_of(client).links.status(dict)
     rules, keep_s, keep_bytes = policy_in(status)
     if (keep_s or keep_bytes) and status.get("version", 0) < KINDS_SINCE[EXPIRY]:
         return [f"upgrade this system, or its retention removes the states and timers of {group.name}"]

@@ -227,8 +227,12 @@ class PartitionProgress:
         span = min(part.span for part in parts)
         self._load_alarms(span, span)
         for session, begins_after in newest.busy.items():
-            if self._sessions.owns(session):
+            if self._is_own(session):
                 self._sessions.fire_alarm(NEVER, session, begins_after)
+
+    def _is_own(self, session: str) -> bool:
+        """Return whether a listed session is this worker's. After a division, lists also have other partitions' sessions."""
+        return self._sessions.owns(session) and self._names.has(session)
 
     def restart(self) -> None:
         """Forget all progress. If the worker owns any share, resume from the newest checkpoint."""
@@ -331,7 +335,7 @@ class PartitionProgress:
         last = self._loading.last if self._loading is not None else self._span
         alarms = [_Alarm(*unpack(body)) for body in run.bodies]
         for alarm in alarms:
-            if alarm.due_us // SPAN_US <= last and self._sessions.owns(alarm.session):
+            if alarm.due_us // SPAN_US <= last and self._is_own(alarm.session):
                 heappush(self._alarms, alarm)
         next_seq = run.first_seq + len(alarms)
         if run.session == self._span_name:

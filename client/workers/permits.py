@@ -20,12 +20,13 @@ from itertools import chain, islice, takewhile
 from typing import Final, NamedTuple
 
 from trilogue.actors.net.connection import Connection
-from trilogue.actors.protocol.delivery.permits import Declaration
+from trilogue.actors.protocol.delivery.permits import HOST_PARTITION, Declaration
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.runtime.tasks import Tasks
-from trilogue.client.connection.links import PartitionLink
+from trilogue.client.connection.links import Links, PartitionLink
+from trilogue.client.connection.routes import Divided
 from trilogue.client.handlers.group import Group, Handler
 from trilogue.client.workers.effects import CallHandlerEffect
 from trilogue.client.workers.pending_events import runs_up_to
@@ -69,13 +70,13 @@ class Permit(NamedTuple):
 class Permits:
     """One worker's permits, for all its partitions.
 
-    `link` connects to the permit table, and `token` identifies the worker there.
+    `token` identifies the worker to the permit table.
     """
 
     def __init__(
-        self, group: Group, link: PartitionLink, token: bytes, limits: Limits, tasks: Tasks, warn: Callable[[str, str], None]
+        self, group: Group, links: Links, token: bytes, limits: Limits, tasks: Tasks, warn: Callable[[str, str], None]
     ) -> None:
-        self._link = link
+        self._links = links
         self._token = token
         self._limits = limits
         self._warn = warn
@@ -90,8 +91,14 @@ class Permits:
         self._changed: set[_CappedClass] = set()
         self._is_wanted = asyncio.Event()
         if self._by_name:
-            link.on_granted = self._granted
             tasks.spawn(self._keep_declaring(), "trilogue-permits")
+
+    @property
+    def _link(self) -> PartitionLink:
+        """The link to the permit table, which a division replaces."""
+        link = self._links.link(self._links.known_layout.logs[HOST_PARTITION])
+        link.on_granted = self._granted
+        return link
 
     def for_body(self, handler: Handler, body: bytes, *, is_prompt: bool = True) -> Permit | None:
         """Return the permit that the call with this body needs, if any."""
@@ -124,7 +131,7 @@ class Permits:
         Without a connection nothing is sent, because all counts are resent periodically anyway.
         """
         changed, self._changed = self._changed, set()
-        if (connection := self._link.connection) is None or not changed:
+        if not changed or (connection := self._link.connection) is None:
             return
         if connection.version < SINCE[MessageType.PERMITS]:
             self._warn("permits", f"{connection.peer} is too old for concurrency=, so those calls wait: upgrade trilogue there")
@@ -170,10 +177,10 @@ class Permits:
         self._changed.add(capped)
 
     async def _keep_declaring(self) -> None:
-        link = self._link
         while True:
             await self._is_wanted.wait()
-            with contextlib.suppress(Unavailable):
+            link, layout = self._link, self._links.known_layout
+            with contextlib.suppress(Unavailable, Divided):
                 connection = await link.readable(self._loop.time() + self._limits.answer_s)
                 for one in self._by_name.values():
                     self._note_change(one)
@@ -181,4 +188,6 @@ class Permits:
                 await link.ask(connection, lambda _: None, MessageType.PING)
                 if not any(one.held or one.waiting for one in self._by_name.values()):
                     self._is_wanted.clear()
-            await asyncio.sleep(self._limits.feed_tick_ms / 1000)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(self._limits.feed_tick_ms / 1000):
+                    await self._links.after(layout)

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from functools import partial
 from typing import Final
 
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.sequencing.conditional_writes import Written
-from trilogue.client.direct.write_requests import Writes
 from trilogue.client.workers.effects import WriteRunEffect
 
 NARROW_TARGETS_MAX: Final = 8  # The sends of a commit with at most this many targets never wait.
@@ -20,11 +17,10 @@ OnWritten = Callable[[WriteRunEffect, Written | TrilogueError], None]
 
 
 class Sends:
-    """Writes the sends of stored commits. Those of one commit leave in order."""
+    """Writes the sends of stored commits. Those of one commit leave in order. `write` writes a send at once."""
 
-    def __init__(self, writes: Writes, partitions: int, on_written: OnWritten) -> None:
-        self._writes = writes
-        self._partitions = partitions
+    def __init__(self, write: Callable[[WriteRunEffect, OnWritten], None], on_written: OnWritten) -> None:
+        self._write = write
         self._on_written = on_written
         self._waiting: deque[WriteRunEffect] = deque()
         self._in_flight = 0  # Counts only the sends of wide commits.
@@ -42,10 +38,6 @@ class Sends:
     def clear(self) -> None:
         """Drop the sends that wait."""
         self._waiting.clear()
-
-    def _write(self, send: WriteRunEffect, notify: OnWritten) -> None:
-        partition = partition_of(send.session, self._partitions)
-        self._writes.post(partition, send.session, send.sender_id, send.first_n, send.bodies, partial(notify, send))
 
     def _wide_written(self, send: WriteRunEffect, outcome: Written | TrilogueError) -> None:
         if self._waiting:

@@ -8,6 +8,7 @@ from typing import Final
 
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client.connection.routes import Divided
 from trilogue.client.durable.commits import GroupSessionNames
 from trilogue.client.durable.partition_io import PartitionAccess, retry_forever
 from trilogue.client.durable.state_io import read_state
@@ -31,7 +32,7 @@ class StateLoader:
     def __init__(self, tasks: Tasks) -> None:
         self.cache = StateCache()
         self._tasks = tasks
-        self._loading: dict[tuple[str, bytes], asyncio.Future[StoredState | None]] = {}
+        self._loading: dict[tuple[int, str, bytes], asyncio.Future[StoredState | None]] = {}
         self._small = asyncio.Semaphore(SMALL_LOADS_AT_ONCE_MAX)
         self._large = asyncio.Semaphore(LARGE_LOADS_AT_ONCE_MAX)
 
@@ -41,20 +42,24 @@ class StateLoader:
         """Return the state of the manifest `packed`, or None if its commit is outdated. `kind` is the state's class."""
         if (stored := self.cache.get(session, packed)) is not None:
             return stored
-        if (done := self._loading.get((session, packed))) is None:
-            done = self._loading[session, packed] = asyncio.get_running_loop().create_future()
+        if (done := self._loading.get((access.log, session, packed))) is None:
+            done = self._loading[access.log, session, packed] = asyncio.get_running_loop().create_future()
             self._tasks.spawn(self._load(access, names, session, kind, packed), "trilogue-state")
         return await asyncio.shield(done)
 
     async def _load(self, access: PartitionAccess, names: GroupSessionNames, session: str, kind: type, packed: bytes) -> None:
         manifest = manifest_of(packed)
         async with self._large if manifest.cost_bytes >= LARGE_LOG_BYTES else self._small:
-            stored = await read_state(access, names, session, packed, retry_forever)
+            try:
+                stored = await read_state(access, names, session, packed, retry_forever)
+            except Divided as divided:
+                self._loading.pop((access.log, session, packed)).set_exception(divided)
+                return
             if stored is not None and isinstance(stored.state, SplitState):
                 await _build_indexes(kind, stored.state)
         if stored is not None and (isinstance(stored.state, SplitState) or not is_manifest(stored.state)):
             self.cache.put(session, stored)
-        self._loading.pop((session, packed)).set_result(stored)
+        self._loading.pop((access.log, session, packed)).set_result(stored)
         if stored is not None and manifest.first_seq > 1:
             with contextlib.suppress(TrilogueError):  # The next load tries again.
                 await _finish_trim(access, states_of(names, session), manifest.first_seq)

@@ -16,7 +16,6 @@ from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
-from trilogue.actors.protocol.ids import partition_of
 from trilogue.client.client import parts_of
 from trilogue.client.workers.call_tasks import CALL_TASK
 from trilogue.client.workers.worker import HandlerWorker
@@ -65,7 +64,7 @@ class Watchdog:
 
     async def _report(self, session: str) -> None:
         routes, limits, slot = self._links.routes, self._links.limits, self._worker.slot
-        if (route := routes.writers.get(partition_of(session, routes.partitions or 1))) is None:
+        if (route := routes.writers.get(self._links.known_layout.log_of(session))) is None:
             return
         connection = await connect(route.address, routes.trust, on_message=_ignore, on_closed=_ignore, limits=limits)
         with contextlib.closing(connection):

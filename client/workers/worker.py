@@ -9,6 +9,9 @@ Rules:
    abandons calls that are still running. Its shares move to other workers immediately. Only the sessions that it has
    claimed must wait for it.
 4. Any internal error stops the worker. The next worker resumes from the stored state.
+5. After a division, the worker starts anew on each new partition, under a new claim token. Its former partitions lose all
+   shares, as in rule 3, but their running calls have no time limit. Their dispatchers keep the former names of the internal
+   sessions. Each remaining read and write gets the current name as it is executed. A task that needs the ended log just ends.
 """
 
 from __future__ import annotations
@@ -26,18 +29,18 @@ from concurrent.futures import Future
 from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
-from itertools import chain
+from itertools import chain, takewhile
 from operator import itemgetter
 from typing import Any, Final, Generic, TypeVar
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.feeds import FeedOwnership, WorkerSlot
-from trilogue.actors.protocol.delivery.permits import HOST_PARTITION
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, unpack_shares
 from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.records import Run, unpack_items
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.invariants import violated
+from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.conditional_writes import Written
 from trilogue.actors.runtime.clocks import wall_us
@@ -45,10 +48,11 @@ from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.catalogue.publishing import check_class_names, publish_classes
 from trilogue.client.client import Client, parts_of
+from trilogue.client.connection.routes import Divided
 from trilogue.client.durable.commits import WRITER, Claim, GroupSessionNames
 from trilogue.client.durable.forgetting import delete_past
 from trilogue.client.durable.parked_list import retry_parked, review_parked
-from trilogue.client.durable.partition_io import PartitionAccess, retry_forever
+from trilogue.client.durable.partition_io import Partition, PartitionAccess, access_to, retry_forever
 from trilogue.client.durable.state_io import write_chunks
 from trilogue.client.handlers.group import Group
 from trilogue.client.handlers.resources import Resources, opened
@@ -87,7 +91,7 @@ from trilogue.client.workers.partition_progress import NEVER
 from trilogue.client.workers.permits import Permits
 from trilogue.client.workers.read_only_calls import ReadOnlyServer
 from trilogue.client.workers.recovery import recover
-from trilogue.client.workers.sends import Sends
+from trilogue.client.workers.sends import OnWritten, Sends
 from trilogue.client.workers.state_loader import StateLoader
 from trilogue.client.workers.turns import BRIEF_COMMIT_BYTES_MAX, SHARED_TURN_MS, Turns
 
@@ -112,9 +116,9 @@ class HandlerWorker:
         self.group = group
         self.client = client
         self.slot = slot
-        self.tasks = Tasks(lambda _, error: self.stop(error))
+        self.tasks = Tasks(lambda _, error: None if isinstance(error, Divided) else self.stop(error))
         self.stopped = asyncio.Event()
-        self.token = secrets.token_bytes(8)
+        self.token = secrets.token_bytes(8)  # For new claims.
         self.isolation = Isolation()
         self.notices = Notices(group, slot.worker)
         self.replaced_resources: Resources = {}  # The values that a test provides instead of setting them up.
@@ -122,6 +126,8 @@ class HandlerWorker:
         # The partitions in which a SessionActor or a worker of the group may be of an earlier release.
         self.outdated_partitions: set[int] = set()
         self.inline_session: str | None = None  # The session whose non-async handler is running.
+        self.trusts_claims_until_s = 0.0  # After a division, the other workers need time to reach the new partitions.
+        self._partitions: list[_PartitionWorker] = []  # Including those of former layouts that still have work.
         self._error: BaseException | None = None
         self._has_noted_outage = False
 
@@ -174,29 +180,52 @@ class HandlerWorker:
 
     async def _work(self, on_ready: Callable[[], object]) -> None:
         group, parts = self.group, parts_of(self.client)
-        count = await parts.links.partitions()
-        names = [GroupSessionNames(group.name, number, count) for number in range(count)]
         links = parts.links
-        self.permits = Permits(group, links.link(HOST_PARTITION), self.token, links.limits, self.tasks, self.notices.warn)
+        layout = await links.layout()
+        self.permits = Permits(group, links, self.token, links.limits, self.tasks, self.notices.warn)
         self.turns = Turns(links.limits.worker_turn_ms / 1000)
         self.outcomes = self._new_outcomes(parts)
-        self.outdated_partitions.update(range(count))
-        partitions = [self._new_partition(one) for one in names]
         TaskWatcher.install(asyncio.get_running_loop())
-        self.tasks.spawn(self.notices.publish(PartitionAccess(parts, 0), names[0]), "trilogue-notices")
-        _live_tokens.add(self.token)
+        self.tasks.spawn(self._follow_divisions(parts, layout, self._start_partitions(parts, layout)), "trilogue-divisions")
         try:
             on_ready()
             await self.stopped.wait()
             if self._error is None:
-                await asyncio.gather(*(one.finish() for one in partitions))
+                await asyncio.gather(*(one.finish() for one in self._partitions))
         finally:
-            _live_tokens.discard(self.token)
-            for one in partitions:
+            for one in self._partitions:
+                _live_tokens.discard(one.token)
                 one.end()
             ending = asyncio.ensure_future(self.tasks.end(ClientClosed("the worker has stopped")))
-            await asyncio.wait([ending], timeout=partitions[0].limits.settle_ms / 1000)  # a handler may ignore its cancellation
+            await asyncio.wait([ending], timeout=links.limits.settle_ms / 1000)  # a handler may ignore its cancellation
             self.permits.declare_changes()  # Return the permits now, or they stay taken until their heartbeat times out.
+
+    def _start_partitions(self, parts: ClientParts, layout: Layout) -> list[_PartitionWorker]:
+        self.outdated_partitions.update(range(layout.partitions))
+        started = [self._new_partition(PartitionAccess(parts, number, layout)) for number in range(layout.partitions)]
+        self._partitions += started
+        _live_tokens.add(self.token)
+        return started
+
+    async def _follow_divisions(self, parts: ClientParts, layout: Layout, partitions: list[_PartitionWorker]) -> None:
+        """Publish the notices in partition 0, and apply rule 5."""
+        while True:
+            first = PartitionAccess(parts, 0, layout)
+            publishing = self.tasks.spawn(self.notices.publish(first, first.names_of(self.group.name)), "trilogue-notices")
+            layout = await parts.links.after(layout)
+            publishing.cancel()
+            if self.stopped.is_set():
+                return
+            self.token = secrets.token_bytes(8)
+            self.trusts_claims_until_s = asyncio.get_running_loop().time() + parts.links.limits.feed_silent_ms / 1000
+            self.tasks.spawn(self._retire(partitions), "trilogue-retire")
+            partitions = self._start_partitions(parts, layout)
+
+    async def _retire(self, partitions: list[_PartitionWorker]) -> None:
+        await asyncio.gather(*(one.retire() for one in partitions))
+        for one in partitions:
+            _live_tokens.discard(one.token)
+            self._partitions.remove(one)
 
     def stop(self, error: BaseException | None = None) -> None:
         """Make the `run` method return. If `error` is given, make `run` raise it instead."""
@@ -207,35 +236,45 @@ class HandlerWorker:
         """The worker of `trilogue.testing` overrides this."""
         return CallOutcomes(parts)
 
-    def _new_partition(self, names: GroupSessionNames) -> _PartitionWorker:
+    def _new_partition(self, access: PartitionAccess) -> _PartitionWorker:
         """Start the work on one partition. The worker of `trilogue.testing` overrides this."""
-        return _PartitionWorker(self, names)
+        return _PartitionWorker(self, access)
 
 
 class _Batcher(Generic[T]):
-    """Passes items to `work` in batches. `work` returns how many items it has processed.
+    """Passes items to `work` in batches, with the partition that has their sessions. `work` returns how many it has processed.
 
     Items that arrive while `work` runs form the next batch. Each batch is sorted by session, which is the fastest order for a
     store.
     """
 
-    def __init__(self, tasks: Tasks, work: Callable[[list[T]], Awaitable[int]], at_once_max: int) -> None:
-        self._tasks = tasks
+    def __init__(
+        self,
+        host: _PartitionWorker,
+        work: Callable[[list[T], PartitionAccess, GroupSessionNames], Awaitable[int]],
+        at_once_max: int,
+    ) -> None:
+        self._host = host
         self._work = work
         self._at_once_max = at_once_max
         self._waiting: list[tuple[str, T]] = []
 
     def add(self, session: str, item: T) -> None:
         if not self._waiting:
-            self._tasks.spawn(self._run(), "trilogue-reads")
+            self._host.tasks.spawn(self._run(), "trilogue-reads")
         self._waiting.append((session, item))
 
     async def _run(self) -> None:
         while count := len(self._waiting):
-            items = [item for _, item in sorted(self._waiting, key=itemgetter(0))]
+            items = sorted(self._waiting, key=itemgetter(0))
             while items:
-                del items[: await retry_forever(partial(self._work, items[: self._at_once_max]))]
+                first, _ = items[0]
+                del items[: await self._host.in_partition_of(first, partial(self._batch, items[: self._at_once_max]))]
             del self._waiting[:count]
+
+    def _batch(self, items: list[tuple[str, T]], access: PartitionAccess, names: GroupSessionNames) -> Awaitable[int]:
+        here = takewhile(lambda one: names.has(one[0]), items) if self._host.is_divided else items
+        return self._work([item for _, item in here], access, names)
 
 
 class _PartitionWorker:
@@ -243,11 +282,13 @@ class _PartitionWorker:
 
     _dispatcher_class: Callable[..., Dispatcher] = Dispatcher
 
-    def __init__(self, worker: HandlerWorker, names: GroupSessionNames) -> None:
+    def __init__(self, worker: HandlerWorker, access: PartitionAccess) -> None:
         self._worker = worker
-        self._names = names
-        self._tasks = worker.tasks
-        self._access = PartitionAccess(parts_of(worker.client), names.partition)
+        self._names = names = access.names_of(worker.group.name)
+        self.tasks = worker.tasks
+        self.token = worker.token
+        self._access = access
+        self._routes = access.links.routes
         self.limits = limits = self._access.limits
         self._brief_limits = replace(limits, call_ms=min(limits.call_ms, SHARED_TURN_MS))
         group = worker.group
@@ -263,40 +304,64 @@ class _PartitionWorker:
         self._plain_handled: HandledSession | None = None  # The session whose non-async handler is running.
         self._effects: deque[Effect] = deque()
         self._later_calls: deque[CallHandlerEffect] = deque()  # Of sessions that are not prompt.
-        self._sends = Sends(self._access.writes, names.partitions, self._written)
+        self._sends = Sends(self._write, self._written)
         self._turns = worker.turns
         self._has_turn = False
         self._is_scheduled = self._has_ended = False
         self._is_in_loop = False  # True while the loop has a callback that will execute the effects.
         self._progress = asyncio.Event()  # Set whenever effects have been executed.
         self._timer = Timer(self._schedule)
-        self._calls = RunningCalls(self, self._tasks, worker.isolation)
+        self._calls = RunningCalls(self, self.tasks, worker.isolation)
         self._owning: asyncio.Task[None] | None = None  # A task that runs while this worker owns any share.
         self._counted = asyncio.Event()  # Set once `recover` has marked the gained shares.
-        self._checks = _Batcher(self._tasks, self._check, limits.records_sessions_max)
+        self._checks = _Batcher(self, self._check, limits.records_sessions_max)
         self._threads = asyncio.Semaphore(limits.step_threads_max)
         # These two are indexed by `HandledSession.is_prompt`.
-        self._loads = [_Batcher(self._tasks, self._load, limits.records_sessions_max) for _ in (False, True)]
-        self._reads = [_Batcher(self._tasks, self._read, limits.records_sessions_max) for _ in (False, True)]
-        self._trims = _Batcher(self._tasks, self._trim, limits.trims_at_once_max)
+        self._loads = [_Batcher(self, self._load, limits.records_sessions_max) for _ in (False, True)]
+        self._reads = [_Batcher(self, self._read, limits.records_sessions_max) for _ in (False, True)]
+        self._trims = _Batcher(self, self._trim, limits.trims_at_once_max)
         read_only = ReadOnlyServer(
             group,
             names,
             self._access,
-            self._tasks,
+            self.tasks,
             self._dispatcher.cached_state,
             worker.permits,
             worker.resources,
             worker.states,
         )
-        self._access.links.link(names.partition).on_asked = read_only.asked
-        self._tasks.spawn(self._follow(), f"trilogue-feed-{names.partition}")
+        access.links.link(access.log).on_asked = read_only.asked
+        self._following = self.tasks.spawn(self._follow(), f"trilogue-feed-{names.partition}")
+
+    @property
+    def is_divided(self) -> bool:
+        """Whether a division has ended the partition's log."""
+        return self._routes.layout != self._access.layout
+
+    def _partition_of(self, session: str) -> Partition:
+        """Return the partition that has one of this partition's sessions now (rule 5)."""
+        if not self.is_divided:
+            return self._access, self._names
+        access = access_to(self._access.parts, session)
+        return access, access.names_of(self._names.group)
+
+    async def in_partition_of(self, session: str, work: Callable[[PartitionAccess, GroupSessionNames], Awaitable[T]]) -> T:
+        """Retry `work` in the session's current partition until the system responds."""
+        return await self._access.links.across(lambda _: retry_forever(partial(work, *self._partition_of(session))))
+
+    async def retire(self) -> None:
+        """After a division, let the running calls finish, and then end."""
+        self._following.cancel()
+        self._set_shares(0, 0)
+        while self._dispatcher.busy:
+            await self._until(lambda: not self._dispatcher.busy, self.limits.worker_end_ms)
+        self.end()
 
     async def finish(self) -> None:
         """Give up the partition, and wait for the running calls."""
         names = self._names
-        leave = partial(self._access.links.ask, names.partition, lambda _: None, MessageType.DISMISS, names.group, True)
-        self._tasks.spawn(retry_forever(leave), "trilogue-leave")
+        leave = partial(self._access.links.ask, self._access.log, lambda _: None, MessageType.DISMISS, names.group, True)
+        self.tasks.spawn(retry_forever(leave), "trilogue-leave")
         self._set_shares(0, 0)
         await self._until(lambda: not self._dispatcher.busy, self.limits.worker_end_ms)
         self._calls.abandon()
@@ -341,7 +406,7 @@ class _PartitionWorker:
                 dispatcher.consume_feed(above, upto, chain.from_iterable(map(unpack_items, pages)))
                 self._context.run(self._run_effects)
                 # Send the queued writes now, so that the stores process them while the worker handles other partitions.
-                if not self._access.writes.send(self._names.partition):
+                if not self._access.writes.send(self._access.log):
                     await asyncio.sleep(0)  # Let async handlers commit before the next poll for messages.
 
     def _set_shares(self, shares: int, upto: int) -> None:
@@ -351,7 +416,7 @@ class _PartitionWorker:
             self._owning.cancel()
         if gained:
             self._counted.clear()
-            self._owning = self._tasks.spawn(self._own(gained, upto), "trilogue-partition")
+            self._owning = self.tasks.spawn(self._own(gained, upto), "trilogue-partition")
         elif not shares:
             self._counted.set()
         dispatcher.set_shares(shares)
@@ -371,8 +436,9 @@ class _PartitionWorker:
             await asyncio.sleep(REVIEW_S)
 
     async def _poll_feed(self, above: int | None) -> Any:
-        link, slot = self._access.links.link(self._names.partition), self._worker.slot
-        if link.connection is None and (slot.place - link.partition) % slot.places and not self._dispatcher.shares:
+        link, slot = self._access.links.link(self._access.log), self._worker.slot
+        may_have_shares = self._dispatcher.shares or self._loop.time() < self._worker.trusts_claims_until_s
+        if link.connection is None and (slot.place - link.partition) % slot.places and not may_have_shares:
             await link.readable(self._access.links.deadline())
             # After a failover, let the worker that owned the partition poll first.
             await asyncio.sleep(self.limits.look_ms / 1000)
@@ -402,7 +468,7 @@ class _PartitionWorker:
         self._is_scheduled = self._has_turn = True
         self._context.run(self._run_effects)
         self._has_turn = False
-        self._access.writes.send(self._names.partition)
+        self._access.writes.send(self._access.log)
 
     def _run_effects(self) -> None:
         if not self._is_scheduled or self._has_ended:
@@ -466,10 +532,8 @@ class _PartitionWorker:
 
     def _do(self, effect: Effect) -> None:
         if isinstance(effect, WriteRunEffect):
-            session, sender_id, first_n, bodies, _, _, _ = effect
-            if sender_id == WRITER:
-                notify = partial(self._written, effect)
-                self._access.writes.post(self._names.partition, session, sender_id, first_n, bodies, notify)
+            if effect.sender_id == WRITER:
+                self._write(effect, self._written)
             else:
                 self._sends.post(effect)
         elif isinstance(effect, CallHandlerEffect):
@@ -495,14 +559,28 @@ class _PartitionWorker:
         elif isinstance(effect, WarnEffect):
             self.warn(*effect)
         elif isinstance(effect, LoadStateEffect | WriteChunksEffect):
-            self._tasks.spawn(self._do_for_state(effect), "trilogue-state")
+            self.tasks.spawn(self._do_for_state(effect), "trilogue-state")
         else:
-            self._tasks.spawn(self._do_async(effect), "trilogue-answer")
+            self.tasks.spawn(self._do_async(effect), "trilogue-answer")
+
+    def _write(self, write: WriteRunEffect, notify: OnWritten) -> None:
+        """Post a write to the log that has its session. A former partition's checkpoint goes to its ended log, and fails."""
+        session, sender_id, first_n, bodies, handled, _, _ = write
+        access = self._access
+        if handled is not None and self.is_divided:
+            access, names = self._partition_of(handled.session)
+            session = names.renamed(session)
+        log = access.log if sender_id == WRITER else access.layout.log_of(session)
+        access.writes.post(log, session, sender_id, first_n, bodies, partial(notify, write))
 
     def _written(self, write: WriteRunEffect, outcome: Written | TrilogueError) -> None:
         try:
             if isinstance(outcome, TrilogueError) and not isinstance(outcome, Unavailable):
-                raise outcome
+                if not isinstance(outcome, Divided):
+                    raise outcome
+                if write.handled is not None:
+                    self._now().effects.append(write)
+                return
             self._now().written(write, outcome if isinstance(outcome, Written) else None)
         except Exception as error:
             self._worker.stop(error)
@@ -515,8 +593,8 @@ class _PartitionWorker:
             self._now().delay_ended(effect.handled)
         elif isinstance(effect, DeletePastEffect):
             handled, cursor, number = effect
-            await retry_forever(
-                partial(delete_past, parts_of(self._worker.client), self._names, handled.session, cursor, number)
+            await self.in_partition_of(
+                handled.session, partial(delete_past, session=handled.session, cursor=cursor, number=number)
             )
             self._now().past_deleted(handled)
         elif isinstance(effect, ReadFramesEffect):
@@ -531,41 +609,47 @@ class _PartitionWorker:
             self._now().progress.alarms_loaded(effect, span, alarms, upto)
 
     async def _do_for_state(self, effect: LoadStateEffect | WriteChunksEffect) -> None:
-        access, names, handled = self._access, self._names, effect.handled
+        handled = effect.handled
         if isinstance(effect, LoadStateEffect):
-            stored = await self._worker.states.load(access, names, handled.session, handled.handler.state, effect.packed)
+            load = partial(self._worker.states.load, session=handled.session, kind=handled.handler.state, packed=effect.packed)
+            stored = await self.in_partition_of(handled.session, load)
             self._now().state_loaded(handled, stored)
         else:
+            access, names = self._partition_of(handled.session)
             chunks = effect.write.chunks or ()
             seqs = await write_chunks(access, names, handled.session, effect.number, effect.last_seq, chunks, retry_forever)
             self._now().chunks_written(effect, seqs)
 
-    async def _load(self, loads: list[LoadCommitEffect]) -> int:
-        heads = await self._access.heads(one.handled.session for one in loads if one.with_head)
-        newest = await self._access.newest([one.handled.name for one in loads])
+    def _commits_of(self, handled: HandledSession, names: GroupSessionNames) -> str:
+        return handled.name if names is self._names else names.renamed(handled.name)
+
+    async def _load(self, loads: list[LoadCommitEffect], access: PartitionAccess, names: GroupSessionNames) -> int:
+        heads = await access.heads(one.handled.session for one in loads if one.with_head)
+        newest = await access.newest([self._commits_of(one.handled, names) for one in loads])
         await self._counted.wait()  # No handler may run before its share is marked as taken over.
         for (handled, _), (number, body) in zip(loads, newest, strict=True):
             self._now().loaded(handled, number, body, heads.get(handled.session, 0))
         return len(loads)
 
-    async def _check(self, checks: list[CheckCommitEffect]) -> int:
-        groups = await self._access.workers() if any(one.claim for one in checks) else {}
+    async def _check(self, checks: list[CheckCommitEffect], access: PartitionAccess, names: GroupSessionNames) -> int:
+        groups = await access.workers() if any(one.claim for one in checks) else {}
         connected = {worker for workers in groups.values() for worker in workers}
-        heads = await self._access.heads(one.handled.name for one in checks)
-        for one in checks:
-            self._now().checked(one, heads[one.handled.name], one.claim is not None and self._is_alive(one.claim, connected))
+        commits = [self._commits_of(one.handled, names) for one in checks]
+        heads = await access.heads(commits)
+        for one, name in zip(checks, commits, strict=True):
+            self._now().checked(one, heads[name], one.claim is not None and self._is_alive(one.claim, connected))
         return len(checks)
 
     def _is_alive(self, claim: Claim, connected: set[str]) -> bool:
         if claim.worker == self._worker.slot.worker:  # A restarted container has the same worker name, so compare the tokens.
             return claim.token in _live_tokens
-        return claim.worker in connected
+        return claim.worker in connected or self._loop.time() < self._worker.trusts_claims_until_s
 
-    async def _read(self, reads: list[ReadMessagesEffect]) -> int:
-        found = await self._access.read([SeqRange(one.handled.session, one.after, one.upto) for one in reads])
+    async def _read(self, reads: list[ReadMessagesEffect], access: PartitionAccess, _: GroupSessionNames) -> int:
+        found = await access.read([SeqRange(one.handled.session, one.after, one.upto) for one in reads])
         ranges = [one if runs else await self._to_end_of_trim(one) for one, runs in zip(reads, found, strict=False)]
         gaps = (one for one, runs in zip(ranges, found, strict=True) if _has_gap(one, runs))
-        extents = await self._access.history.extents(one.handled.session for one in gaps)
+        extents = await access.history.extents(one.handled.session for one in gaps)
         for effect, runs in zip(ranges, found, strict=True):
             extent = extents.get(effect.handled.session)
             self._now().read(effect, runs, extent.deleted_upto if extent is not None else 0)
@@ -578,12 +662,12 @@ class _PartitionWorker:
         """
         try:
             if read.upto < read.handled.head:
-                await self._access.history.page(read.handled.session, read.upto, 1)
+                await self._access.parts.history.page(read.handled.session, read.upto, 1)
         except HistoryTrimmed as trimmed:
             return read._replace(upto=max(read.upto, min(trimmed.first_available - 1, read.handled.head)))
         return read
 
-    async def _trim(self, trims: list[TrimSessionEffect]) -> int:
+    async def _trim(self, trims: list[TrimSessionEffect], *_: object) -> int:
         await asyncio.gather(*(self._access.history.trim(*one) for one in trims), return_exceptions=True)
         return len(trims)
 
@@ -648,7 +732,10 @@ class _PartitionWorker:
         return wall_us()
 
     async def is_newest(self, handled: HandledSession) -> bool:
-        return (await retry_forever(partial(self._access.heads, [handled.name])))[handled.name] <= handled.number
+        heads = await self.in_partition_of(
+            handled.session, lambda access, names: access.heads([self._commits_of(handled, names)])
+        )
+        return max(heads.values()) <= handled.number
 
     async def work(self, session: str, step: str, function: Callable[[], Any]) -> Any:
         async with self._calls.waiting(self._dispatcher.busy.get(session), is_step=True):
@@ -688,7 +775,7 @@ class _PartitionWorker:
         return await stored
 
     async def history(self, session: str, after: int, upto: int) -> list[Message]:
-        return await retry_forever(partial(self._access.history.left, session, after, upto))
+        return await retry_forever(partial(self._access.parts.history.left, session, after, upto))
 
 
 def _shares_in(packed: bytes | None = None, has_outdated: bool = True, *_: object) -> tuple[int, bool]:

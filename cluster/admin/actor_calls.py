@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Sequence
 from typing import Any, Literal, NamedTuple
 
 from trilogue.actors.protocol.errors import CallTimeout, Forbidden, InvalidArguments, TrilogueError, Unsent, UsageError
-from trilogue.actors.protocol.ids import check_key, check_session, partition_of
+from trilogue.actors.protocol.ids import check_key, check_session
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import Client
 from trilogue.client.calls.call_messages import CALL, SEND, pack_call, session_of
@@ -17,12 +17,13 @@ from trilogue.client.catalogue.entries import CATALOGUE, Catalogue, ClassDescrip
 from trilogue.client.catalogue.readable import readable, result_json
 from trilogue.client.client import parts_of
 from trilogue.client.connection.queries import SEQ_MAX, check_count
-from trilogue.client.durable.commits import GroupSessionNames, check_group, commit_of
-from trilogue.client.durable.partition_io import PartitionAccess
+from trilogue.client.durable.commits import HandlerCommit, check_group, commit_of
+from trilogue.client.durable.partition_io import PartitionAccess, access_to
 from trilogue.client.durable.state_io import current_state
 from trilogue.client.durable.state_log import is_manifest
 from trilogue.client.durable.states import MISSING_CHUNKS
 from trilogue.client.management import operator_commands
+from trilogue.client.values.collections.references import State
 from trilogue.cluster.admin.messages import default_sender
 from trilogue.cluster.locate import LocatedSystem, check_system_responds, client_of
 
@@ -78,13 +79,7 @@ async def state(system: LocatedSystem, name: str, actor_id: str | None, group: s
         else:
             groups = await operator_commands.groups(client)
         parts = parts_of(client)
-        count = await parts.links.partitions()
-        partition = partition_of(session, count)
-        access = PartitionAccess(parts, partition)
-        names = [GroupSessionNames(one, partition, count) for one in groups]
-        newest = await access.newest([one.commits(session) for one in names])
-        commits = [(one, commit_of(body)) for one, (_, body) in zip(names, newest, strict=True) if body]
-        states = [(one.group, *await current_state(access, one, session, commit)) for one, commit in commits]
+        states = await parts.links.across(lambda _: _states(access_to(parts, session), groups, session))
     found = [(one, commit, stored) for one, commit, stored in states if stored]
     if not found:
         searched = f" in {' or '.join(groups)}" if groups else ""
@@ -95,6 +90,14 @@ async def state(system: LocatedSystem, name: str, actor_id: str | None, group: s
     if isinstance(stored, bytes) and is_manifest(stored):
         raise TrilogueError(MISSING_CHUNKS)
     return {"session": session, "group": group, "seq": commit.cursor, "state": readable(stored)}
+
+
+async def _states(access: PartitionAccess, groups: list[str], session: str) -> list[tuple[str, HandlerCommit, State]]:
+    """Return the session's commit and state in each of these groups that has one."""
+    names = [*map(access.names_of, groups)]
+    newest = await access.newest([one.commits(session) for one in names])
+    commits = [(one, commit_of(body)) for one, (_, body) in zip(names, newest, strict=True) if body]
+    return [(one.group, *await current_state(access, one, session, commit)) for one, commit in commits]
 
 
 async def classes(system: LocatedSystem, only: str | None) -> list[ClassDescription]:

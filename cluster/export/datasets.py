@@ -10,6 +10,7 @@
    not match the cursor.
 5. Internal sessions are included only if they are named. A position in the log does not count their messages, so their seq
    ranges are always looked up in a store's index. Their trimmed messages are skipped, because the system trims them itself.
+6. If the partitions are divided during the planning, it starts again.
 
 This module does not import Ray; ``datasource`` does.
 """
@@ -27,6 +28,7 @@ from typing import TYPE_CHECKING, Any, Final
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition
 from trilogue.actors.protocol.errors import HistoryTrimmed, UsageError, VersionMismatch
 from trilogue.actors.protocol.ids import HIDDEN, check_session, partition_of
+from trilogue.actors.protocol.layout import Layout
 from trilogue.client import Client
 from trilogue.client.client import parts_of
 from trilogue.client.connection.discovery import DiscoveredSystem, find
@@ -105,54 +107,67 @@ async def plan_after(
     `start` is a cursor, `NOW`, or None for all messages.
     """
     found = await find(address, token)
+    async with Client(address=",".join(found.addresses), token=found.token, tls=found.tls) as client:
+        return await parts_of(client).links.across(partial(_plan_in, client, found, sessions, start, skips_trimmed))
+
+
+async def _plan_in(
+    client: Client,
+    found: DiscoveredSystem,
+    sessions: list[str] | None,
+    start: Cursor | str | None,
+    skips_trimmed: bool,
+    layout: Layout,
+) -> tuple[Sequence[AnyPart], dict[int, list[str]], str | None]:
     located = ",".join(found.addresses)
-    async with Client(address=located, token=found.token, tls=found.tls) as client:
-        tables = parts_of(client).tables
-        count = await tables.partitions()
-        saved = [*start.positions_in(tables.cluster, count)] if isinstance(start, Cursor) else [SavedPosition()] * count
-        names = _by_partition(sessions, count)
-        try:
-            starts = (source_of(client, p).marked_span(saved[p] if isinstance(start, Cursor) else NOW) for p in names)
-            spans = dict(zip(names, await asyncio.gather(*starts), strict=True))
-        except VersionMismatch:
-            if start is not None:
-                raise
-            return *await plan(client, found, sessions), None
-        for p, (span, start_mark, last_mark) in spans.items():
-            saved[p] = SavedPosition(max(span.start, LogPosition(span.last)), max(start_mark, last_mark))
-        cursor = cursor_text(tables.cluster, [one.position for one in saved], [one.mark for one in saved])
-        if start is None:
-            listed, hosts = await plan(client, found, sessions)
-            return (
-                await asyncio.gather(*(_cut_back(client, one, saved[one.partition].position) for one in listed)),
-                hosts,
-                cursor,
-            )
-        parts: list[AnyPart] = []
-        for p, (span, _, _) in spans.items():
-            if span.start.frame < span.last:
-                parts.append(SpanPart(located, found.token, p, span, names[p], skips_trimmed, tls=found.tls))
-                if ranges := await _internal_ranges(client, p, names[p] or (), span):
-                    parts.append(Part(located, found.token, p, ranges_table(ranges), tls=found.tls))
-        stores = {part.partition: await tables.stores_of(part.partition).addresses() for part in parts}
-        return parts, {p: [*map(machine_of, addresses)] for p, addresses in stores.items()}, cursor
+    tables = parts_of(client).tables
+    count, logs = layout.partitions, layout.logs
+    saved = [*start.positions_in(tables.cluster, layout)] if isinstance(start, Cursor) else [SavedPosition()] * count
+    names = _by_partition(sessions, count)
+    try:
+        starts = (source_of(client, logs[p]).marked_span(saved[p] if isinstance(start, Cursor) else NOW) for p in names)
+        spans = dict(zip(names, await asyncio.gather(*starts), strict=True))
+    except VersionMismatch:
+        if start is not None:
+            raise
+        return *await plan(client, found, sessions, layout), None
+    for p, (span, start_mark, last_mark) in spans.items():
+        saved[p] = SavedPosition(max(span.start, LogPosition(span.last)), max(start_mark, last_mark))
+    cursor = cursor_text(tables.cluster, [one.position for one in saved], [one.mark for one in saved])
+    if start is None:
+        listed, hosts = await plan(client, found, sessions, layout)
+        return (
+            await asyncio.gather(
+                *(_cut_back(client, logs[one.partition], one, saved[one.partition].position) for one in listed)
+            ),
+            hosts,
+            cursor,
+        )
+    parts: list[AnyPart] = []
+    for p, (span, _, _) in spans.items():
+        if span.start.frame < span.last:
+            parts.append(SpanPart(located, found.token, p, span, names[p], skips_trimmed, tls=found.tls, partitions=count))
+            if ranges := await _internal_ranges(client, logs[p], names[p] or (), span):
+                parts.append(Part(located, found.token, p, ranges_table(ranges), tls=found.tls))
+    stores = {part.partition: await tables.stores_of(logs[part.partition]).addresses() for part in parts}
+    return parts, {p: [*map(machine_of, addresses)] for p, addresses in stores.items()}, cursor
 
 
-async def _internal_heads(client: Client, partition: int, sessions: Iterable[str], frame: int) -> dict[str, int]:
+async def _internal_heads(client: Client, log: int, sessions: Iterable[str], frame: int) -> dict[str, int]:
     """Return the last seq that each internal one of these sessions has in the frames up to `frame` (rule 5)."""
     tables = parts_of(client).tables
     if not (names := [name for name in sessions if name.startswith(HIDDEN)]):
         return {}
-    if await tables.marks_of(partition).find(frame) is None:
+    if await tables.marks_of(log).find(frame) is None:
         logger.warning("cursors do not cover internal sessions such as %r until trilogue is upgraded everywhere", names[0])
         return {}
-    return dict(zip(names, await tables.heads_at(tables.stores_of(partition), names, frame), strict=True))
+    return dict(zip(names, await tables.heads_at(tables.stores_of(log), names, frame), strict=True))
 
 
-async def _internal_ranges(client: Client, partition: int, sessions: Iterable[str], span: LogSpan) -> list[SessionBounds]:
+async def _internal_ranges(client: Client, log: int, sessions: Iterable[str], span: LogSpan) -> list[SessionBounds]:
     """Return the seq ranges that the internal ones of these sessions have in a span of the log."""
-    before = await _internal_heads(client, partition, sessions, span.start.frame)
-    after = await _internal_heads(client, partition, before, span.last)
+    before = await _internal_heads(client, log, sessions, span.start.frame)
+    after = await _internal_heads(client, log, before, span.last)
     stored = await _ranges_of(client, [name for name in after if before[name] < after[name]])
     ranges = (SessionBounds(name, max(first, before[name] + 1), after[name]) for name, first, _ in stored)
     return [one for one in ranges if one.first_seq <= one.last_seq]
@@ -166,10 +181,10 @@ def _by_partition(sessions: list[str] | None, partitions: int) -> dict[int, froz
     return {partition: frozenset(names) for partition, names in groupby(sorted(sessions, key=key), key)}
 
 
-async def _cut_back(client: Client, part: Part, end: LogPosition) -> Part:
+async def _cut_back(client: Client, log: int, part: Part, end: LogPosition) -> Part:
     """Remove the messages after the position `end` from a read task's seq ranges (rule 3)."""
-    source = source_of(client, part.partition)
-    heads = await _internal_heads(client, part.partition, (name for name, _, _ in rows_of(part.ranges)), end.frame)
+    source = source_of(client, log)
+    heads = await _internal_heads(client, log, (name for name, _, _ in rows_of(part.ranges)), end.frame)
     later = {name: head + 1 for name, head in heads.items()}
     async for page in source.stored(await source.span(end)):
         for *_, entry in page.entries:
@@ -182,13 +197,15 @@ async def _cut_back(client: Client, part: Part, end: LogPosition) -> Part:
     return part._replace(ranges=ranges_table([one for one in ranges if one.first_seq <= one.last_seq]))
 
 
-async def plan(client: Client, found: DiscoveredSystem, sessions: list[str] | None) -> tuple[list[Part], dict[int, list[str]]]:
+async def plan(
+    client: Client, found: DiscoveredSystem, sessions: list[str] | None, layout: Layout
+) -> tuple[list[Part], dict[int, list[str]]]:
     """Return the input (`Part`) of each read task, and {partition: hosts of its stores}."""
     tables = parts_of(client).tables
-    partitions = await tables.partitions()
+    partitions = layout.partitions
 
     async def planned(partition: int) -> tuple[Part, list[str]]:
-        stores = tables.stores_of(partition)
+        stores = tables.stores_of(layout.logs[partition])
         if sessions is None:
             ranges = [one async for one in tables.sessions(stores) if not one.session.startswith(HIDDEN)]
         else:

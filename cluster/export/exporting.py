@@ -17,6 +17,7 @@
 8. If the system was set back to before the export, nothing is changed (``history_checks``). Each change of the manifest saves a
    new mark, after checking the mark from before the read. So a restore during an export is noticed too.
 9. If a partition is unavailable, its export starts again after the last finished file, for a bounded time.
+10. If the partitions are divided meanwhile, the whole export starts again after its finished files (``manifest``).
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES
 from trilogue.actors.protocol.errors import InvalidRange, TrilogueError, Unavailable, UsageError, WrongCluster, counted
 from trilogue.actors.protocol.format.marks import NO_MARK, Mark
 from trilogue.actors.protocol.ids import check_session
+from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.timing.backoff import reconnect_after_s
@@ -93,31 +95,37 @@ async def export(
     async with client_of(system) as client:
         parts = parts_of(client)
         tables = parts.tables
-        partitions = await tables.partitions()
-        if chosen.partition is not None and not 0 <= chosen.partition < partitions:
-            raise UsageError(f"there is no partition {chosen.partition}: the partitions are 0 to {partitions - 1}")
-        await asyncio.to_thread(_check, target, tables.cluster, partitions)
-        selector = Selector(parts, tables, chosen, partitions)
+        layout = await parts.links.layout()
+        if chosen.partition is not None and not 0 <= chosen.partition < layout.partitions:
+            raise UsageError(f"there is no partition {chosen.partition}: the partitions are 0 to {layout.partitions - 1}")
+        await asyncio.to_thread(_check, target, tables.cluster, layout)
+        selector = Selector(parts, tables, chosen, layout)
         await selector.resolve()
-        checks = HistoryChecks(parts, tables, target)
-        with target.lock() as is_alone:
-            manifest, _ = await asyncio.to_thread(_check, target, tables.cluster, partitions)
-            marks = {}
-            for partition in selector.partitions:
-                deadline = asyncio.get_running_loop().time() + OUTAGE_RETRIES_S + DEFAULT_LIMITS.answer_s
-                if (mark := await retry_until(deadline, partial(checks.current_mark, manifest, partition))) is None:
-                    raise _set_back(target, partition)
-                marks[partition] = mark
+        work = _ExportRun(target, chosen.after, progress)
+
+        async def export_in(layout: Layout) -> None:
+            checks = HistoryChecks(parts, tables, target, layout)
+            manifest, _ = await asyncio.to_thread(_check, target, tables.cluster, layout)
+            marks = {one: await _checked_mark(checks, target, manifest, one) for one in selector.partitions(layout)}
             await asyncio.to_thread(migrate, target, progress)
-            manifest = await asyncio.to_thread(begin, target, tables.cluster, partitions, is_alone=is_alone)
-            work = _ExportRun(target, manifest, chosen.after, progress)
+            work.manifest = await asyncio.to_thread(begin, target, tables.cluster, layout, is_alone=is_alone)
             if not is_alone:
                 await work.remove_leftovers()
             for done, (partition, mark) in enumerate(marks.items()):
                 progress(f"partition {partition}")
                 one = _PartitionExport(work, tables, checks, partition, mark, limits)
                 await one.run(selector, partial(_report_share, on_fraction, done, len(marks)))
+
+        with target.lock() as is_alone:
+            await parts.links.across(export_in)
     return work.report() | {"warnings": selector.warnings, "seconds": round(time.monotonic() - started, 3)}
+
+
+async def _checked_mark(checks: HistoryChecks, target: ExportTarget, manifest: Manifest, partition: int) -> Mark:
+    deadline = asyncio.get_running_loop().time() + OUTAGE_RETRIES_S + DEFAULT_LIMITS.answer_s
+    if (mark := await retry_until(deadline, partial(checks.current_mark, manifest, partition))) is None:
+        raise _set_back(target, partition)
+    return mark
 
 
 def _report_share(on_fraction: Callable[[float], None], done: int, partitions: int, share: float) -> None:
@@ -130,25 +138,23 @@ def _set_back(target: ExportTarget, partition: int) -> WrongCluster:
     )
 
 
-def _check(target: ExportTarget, cluster: str, partitions: int) -> tuple[Manifest, set[str]]:
+def _check(target: ExportTarget, cluster: str, layout: Layout) -> tuple[Manifest, set[str]]:
     """Return the manifest (a new one if none exists), and the export files that the manifest does not list."""
     manifest = read_manifest(target)
     present = {name for name in target.files() if is_ours(name)}
     if manifest is None:
         if any(UNFINISHED not in name for name in present):
             raise UsageError(f"{target.name} has files of an export, and no {MANIFEST}: name another directory")
-        manifest = Manifest(cluster, partitions, 0)
-    if (manifest.cluster, manifest.partitions) != (cluster, partitions):
-        raise WrongCluster(f"{target.name} is an export of the system {manifest.cluster}, not of {cluster}: name another one")
-    return manifest, present - manifest.names
+        manifest = Manifest(cluster, layout.partitions, 0)
+    return manifest.continued_in(cluster, layout, target.name), present - manifest.names
 
 
-def begin(target: ExportTarget, cluster: str, partitions: int, *, is_alone: bool) -> Manifest:
+def begin(target: ExportTarget, cluster: str, layout: Layout, *, is_alone: bool) -> Manifest:
     """Start an export and write its manifest.
 
     `is_alone` means that the caller holds the lock. In that case, the files left by interrupted exports are removed first.
     """
-    manifest, leftovers = _check(target, cluster, partitions)
+    manifest, leftovers = _check(target, cluster, layout)
     for leftover in leftovers if is_alone else ():
         target.remove(leftover)
     manifest = manifest.next_run(secrets.token_hex(4))
@@ -166,9 +172,10 @@ class _Superseded(TrilogueError):
 class _ExportRun:
     """One execution of `trilogue export`: the owner of the manifest, with counters for what it has written."""
 
-    def __init__(self, target: ExportTarget, manifest: Manifest, after: int, progress: Progress) -> None:
+    manifest: Manifest  # Set when the export begins.
+
+    def __init__(self, target: ExportTarget, after: int, progress: Progress) -> None:
         self.target = target
-        self.manifest = manifest
         self._after = after
         self._progress = progress
         self.messages = 0
@@ -254,7 +261,8 @@ class _PartitionExport:
         self._partition = partition
         self._mark = mark
         self._limits = limits
-        self._stores = tables.stores_of(partition)
+        self._log = checks.layout.logs[partition]
+        self._stores = tables.stores_of(self._log)
         self._sessions = 0  # how many have new messages
         self._numbers = count()  # for the names of new files
 
@@ -279,7 +287,7 @@ class _PartitionExport:
             self._forget_unmarked_frames()
             await self._delete()
             await self._edit(upto)
-        new = await selector.new_ranges(self._partition, Exported([await asyncio.to_thread(self._all_ranges)]))
+        new = await selector.new_ranges(self._checks.layout, self._log, Exported([await asyncio.to_thread(self._all_ranges)]))
         self._sessions = max(self._sessions, new.num_rows)
         spans = each(SeqRange(session, first_seq - 1, last_seq) for session, first_seq, last_seq in rows_of(new))
         total = messages_in(new)
@@ -324,7 +332,7 @@ class _PartitionExport:
     async def _next_mark(self) -> Mark:
         """Return a mark that vouches for everything that was read so far (rule 8)."""
         try:
-            self._mark = await self._tables.marks_of(self._partition).at(None, self._mark)
+            self._mark = await self._tables.marks_of(self._log).at(None, self._mark)
         except InvalidRange:
             raise _set_back(self._target, self._partition) from None
         return self._mark
@@ -393,10 +401,11 @@ class _PartitionExport:
     async def _edits(self) -> AsyncIterator[Edit]:
         """Yield the edits that the files may lack."""
         if self._tables.may_read_all:
-            async for edit in self._tables.all_edits(self._stores, ("", 0), min(file.upto for file in self._files)):
+            above = min(self._work.manifest.upto_of(file, self._partition) for file in self._files)
+            async for edit in self._tables.all_edits(self._stores, ("", 0), above):
                 yield edit
             return
-        for sessions in self._checks.readable_sessions(await asyncio.to_thread(self._all_ranges)):
+        for sessions in self._checks.readable_sessions(await asyncio.to_thread(self._all_ranges), self._partition):
             for session in sessions:
                 async for edit in self._tables.all_edits(self._stores, (session, 0)):
                     yield edit

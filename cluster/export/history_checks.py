@@ -20,6 +20,8 @@ import pyarrow.parquet as pq
 
 from trilogue.actors.protocol.errors import InvalidRange
 from trilogue.actors.protocol.format.marks import NO_MARK, Mark
+from trilogue.actors.protocol.ids import partition_of
+from trilogue.actors.protocol.layout import Layout
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange, each
 from trilogue.client.reading.tables import Tables
@@ -44,14 +46,16 @@ class _LastRow(NamedTuple):
 class HistoryChecks:
     """Compares what an export has with one system. Sessions that the token may not read are left out."""
 
-    def __init__(self, parts: ClientParts, tables: Tables, target: ExportTarget) -> None:
+    def __init__(self, parts: ClientParts, tables: Tables, target: ExportTarget, layout: Layout) -> None:
+        self.layout = layout
         self._parts = parts
         self._tables = tables
         self._target = target
 
-    def readable_sessions(self, ranges: pa.Table) -> Iterator[list[str]]:
-        """Yield the distinct sessions of these seq ranges that the token may read, in batches."""
-        names = (name for (name,) in rows_of(pa.table({"session": pc.unique(ranges["session"])})))
+    def readable_sessions(self, ranges: pa.Table, partition: int) -> Iterator[list[str]]:
+        """Yield the partition's distinct sessions in these seq ranges that the token may read, in batches."""
+        distinct = rows_of(pa.table({"session": pc.unique(ranges["session"])}))
+        names = (name for (name,) in distinct if partition_of(name, self.layout.partitions) == partition)
         rights = self._parts.links.routes.trust.rights
         allowed = names if rights is None else filter(rights.may("read"), names)
         while some := [*islice(allowed, SESSIONS_AT_ONCE)]:
@@ -61,24 +65,24 @@ class HistoryChecks:
         """Return the partition's newest mark, which is `NO_MARK` if the system is too old. Return None if it was set back."""
         saved = manifest.mark_of(partition)
         try:
-            found = await self._tables.marks_of(partition).find(None, saved)
+            found = await self._tables.marks_of(self.layout.logs[partition]).find(None, saved)
             if found is None or saved == NO_MARK:
                 for file in manifest.of_partition(partition):
-                    if not await self._still_has(file):
+                    if not await self._still_has(file, partition):
                         return None
         except InvalidRange:
             return None
         return found.mark if found is not None else NO_MARK
 
-    async def _still_has(self, file: DataFile) -> bool:
+    async def _still_has(self, file: DataFile, partition: int) -> bool:
         """Return whether the stores continue the messages of a data file (rules 2 and 3). May raise `InvalidRange` instead."""
         try:
             last_rows = await asyncio.to_thread(self._last_rows, file)
         except (*DAMAGED, KeyError):
-            await self._tables.marks_of(file.partition).adopt(file.upto)
+            await self._tables.marks_of(self.layout.logs[partition]).adopt(file.upto)
             return True
-        stores = self._tables.stores_of(file.partition)
-        for names in self.readable_sessions(pa.table({"session": pa.array([*last_rows], pa.string())})):
+        stores = self._tables.stores_of(self.layout.logs[partition])
+        for names in self.readable_sessions(pa.table({"session": pa.array([*last_rows], pa.string())}), partition):
             heads = await self._tables.heads(names)
             if any(heads[name] < last_rows[name].seq for name in names):
                 return False
@@ -101,9 +105,9 @@ class HistoryChecks:
 
     async def deleted(self, partition: int, ranges: pa.Table, *, has_marks: bool) -> dict[str, int]:
         """Return {session: the seq up to which it is deleted} for the sessions of these seq ranges that were ever deleted."""
-        stores = self._tables.stores_of(partition)
+        stores = self._tables.stores_of(self.layout.logs[partition])
         found: dict[str, int] = {}
-        for names in self.readable_sessions(ranges):
+        for names in self.readable_sessions(ranges, partition):
             seqs = await (self._tables.deleted(stores, names) if has_marks else self._deleted_by_writer(names))
             found.update((name, seq) for name, seq in zip(names, seqs, strict=True) if seq)
         return found

@@ -10,6 +10,8 @@
    are therefore stored as *notes*. A note is a Parquet file with the message columns and no rows. Its content is in the Parquet
    metadata (``target``).
 5. Ranges are read sorted by session name, and converted to Python objects in small batches.
+6. A division changes no file. A file that was written before it is *shared* by the partitions that descend from its own. Each
+   of them has its ancestor's mark, and applies the edits and deletions of its own sessions.
 """
 
 from __future__ import annotations
@@ -20,15 +22,17 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from itertools import groupby
 from operator import itemgetter
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 import pyarrow as pa
 import pyarrow.compute as pc
 from pydantic import TypeAdapter, ValidationError
 
-from trilogue.actors.protocol.errors import NewerFormat, UsageError
+from trilogue.actors.protocol.errors import NewerFormat, UsageError, WrongCluster
 from trilogue.actors.protocol.format.marks import Mark
 from trilogue.actors.protocol.format.records import Run
+from trilogue.actors.protocol.ids import partition_of
+from trilogue.actors.protocol.layout import Layout
 
 FORMAT: Final = 3
 MANIFEST: Final = "partition=00000/_trilogue.parquet"
@@ -39,6 +43,7 @@ _NAMES: Final = re.compile(
 )
 RANGES: Final = pa.schema([("session", pa.string()), ("first_seq", pa.int64()), ("last_seq", pa.int64())])
 _DELETED: Final = b"deleted"
+Rows = TypeVar("Rows", pa.Table, pa.RecordBatch)
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +60,8 @@ class DataFile:
     last_session: str
     upto: int = 0
     """The file includes all edits up to this frame number."""
+    partitions: int = 0
+    """For a shared file, the number of partitions at the time when it was written."""
 
     def reduced_to(self, ranges: pa.Table, ranges_path: str, body_bytes: int) -> DataFile:
         """Return the entry of this file after it has lost all rows except those of `ranges`."""
@@ -84,10 +91,17 @@ class Manifest:
     """The highest `--after` with which any file was written. Messages up to this seq may have been skipped on purpose."""
     marks: dict[int, tuple[int, int]] = field(default_factory=dict)
     """For each partition, a `Mark` that vouches for all messages, edits and deletions in its files."""
+    shared_upto: dict[int, int] = field(default_factory=dict)
+    """For each partition, a frame up to which the shared files include the edits of its sessions."""
 
     def as_json(self) -> bytes:
         """Serialize the manifest. The inverse of `of_json`."""
-        return json.dumps({"trilogue_export": FORMAT, **asdict(self)}, indent=1).encode()
+        value = asdict(self)
+        if not any(file.partitions for file in self.files):  # Without shared files, the fields of rule 6 are left out.
+            del value["shared_upto"]
+            for file in value["files"]:
+                del file["partitions"]
+        return json.dumps({"trilogue_export": FORMAT, **value}, indent=1).encode()
 
     @classmethod
     def of_json(cls, data: bytes, where: str, path: str = MANIFEST) -> Manifest:
@@ -105,6 +119,26 @@ class Manifest:
             why = str(error)
         raise UsageError(f"{where} has a {path} that is no manifest: {why}; name another directory")
 
+    def continued_in(self, cluster: str, layout: Layout, where: str) -> Manifest:
+        """Return the manifest for the system's current partitions (rule 6). Raises `WrongCluster` if it cannot fit them."""
+        if self.cluster != cluster:
+            raise WrongCluster(f"{where} is an export of the system {self.cluster}, not of {cluster}: name another one")
+        if self.partitions == layout.partitions:
+            return self
+        if self.partitions < 1 or layout.partitions % self.partitions:
+            raise WrongCluster(
+                f"{where} is an export of {self.partitions} partitions, but the system has {layout.partitions}, as after a "
+                "restore from a backup: keep it, and export into another directory"
+            )
+        ancestors = {partition: layout.ancestor(partition, self.partitions) for partition in range(layout.partitions)}
+        return replace(
+            self,
+            partitions=layout.partitions,
+            files=tuple(replace(file, partitions=file.partitions or self.partitions) for file in self.files),
+            marks={new: self.marks[old] for new, old in ancestors.items() if old in self.marks},
+            shared_upto={new: self.shared_upto[old] for new, old in ancestors.items() if old in self.shared_upto},
+        )
+
     def next_run(self, run_id: str) -> Manifest:
         """Return the manifest with which the next execution of `trilogue export` starts."""
         return replace(self, run=self.run + 1, run_id=run_id)
@@ -115,7 +149,16 @@ class Manifest:
 
     def edited(self, partition: int, upto: int) -> Manifest:
         """Return the manifest with the partition's files marked as including all edits up to frame `upto`."""
-        return replace(self, files=tuple(replace(one, upto=upto) if one.partition == partition else one for one in self.files))
+
+        def edited(file: DataFile) -> DataFile:
+            return replace(file, upto=min(file.upto, upto) if file.partitions else upto)
+
+        files = tuple(edited(file) if self._belongs_to(file, partition) else file for file in self.files)
+        return replace(self, files=files, shared_upto={**self.shared_upto, partition: upto})
+
+    def upto_of(self, file: DataFile, partition: int) -> int:
+        """Return the frame up to which one of the partition's files includes all edits of the partition's sessions."""
+        return max(file.upto, self.shared_upto.get(partition, 0)) if file.partitions else file.upto
 
     def with_changed(self, file: DataFile) -> Manifest:
         """Return the manifest with `file` in place of the entry that has the same path."""
@@ -135,8 +178,11 @@ class Manifest:
         return {name for file in self.files for name in (file.path, file.ranges)}
 
     def of_partition(self, partition: int) -> list[DataFile]:
-        """Return the partition's files, oldest first."""
-        return [file for file in self.files if file.partition == partition]
+        """Return the partition's files, including shared ones, oldest first."""
+        return [file for file in self.files if self._belongs_to(file, partition)]
+
+    def _belongs_to(self, file: DataFile, partition: int) -> bool:
+        return file.partition == Layout(self.partitions).ancestor(partition, file.partitions or self.partitions)
 
     def paths(self, partition: int, number: int) -> tuple[str, str]:
         """Return the paths of data file `number` and of its sidecar file, for the export in progress."""
@@ -247,6 +293,14 @@ def per_row(rows: pa.Table, seqs: Mapping[str, int]) -> pa.ChunkedArray:
     """Return each row's entry in `seqs`, by the row's session, or 0 if it has none."""
     at = pc.index_in(rows["session"].cast(pa.string()), pa.array([*seqs], pa.string()))
     return pc.fill_null(pc.take(pa.array([*seqs.values()], pa.int64()), at), 0)
+
+
+def rows_in(rows: Rows, partition: int, partitions: int) -> Rows:
+    """Return the rows whose sessions are in the partition."""
+    sessions = rows["session"].cast(pa.string())
+    names = [name for name in pc.unique(sessions).to_pylist() if name and partition_of(name, partitions) == partition]
+    selected: Rows = rows.filter(pc.is_in(sessions, pa.array(names, pa.string())))
+    return selected
 
 
 def deleted_among(ranges: pa.Table, deleted: Mapping[str, int]) -> dict[str, int]:

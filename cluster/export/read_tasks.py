@@ -9,17 +9,21 @@ The task's input names either seq ranges, or the frames that follow a cursor.
    might not fit the blocks that Ray has kept.
 3. A task reads in an event loop on its own thread, so that connections stay open while Ray processes a block. Meanwhile one
    finished block is buffered and the next is being read.
+4. If the partition has been divided, the task merges the messages of its descendants into the original order. If that happens
+   during the read, the task continues after its last message.
 """
 
 from __future__ import annotations
 
 import asyncio
 import threading
+from bisect import bisect_right
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from contextlib import aclosing, suppress
 from itertools import accumulate
+from operator import attrgetter, itemgetter
 from queue import SimpleQueue
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 import pyarrow as pa
 
@@ -27,9 +31,11 @@ from trilogue.actors.protocol.delivery.pattern_pages import Gap, LogPosition
 from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError
 from trilogue.actors.protocol.format.headers import joined
 from trilogue.actors.protocol.format.records import Run, part_of, size_of
+from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.client import Client
 from trilogue.client.client import parts_of
+from trilogue.client.connection.routes import Divided
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.reading.pattern_source import LogSpan, PatternSource
 from trilogue.client.reading.tables import SCHEMA, Columns
@@ -67,9 +73,13 @@ class SpanPart(NamedTuple):
     skips_trimmed: bool
     host: str = ""
     tls: str = ""
+    partitions: int = 0  # Their number when the task was planned, or 0 if an earlier release has planned it.
 
 
 AnyPart = Part | SpanPart
+Entry = tuple[int, int, Run | Gap]
+"""An entry of a `PatternPage`."""
+Item = TypeVar("Item")
 
 
 def read(part: AnyPart, columns: list[str], *, is_retry: bool, limits: Limits = DEFAULT_LIMITS) -> Iterator[pa.Table]:
@@ -96,20 +106,82 @@ async def _blocks(part: AnyPart, is_retry: bool, limits: Limits) -> AsyncGenerat
         yield rest
 
 
-def _ranges(client: Client, part: Part, is_retry: bool) -> AsyncIterator[list[Run]]:
-    async def spans() -> AsyncIterator[SeqRange]:
-        for session, first_seq, last_seq in rows_of(part.ranges):
-            yield SeqRange(session, first_seq - 1, last_seq)
+async def _ranges(client: Client, part: Part, is_retry: bool) -> AsyncIterator[list[Run]]:
+    links, tables = parts_of(client).links, parts_of(client).tables
+    last_session, last_seq = "", 0  # Of the last message that was returned.
 
-    tables = parts_of(client).tables
-    return tables.runs(tables.stores_of(part.partition, part.host or None), spans(), passes_over_gone=not is_retry)
+    async def spans(layout: Layout, log: int, above: str, after: int) -> AsyncIterator[SeqRange]:
+        for session, first, last in rows_of(part.ranges):
+            if session >= above and (len(logs) == 1 or layout.log_of(session) == log):
+                yield SeqRange(session, max(first - 1, after if session == above else 0), last)
+
+    while True:
+        layout = await links.layout()
+        logs = {layout.log_of(session) for session, _, _ in rows_of(part.ranges)}
+        stores = {log: tables.stores_of(log, part.host or None) for log in logs}
+        pages = [
+            tables.runs(stores[log], spans(layout, log, last_session, last_seq), passes_over_gone=not is_retry) for log in logs
+        ]
+        with suppress(Divided):
+            async for runs in _merged(pages, attrgetter("session")):
+                last_session, last_seq = runs[-1].session, runs[-1].first_seq + len(runs[-1].bodies) - 1
+                yield runs
+            return
+
+
+async def _merged(sources: list[AsyncGenerator[list[Item], None]], key: Callable[[Item], Any]) -> AsyncIterator[list[Item]]:
+    """Merge sorted pages into sorted, non-empty pages. No two sources may have the same key."""
+    unread: dict[AsyncGenerator[list[Item], None], list[Item]] = {source: [] for source in sources}
+    try:
+        while True:
+            for source in [*unread]:
+                while source in unread and not unread[source]:
+                    if (page := await anext(source, None)) is None:
+                        del unread[source]
+                    else:
+                        unread[source] = page
+            if not unread:
+                return
+            upto = min(key(page[-1]) for page in unread.values())
+            merged: list[Item] = []
+            for source, page in unread.items():
+                end = bisect_right(page, upto, key=key)
+                merged += page[:end]
+                unread[source] = page[end:]
+            yield sorted(merged, key=key) if len(unread) > 1 else merged
+    finally:
+        for source in sources:
+            await source.aclose()
+
+
+async def _entries(client: Client, part: SpanPart) -> AsyncIterator[list[Entry]]:
+    """Yield the entries of the task's span in the order of the log for which it was planned (rule 4)."""
+    span = part.span
+
+    async def of_log(log: int, span: LogSpan) -> AsyncGenerator[list[Entry], None]:
+        source = source_of(client, log, part.host or None)
+        await source.span(LogPosition(span.last))  # This fails if a restore has shortened the log since the plan was made.
+        async for page in source.stored(span):
+            yield page.entries
+
+    while True:
+        layout = await parts_of(client).links.layout()
+        count = part.partitions or layout.partitions
+        if layout.partitions % count or (layout.generation and not part.partitions):
+            raise TrilogueError("the system's partitions have changed since this dataset was created: create it again")
+        logs = [log for partition, log in enumerate(layout.logs) if layout.ancestor(partition, count) == part.partition]
+        with suppress(Divided):
+            async for entries in _merged([of_log(log, span) for log in logs], itemgetter(0, 1)):
+                frame, passed, last = entries[-1]
+                messages = last.messages if isinstance(last, Gap) else len(last.bodies)
+                span = span._replace(start=LogPosition(frame, passed + messages))
+                yield entries
+            return
 
 
 async def _span(client: Client, part: SpanPart, is_retry: bool) -> AsyncIterator[list[Run]]:
-    source = source_of(client, part.partition, part.host or None)
-    await source.span(LogPosition(part.span.last))  # This fails if a restore has shortened the log since the plan was made.
-    async for page in source.stored(part.span):
-        entries = [one for *_, one in page.entries if part.sessions is None or one.session in part.sessions]
+    async for page in _entries(client, part):
+        entries = [one for *_, one in page if part.sessions is None or one.session in part.sessions]
         if (gap := next((one for one in entries if isinstance(one, Gap)), None)) is not None:
             if not part.skips_trimmed:
                 raise TrilogueError(
@@ -121,10 +193,10 @@ async def _span(client: Client, part: SpanPart, is_retry: bool) -> AsyncIterator
         yield [one for one in entries if not isinstance(one, Gap)]
 
 
-def source_of(client: Client, partition: int, host: str | None = None) -> PatternSource:
-    """Return a reader of all sessions of the partition, in log order."""
+def source_of(client: Client, log: int, host: str | None = None) -> PatternSource:
+    """Return a reader of all sessions of the log, in its order."""
     parts = parts_of(client)
-    return PatternSource(parts.links, parts.bulk, partition, [["*"]], parts.links.limits.history_bytes_max, host)
+    return PatternSource(parts.links, parts.bulk, log, [["*"]], parts.links.limits.history_bytes_max, host)
 
 
 class Cutter:

@@ -16,6 +16,7 @@ import pyarrow as pa
 
 from trilogue.actors.protocol.errors import Forbidden
 from trilogue.actors.protocol.ids import HIDDEN, partition_of
+from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.name_filter import NameFilter
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SessionBounds
@@ -37,11 +38,11 @@ class ExportSelection(NamedTuple):
 class Selector:
     """Applies an `ExportSelection` to a system. Await `resolve` first."""
 
-    def __init__(self, parts: ClientParts, tables: Tables, chosen: ExportSelection, partitions: int) -> None:
+    def __init__(self, parts: ClientParts, tables: Tables, chosen: ExportSelection, layout: Layout) -> None:
         self._links = parts.links
         self._tables = tables
         self._chosen = chosen
-        self._partitions = partitions
+        self._first_layout = layout  # `chosen.partition` is one of its partitions.
         self._names = set[str]()
         self._patterns = list[str]()
         self._unmatched = dict.fromkeys(chosen.sessions)
@@ -62,12 +63,12 @@ class Selector:
         except Forbidden:
             return True
 
-    @property
-    def partitions(self) -> list[int]:
-        """The partitions that may have selected sessions."""
+    def partitions(self, layout: Layout) -> list[int]:
+        """Return the partitions that may have selected sessions."""
         if self._names and not self._patterns:
-            return sorted({partition_of(name, self._partitions) for name in self._names})
-        return [*range(self._partitions)] if self._chosen.partition is None else [self._chosen.partition]
+            return sorted({partition_of(name, layout.partitions) for name in self._names})
+        count = self._first_layout.partitions
+        return [one for one in range(layout.partitions) if self._chosen.partition in (None, layout.ancestor(one, count))]
 
     @property
     def warnings(self) -> list[str]:
@@ -80,9 +81,9 @@ class Selector:
                 found.append(f"a session is named {text!r}, so only that one is exported, and not those that match the pattern")
         return found
 
-    async def new_ranges(self, partition: int, exported: Exported) -> pa.Table:
+    async def new_ranges(self, layout: Layout, log: int, exported: Exported) -> pa.Table:
         """Return the partition's selected seq ranges that follow the exported ones, sorted by session."""
-        listed = await _collected(self._selected(partition))
+        listed = await _collected(self._selected(layout, log))
         if self._chosen.sessions:
             merged = listed.group_by("session").aggregate([("first_seq", "max"), ("last_seq", "max")])
             listed = merged.select(["session", "first_seq_max", "last_seq_max"]).sort_by("session")
@@ -94,17 +95,17 @@ class Selector:
 
         return await _collected(unexported())
 
-    async def _selected(self, partition: int) -> AsyncIterator[SessionBounds]:
+    async def _selected(self, layout: Layout, log: int) -> AsyncIterator[SessionBounds]:
         if not self._chosen.sessions:
-            async for bounds in self._tables.sessions(self._tables.stores_of(partition)):
+            async for bounds in self._tables.sessions(self._tables.stores_of(log)):
                 yield bounds
-        names = [name for name in self._names if partition_of(name, self._partitions) == partition]
+        names = [name for name in self._names if layout.log_of(name) == log]
         for name, head in (await self._tables.heads(names)).items():
             if head:
                 self._unmatched.pop(name, None)
                 yield SessionBounds(name, 1, head)
         for pattern in self._patterns:
-            async for page in sessions_in(self._links, partition, NameFilter(pattern)):
+            async for page in sessions_in(self._links, log, NameFilter(pattern)):
                 for one in page:
                     self._unmatched.pop(pattern, None)
                     yield SessionBounds(one.session, one.first_seq, one.last_seq)

@@ -235,7 +235,7 @@ class ActorRoutes:
         if (failure := failure_in(outcome)) is None:
             return HttpResponse(200, [(b"content-type", JSON.encode()), NO_STORE], result_json(outcome))
         error = {"type": failure.type_name, "message": failure.message}
-        count = await parts_of(self._client).links.partitions()
+        count = (await parts_of(self._client).links.layout()).partitions
         commits = GroupSessionNames(group, partition_of(session, count), count).commits(session)
         if not self._has_keys or admitted.rights.may("read")(commits):
             error["traceback"] = failure.traceback

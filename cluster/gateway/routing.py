@@ -45,7 +45,7 @@ from trilogue.actors.protocol.errors import (
 )
 from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE
 from trilogue.actors.protocol.format.records import messages_of
-from trilogue.actors.protocol.ids import POSITIONS, check_session, partition_of
+from trilogue.actors.protocol.ids import POSITIONS, check_session
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.retention_policy import policy_as_json
 from trilogue.actors.protocol.rights import Rights
@@ -377,8 +377,8 @@ class Gateway:
     async def _public(self, method: str, path: str) -> HttpResponse:
         if path == "/healthz":
             links = self._parts.links
-            for partition in range(await links.partitions()):
-                links.link(partition)
+            for log in (await links.layout()).logs:
+                links.link(log)
             standing = self._client.state.standing
             health = {"system": standing, "readers": self._live.reader_count, "sessions": self._live.session_count}
             return json_response(health, 503 if standing == "offline" else 200)
@@ -492,8 +492,8 @@ class Gateway:
         if request.method == "HEAD":
             return streams.described(state)
         if query.view == "edits":
-            stores = self._parts.bulk.stores_of(partition_of(session, await self._parts.bulk.partitions()))
-            edits, more = await self._parts.bulk.edits(stores, (session, query.revision))
+            bulk = self._parts.bulk
+            edits, more = await bulk.with_stores_of(session, partial(bulk.edits, after=(session, query.revision)))
             _, resume_after = more or (session, None)
             estimate_s = streams.encoding_s(state, (one.body or b"" for one in edits), query.view)
             return await self._work.run(call, estimate_s, streams.edits_read, state, edits, resume_after)

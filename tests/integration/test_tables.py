@@ -55,7 +55,7 @@ def test_tables_and_listings_report_the_first_available_seq_of_a_trimmed_session
             assert (trimmed.value.session, trimmed.value.first_available) == ("trimmed-table", 6)
             assert (await client.table("trimmed-table", after=5))["seq"].to_pylist() == [6, 7, 8, 9, 10]
             tables = parts_of(client).tables
-            stores = tables.stores_of(partition_of("trimmed-table", await tables.partitions()))
+            stores = tables.stores_of(partition_of("trimmed-table", (await parts_of(client).links.layout()).partitions))
             assert ("trimmed-table", 6, 10) in [one async for one in tables.sessions(stores)]
 
     run(talk())
@@ -68,7 +68,7 @@ def test_each_partition_lists_all_its_sessions_in_order(system: Any) -> None:
             await asyncio.gather(*(client.send(name, b"x") for name in names))
             tables = parts_of(client).tables
             found = {}
-            for partition in range(await tables.partitions()):
+            for partition in range((await parts_of(client).links.layout()).partitions):
                 listed = [one async for one in tables.sessions(tables.stores_of(partition))]
                 assert [one.session for one in listed] == sorted(one.session for one in listed)
                 found |= {one.session: one for one in listed}

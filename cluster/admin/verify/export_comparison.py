@@ -11,6 +11,7 @@ Every message of every file in the manifest is compared with the stores, column 
 3. Column names and types are checked before the values. Equivalent Arrow types are accepted, such as plain strings instead of
    dictionary-encoded ones, because other software may write them. A damaged file is reported, and never aborts the comparison.
 4. Memory holds one page from the stores, a few row groups, and the seq ranges of one partition.
+5. A file that several partitions share is read once for each of them. A division makes the comparison start again.
 """
 
 from __future__ import annotations
@@ -25,8 +26,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
-from trilogue.actors.protocol.errors import UsageError, WrongCluster, counted
+from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.actors.protocol.format.marks import NO_MARK
+from trilogue.actors.protocol.layout import Layout
 from trilogue.client.client import parts_of
 from trilogue.client.reading.bulk import PartitionStores, SeqRange
 from trilogue.client.reading.tables import SCHEMA, Columns, Tables, headers_column
@@ -39,10 +41,12 @@ from trilogue.cluster.export.manifest import (
     Coverage,
     DataFile,
     Manifest,
+    Rows,
     coverage,
     deleted_among,
     is_ours,
     is_read,
+    rows_in,
     rows_of,
 )
 from trilogue.cluster.export.target import ExportTarget
@@ -69,13 +73,16 @@ async def compare(system: LocatedSystem, where: str, bars: Bars) -> dict[str, An
     if manifest is None:
         raise UsageError(f"{target.name} has no {MANIFEST}: it is no export, or its first run has not begun")
     async with client_of(system) as client:
-        tables = parts_of(client).tables
-        partitions = await tables.partitions()
-        if (manifest.cluster, manifest.partitions) != (tables.cluster, partitions):
-            raise WrongCluster(f"{target.name} is an export of the system {manifest.cluster}, not of {tables.cluster}")
-        comparison = _Comparison(target, manifest, tables, HistoryChecks(parts_of(client), tables, target), bars)
-        for partition in range(partitions):
-            await comparison.partition(partition)
+        parts = parts_of(client)
+
+        async def compared_in(layout: Layout) -> _Comparison:
+            current = manifest.continued_in(parts.tables.cluster, layout, target.name)
+            comparison = _Comparison(target, current, parts.tables, HistoryChecks(parts, parts.tables, target, layout), bars)
+            for partition in range(layout.partitions):
+                await comparison.partition(partition)
+            return comparison
+
+        comparison = await parts.links.across(compared_in)
     findings = comparison.findings
     await asyncio.to_thread(_report_unlisted_files, target, findings)
     return findings.report(
@@ -113,18 +120,21 @@ class _Comparison:
         self._bars = bars
         self.findings = Findings()
         self.trimmed = self.newer = 0
+        self._partition = 0  # The one that is being compared.
+        self._unreadable: set[str] = set()  # The paths of the missing and damaged files.
         self._rows_total = sum(file.rows for file in manifest.files)
 
     async def partition(self, partition: int) -> None:
         """Compare the files of a partition, and count the messages that are not exported yet."""
         mark = await self._checks.current_mark(self._manifest, partition)
-        stores = self._tables.stores_of(partition)
+        self._partition = partition
+        stores = self._new_stores()
         readable: list[pa.Table] = []
         for file in self._manifest.of_partition(partition):
             try:
-                ranges = await asyncio.to_thread(read_ranges, self._target, file)
+                ranges = self._own(file, await asyncio.to_thread(read_ranges, self._target, file))
             except DAMAGED as error:
-                self.findings.add("damaged", file.ranges, one_line(error))
+                self._report_unreadable("damaged", file.ranges, one_line(error))
                 continue
             readable.append(ranges)
             await self._file(stores, file, ranges)
@@ -133,9 +143,21 @@ class _Comparison:
         if mark is None:
             self.findings.add("restored", f"partition {partition}", f"{SET_BACK}: export into another place")
 
+    def _new_stores(self) -> PartitionStores:
+        return self._tables.stores_of(self._checks.layout.logs[self._partition])
+
+    def _own(self, file: DataFile, rows: Rows) -> Rows:
+        """Return those of a file's rows or seq ranges that belong to the current partition (rule 5)."""
+        return rows_in(rows, self._partition, self._manifest.partitions) if file.partitions else rows
+
+    def _report_unreadable(self, kind: str, path: str, text: str) -> None:
+        if path not in self._unreadable:
+            self._unreadable.add(path)
+            self.findings.add(kind, path, text)
+
     async def _deleted(self, file: DataFile, ranges: pa.Table, *, has_marks: bool) -> None:
         """Report the file's messages that were deleted with their session."""
-        deleted = deleted_among(ranges, await self._checks.deleted(file.partition, ranges, has_marks=has_marks))
+        deleted = deleted_among(ranges, await self._checks.deleted(self._partition, ranges, has_marks=has_marks))
         if deleted:
             text = f"it has deleted messages of {counted(len(deleted), 'session')}, such as {min(deleted)!r}"
             self.findings.add("deleted", file.path, f"{text}: export again")
@@ -198,15 +220,16 @@ class _Comparison:
                 parquet = await asyncio.to_thread(pq.ParquetFile, stream)
                 if parquet.metadata.num_rows != file.rows:
                     text = f"it has {parquet.metadata.num_rows} rows, and the manifest says {file.rows}"
-                    self.findings.add("damaged", file.path, text)
+                    self._report_unreadable("damaged", file.path, text)
                 elif text := _schema_problem(parquet.schema_arrow):
                     self.findings.add("differs", file.path, text)
                 else:
-                    await self._rows(file, ranges, parquet.iter_batches(batch_size=BATCH_ROWS), bounds, stored)
+                    batches = (self._own(file, batch) for batch in parquet.iter_batches(batch_size=BATCH_ROWS))
+                    await self._rows(file, ranges, (batch for batch in batches if batch.num_rows), bounds, stored)
         except FileNotFoundError:
-            self.findings.add("missing", file.path, f"the file is gone, and {counted(file.rows, 'message')} with it")
+            self._report_unreadable("missing", file.path, f"the file is gone, and {counted(file.rows, 'message')} with it")
         except DAMAGED as error:
-            self.findings.add("damaged", file.path, one_line(error))
+            self._report_unreadable("damaged", file.path, one_line(error))
         finally:
             await stored.aclose()
         counts = (min(bounds[s].first_seq - 1, last) - first + 1 for s, first, last in rows_of(ranges) if s in bounds)
@@ -233,9 +256,10 @@ class _Comparison:
                     text = "it lacks stored messages within its seq ranges"
                 if not text:
                     break
-                again = await self._bounds(self._tables.stores_of(file.partition), file, ranges)
+                again = await self._bounds(self._new_stores(), file, ranges)
                 if again == bounds:
-                    if await anext(self._tables.all_edits(self._tables.stores_of(file.partition), ("", 0), file.upto), None):
+                    upto = self._manifest.upto_of(file, self._partition)
+                    if await anext(self._tables.all_edits(self._new_stores(), ("", 0), upto), None):
                         text += "; messages were edited since the last export: export again"
                     self.findings.add("differs", file.path, text)
                     return

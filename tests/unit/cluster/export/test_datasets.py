@@ -17,6 +17,7 @@ from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, until
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client import Client
 from trilogue.client.connection.discovery import find
@@ -48,7 +49,7 @@ def add_messages(actor: FakeSessionActor, session: str, count: int) -> None:
 async def part_of(actor: FakeSessionActor, sessions: list[str] | None = None) -> Part:
     """Return the planned `Part` for the only read task."""
     async with Client(address=actor.server.address, token=TOKEN) as client:
-        [part], _ = await plan(client, await find(actor.server.address, TOKEN), sessions)
+        [part], _ = await plan(client, await find(actor.server.address, TOKEN), sessions, Layout(1))
     return part
 
 

@@ -24,6 +24,7 @@ from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop
 from trilogue.actors.protocol.errors import DirectoryInUse, InvalidRange, NewerFormat, TrilogueError, UsageError, WrongCluster
 from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.reading.tables import SCHEMA
 from trilogue.cluster.admin.verify.export_comparison import compare
@@ -565,7 +566,7 @@ async def test_concurrent_exports_without_locks_do_not_remove_each_others_files(
             nonlocal reads
             manifest, reads = once(target), reads + 1
             if reads == 3:
-                begin(ExportTarget.open(str(tmp_path)), "test", 1, is_alone=False)
+                begin(ExportTarget.open(str(tmp_path)), "test", Layout(1), is_alone=False)
             return manifest
 
         monkeypatch.setattr(exporting, "read_manifest", between)

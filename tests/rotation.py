@@ -14,7 +14,16 @@ ROOT = Path(__file__).parents[1]
 SHARES = 30
 SHARE_S_MAX = 600
 """No test of the share starts after this time, so that CI ends in time on slow cores."""
-SEEDS = {"": 100, "--handlers": 200, "--shares": 200, "--calls": 200, "--real": 4, "--features": 2, "--growth": 10}
+SEEDS = {
+    "": 100,
+    "--handlers": 200,
+    "--shares": 200,
+    "--calls": 200,
+    "--real": 4,
+    "--features": 2,
+    "--growth": 10,
+    "--division": 10,
+}
 """The number of new seeds, by the option that chooses the simulation."""
 
 

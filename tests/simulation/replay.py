@@ -11,6 +11,7 @@
 --calls simulates calls to durable actors (``called``), and prints the same.
 --features is like --real, with patterns, headers and retention rules (`real_shells/features.py`).
 --growth is like --real, with growing actors on more workers than partitions (`real_shells/growth.py`).
+--division is like --growth, while partitions are added (`real_shells/division.py`).
 """
 
 from __future__ import annotations
@@ -131,6 +132,7 @@ def main() -> int:
     parser.add_argument("--calls", action="store_true")
     parser.add_argument("--features", action="store_true")
     parser.add_argument("--growth", action="store_true")
+    parser.add_argument("--division", action="store_true")
     parser.add_argument("--bug", choices=sorted([*BUGS, *REAL_BUGS]))
     parser.add_argument("--shrink", action="store_true")
     parser.add_argument("--only", help="comma-separated step numbers")
@@ -140,12 +142,16 @@ def main() -> int:
     if options.handlers or options.shares or options.calls:
         run = CallsRun if options.calls else SharedRun if options.shares else handled.HandlerRun
         return int(replay_handlers(run(int(first))))
-    if options.real or options.features or options.growth:
+    if options.real or options.features or options.growth or options.division:
         kind, plans = SystemRun, plan_of
         if options.growth:
             from real_shells import growth
 
             kind, plans = growth.GrowthRun, growth.growth_plan
+        if options.division:
+            from real_shells import division
+
+            kind, plans = division.DivisionRun, division.division_plan
         if options.features:
             from real_shells.features import FeaturesRun as kind  # Only these runs need Arrow and pandas.
         return int(replay_real(int(first), int(last) if last else None, options.bug, only, options.shrink, kind, plans))

@@ -7,6 +7,7 @@
 .venv/bin/python tests/simulation/soak.py --calls            simulate calls to durable actors (``called``)
 .venv/bin/python tests/simulation/soak.py --features         simulate patterns, headers and retention rules (``real_shells``)
 .venv/bin/python tests/simulation/soak.py --growth           simulate growing actors on many workers (``real_shells``)
+.venv/bin/python tests/simulation/soak.py --division         the same, while partitions are added
 .venv/bin/python tests/simulation/soak.py --seeds 20000      run 20,000 seeds, starting at 0
 .venv/bin/python tests/simulation/soak.py --minutes 30 --first 1000000
 The exit code is 1 if a run violated a guarantee. Each failing run is printed with the command that replays it.
@@ -92,6 +93,13 @@ def play_growth_chunk(first: int, count: int) -> SoakResult:
     return play_real_chunk(first, count, play_growth)
 
 
+def play_division_chunk(first: int, count: int) -> SoakResult:
+    """Like `play_growth_chunk`, while partitions are added."""
+    from real_shells.division import play_division
+
+    return play_real_chunk(first, count, play_division)
+
+
 def play_handlers_chunk(first: int, count: int, play: Callable[[int], Any] = handled.play) -> SoakResult:
     """Like `play_chunk`, for handlers."""
     played = SoakResult(count, Counter(), [])
@@ -112,6 +120,7 @@ KINDS = {
     " --calls": play_calls_chunk,
     " --features": play_features_chunk,
     " --growth": play_growth_chunk,
+    " --division": play_division_chunk,
 }
 
 
@@ -194,6 +203,7 @@ def main() -> int:
         "--calls": "calls to actors",
         "--features": "patterns, headers and retention rules",
         "--growth": "growing actors on many workers",
+        "--division": "divisions of the partitions",
     }
     for name, what in simulations.items():
         parser.add_argument(name, dest="option", action="store_const", const=f" {name}", default="", help=f"simulate {what}")

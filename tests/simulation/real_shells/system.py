@@ -116,6 +116,8 @@ class Deployment:
 class System:
     """All processes of one system. They start immediately."""
 
+    DEPLOYMENT = Deployment
+
     def __init__(self, world: World, record: ClusterRecord, limits: Limits, root: Path, clients: Sequence[str]) -> None:
         self.world, self.record, self._limits, self._root = world, record, limits, root
         self.network = Network(world)
@@ -166,8 +168,12 @@ class System:
         """Return the directory of the current process `name`."""
         return self._root / str(self._lives[name]) / name
 
+    def record_of(self, name: str) -> ClusterRecord:
+        """Return the record from which the actor's configuration comes."""
+        return self.record
+
     def _begin(self, process: Process) -> None:
-        name, record, limits = process.name, self.record, self._limits
+        name, record, limits = process.name, self.record_of(process.name), self._limits
         common = (record.cluster, record.log_id)
         if name in self.clients:
             process.create_task(self._run_program(name)).add_done_callback(partial(self._program_ended, name))
@@ -178,11 +184,11 @@ class System:
             ))  # fmt: skip
         elif name == SUPERVISOR:
             desired = Desired(record, "", TOKEN, SUPERVISOR, ())
-            self._actors[name] = Supervisor(desired, self, Deployment(self, desired), limits)
+            self._actors[name] = Supervisor(desired, self, self.DEPLOYMENT(self, desired), limits)
         else:
             self._actors[name] = SessionActor(SessionConfig(
                 name, record.partitions, *common, self.stores, record.copies, record.min_copies, TOKEN, f"{name}:{PORT}",
-                limits=limits, first_stores=self.stores[: record.first_stores],
+                limits=limits, first_stores=self.stores[: record.first_stores], layouts=record.divisions,
             ), self)  # fmt: skip
 
     def _ended(self, process: Process) -> None:
@@ -198,7 +204,7 @@ class System:
     async def address_of(self, name: str) -> str:
         """Resolve an actor's address, as Ray's directory would."""
         await asyncio.sleep(0.002)
-        if not self.processes[name].alive:
+        if name not in self.processes or not self.processes[name].alive:
             raise Unavailable(f"{name} is restarting")
         return f"{name}:{PORT}"
 

@@ -18,9 +18,10 @@ POLL_S = 0.25
 class Callers:
     """Calls `chats` and `diaries` actors. A text has up to `size_max` characters, and a tenth of that in a diary."""
 
-    def __init__(self, client: Client, dice: Random, *, chats: int, diaries: int, size_max: int) -> None:
+    def __init__(self, client: Client, dice: Random, *, chats: int, diaries: int, size_max: int, longest_id: int = 0) -> None:
         self._client, self._dice, self._size_max = client, dice, size_max
         actors = [(kind, f"a{dice.getrandbits(20)}-{k}") for k, kind in enumerate([Chat] * chats + [Diary] * diaries)]
+        actors[0] = Chat, actors[0][1].ljust(longest_id, "x")  # Internal sessions have only a digest of a long name.
         self._histories = {actor: History() for actor in actors}
         self._known = dict.fromkeys(actors, 0)
         self.counts: Counter[str] = Counter()

@@ -1,0 +1,1 @@
+"""Traffic that runs through divisions of the partitions, and its checker."""

@@ -31,7 +31,7 @@ from trilogue.actors.session.actor import SessionActor
 from trilogue.cluster.files import SUPERVISOR, ClusterRecord, Desired, session_names
 from trilogue.cluster.locate import ask
 
-FAULTS_S = 3.0
+FAULTS_S = 2.0
 FAULTS = {
     "kill": 6, "take_out": 2, "vanish": 1, "pause": 3, "cut_off": 2, "reset": 2, "slow_network": 1, "fail_sync": 1, "wipe": 1,
     "power_cut": 1, "kill_at_switch": 6, "pause_at_switch": 3,
@@ -84,10 +84,11 @@ class DivisionSystem(GrowthSystem):
         record = record._replace(partitions=self.counts[0], spare_sessions=1)
         self.created = dict.fromkeys((*STORES, *session_names(record), SUPERVISOR), record)
         super().__init__(world, record, *arguments)
-        plant([(inheritance, "PAGE_FRAMES_MAX", world.rng.choice((3, 256))), (inheritance, "PAGE_NAMES_MAX", 7)])
+        plant([(inheritance, "PAGE_FRAMES_MAX", world.rng.choice((3, 256))), (inheritance, "PAGE_NAMES_MAX", 20)])
+        plant([(inheritance, "LOOK_S", 0.1), (inheritance, "LOOK_AT_SWITCH_S", 0.02)])  # Polling would dominate a run's cost.
 
     def start(self, name: str) -> None:
-        if name in self.created or not name.startswith("session-"):
+        if name in self.created or name in WORKERS[:2]:
             super().start(name)
 
     def record_of(self, name: str) -> ClusterRecord:
@@ -161,7 +162,7 @@ class DivisionRun(GrowthRun):
 
     async def _operate(self) -> None:
         rng, counts = self.world.rng, self.system.counts
-        await asyncio.sleep(rng.uniform(0.8, 1.5))
+        await asyncio.sleep(rng.uniform(0.5, 1.0))
         for present, wanted in pairwise(counts):
             if rng.random() < 0.25:
                 await self._insist(wanted)

@@ -37,7 +37,7 @@ class Traffic:
             for session in dice.choices(SESSIONS, k=dice.randint(1, 12)):
                 body = f"{writer} {counts[session]}"
                 counts[session] += 1
-                burst.append((session, body, self._client.post(session, body.encode(), timeout_s=None)))
+                burst.append((session, body, self._client.post(session, body.encode())))
             self.acked += [(session, (await ack).seq, body) for session, body, ack in burst]
             await asyncio.sleep(dice.uniform(0, self._pause_s))
 

@@ -847,6 +847,7 @@ class Links:
         ended, self._links = self._links, {}
         for link in ended.values():
             link.retire()
+        self.heads.forget_internal()
         self._reached(layout)
         if self._callers is not None:
             self._callers.divided()

@@ -73,7 +73,8 @@ async def _remove(client: Client, group: str, partitions: list[Partition]) -> in
         await trim_all(access, all_states(names))
         await trim_all(access, names.all_results)
         await trim_all(access, names.all_alarms)
-        heads = await access.heads([names.checkpoints, names.parked, names.takeovers, names.workers])
+        notices = [] if names.partition else [names.workers]
+        heads = await access.heads([names.checkpoints, names.parked, names.takeovers, *notices])
         if not await access.write_next(names.checkpoints, heads[names.checkpoints] + 1, REMOVED):
             raise UsageError(f"a worker of {group} has started meanwhile: stop it, and remove the group again")
         for session, head in heads.items():

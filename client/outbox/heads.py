@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import repeat
 
+from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.limits import HEADS_KEPT_MAX
 
 
@@ -35,6 +36,12 @@ class Heads:
         if seq > self.recent.get(session, 0):
             self.recent[session] = seq
             self.bound()
+
+    def forget_internal(self) -> None:
+        """Forget the internal sessions, because a division has renamed them."""
+        for cache in (self.recent, self._older):
+            for session in [session for session in cache if session.startswith(RESERVED)]:
+                del cache[session]
 
     def bound(self) -> None:
         """Drop the older cache generation when `recent` is full."""

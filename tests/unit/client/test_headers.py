@@ -192,8 +192,8 @@ async def test_an_older_session_actor_is_sent_no_headers(system: System) -> None
 def older_store(monkeypatch: pytest.MonkeyPatch) -> None:
     original = Handshake.__init__
 
-    def older(self: Handshake, trust: Any, info: Any, **options: Any) -> None:
-        original(self, trust, info, **options, **({"newest": 5} if info and info["role"] == "store" else {}))
+    def older(self: Handshake, trust: Any, info: Any, *more: Any, **options: Any) -> None:
+        original(self, trust, info, *more, **options, **({"newest": 5} if info and info["role"] == "store" else {}))
 
     monkeypatch.setattr(Handshake, "__init__", older)
 

@@ -113,7 +113,8 @@ async def test_sessions_with_unusual_names_are_handled(system: System) -> None:
         for session in sessions:
             assert await handled(system, app, b"", session=session) == {"seen": [1]}
     tables = parts_of(system.client).tables
-    listed = [one.session for number in range(PARTITIONS) async for one in tables.sessions(tables.stores_of(number))]
+    logs = parts_of(system.client).links.known_layout.logs
+    listed = [one.session for log in logs async for one in tables.sessions(tables.stores_of(log))]
     assert sorted(listed) == sorted([*sessions, "out"])
 
 

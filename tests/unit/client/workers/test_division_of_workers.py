@@ -11,8 +11,14 @@ import pytest
 
 from division_load import SESSIONS, each_growth, numbers, under_load, until
 from in_process_system import in_system
+from trilogue.actors.protocol.delivery.shares import ALL_SHARES
+from trilogue.actors.protocol.ids import partition_of
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import DurableList
+from trilogue.client.durable.checkpoints import Checkpoint
+from trilogue.client.durable.commits import GroupSessionNames, pack
 from trilogue.client.management import group_status, operator_commands
+from trilogue.client.workers.dispatcher import Dispatcher
 from trilogue.cluster import App, Context, RetryPolicy, read_only
 
 IDS = [f"{number:02d}" for number in range(12)]
@@ -105,6 +111,7 @@ async def test_running_steps_finish_and_run_once(system, counts):
         await asyncio.sleep(1)
         calls = [asyncio.ensure_future(system.client.actor(account, name).slow()) for name in IDS]
         await until(lambda: outside.active == len(IDS))
+        await asyncio.sleep(2)  # A checkpoint lists them as busy.
         for partitions in counts:
             await system.divide(partitions)
         await asyncio.sleep(15)  # Longer than a claim lasts without renewal, and than a stopping worker waits.
@@ -235,3 +242,13 @@ async def test_states_are_listed_rebuilt_and_forgotten(system, counts):
         assert sorted(listed) == names
         await client.actor(account, "003").add(1)
         assert (await waiting).total == 2
+
+
+def test_a_worker_resumes_only_its_own_partitions_sessions_from_a_copied_checkpoint():
+    app, _ = reminders()
+    group = app.group
+    dispatcher = Dispatcher(GroupSessionNames(group.name, 1, 4), group.patterns, group.handler_of, DEFAULT_LIMITS, "w", b"t")
+    dispatcher.set_shares(ALL_SHARES)
+    [load] = dispatcher.effects
+    dispatcher.progress.checkpoint_loaded(load, 1, pack(Checkpoint(9, 0, dict.fromkeys(SESSIONS, 0), group.patterns, 0)))
+    assert [*dispatcher.busy] == [session for session in SESSIONS if partition_of(session, 4) == 1] != []

@@ -257,6 +257,15 @@ def failover(
     """
 
 
+@_benchmark("scenarios.divide", without=("address",))
+def divide(
+    messages: Annotated[int, _count("Number of messages that are stored first.", limits.MESSAGES_MAX)] = 400_000,
+    body_bytes: BodyBytes = 256,
+    to: Annotated[int, _count("Number of partitions to grow to, from one.", PARTITIONS_MAX)] = 2,
+) -> None:
+    """Measure the pause and the duration of adding partitions, while one client keeps sending."""
+
+
 @_benchmark("scenarios.fanout")
 def fanout(
     readers: Annotated[int, _count("Number of readers of the session.", limits.READERS_MAX)] = 1_000,

@@ -70,7 +70,7 @@ class Coordinator:
         self.leaving_stores, self.retired_stores = self._state.leaving_stores, self._state.retired_stores
         self.voter_set = self.register.voter_set
         self.register.change(self._state.stores, self.leaving_stores)
-        for name in self._state.sessions:
+        for name in self._state.all_sessions:
             self.send_plan(name)
         if (layouts := self._state.layouts) != self._published:
             self._published = layouts
@@ -81,7 +81,9 @@ class Coordinator:
         self.update_assignment()
 
     def update_assignment(self) -> None:
-        self.handle(assignment.DesiredActorsEvent(self._state.sessions, self._state.drained_sessions, self._state.now_ms()))
+        state = self._state
+        leaving = state.drained_sessions.union(state.former_sessions)
+        self.handle(assignment.DesiredActorsEvent(state.all_sessions, leaving, state.now_ms()))
 
     def send_plan(self, name: str) -> None:
         """Send a SessionActor the current settings, because Ray restarts an actor with the settings it was created with."""

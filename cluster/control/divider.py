@@ -78,6 +78,11 @@ class Divider:
 
         Return {"partitions": [before, wanted]} if that changes anything. Raises `UsageError` or `Unavailable`.
         """
+        state = self._state
+        connections = state.connections(state.actors)
+        old = sorted(name for name, connection in connections.items() if connection.version < DIVISION_SINCE)
+        if old and partitions != state.layouts.serving.partitions:
+            raise UsageError(f"more partitions need a newer release on every machine: upgrade {', '.join(old)} first")
         async with self._stepping:
             self._may_be_behind = True
             await self._continue()
@@ -130,11 +135,9 @@ class Divider:
         return {}
 
     async def _check_actors(self, factor: int) -> None:
-        """Raise `UsageError` unless every actor is of this release, and the stores have room."""
+        """Raise `Unavailable` if an actor is silent, because its release is unknown, or `UsageError` if room is short."""
         state = self._state
         names = [name for name in state.actors if name not in state.retired_stores]
-        if old := sorted(name for name, connection in state.connections(names).items() if connection.version < DIVISION_SINCE):
-            raise UsageError(f"more partitions need a newer release on every machine: upgrade {', '.join(old)} first")
         statuses = dict(zip(names, await asyncio.gather(*map(self._status_of, names)), strict=True))
         if silent := [name for name, status in statuses.items() if not status]:
             raise Unavailable(f"partitions are added only while all actors respond, and {', '.join(silent)} does not")

@@ -71,9 +71,7 @@ class Reconfigurer:
 
     def adopt(self, desired: Desired) -> None:
         self._state.set_desired(desired)
-        for name in self._state.actors:
-            if name not in self._state.watched:
-                self._watcher.watch(name)
+        self._watcher.watch_new()
         self._coordinator.publish()
 
     async def change(self, change: Callable[[ClusterRecord], ClusterRecord], token: str = "") -> dict[str, list[Any]]:

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from itertools import count, takewhile
 from operator import attrgetter
 from typing import Any, Protocol
 
@@ -10,7 +11,7 @@ from trilogue.actors.net.addresses import split_address
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.limits import Limits
-from trilogue.cluster.files import ClusterRecord, Desired, session_names, store_names, supervisor_names
+from trilogue.cluster.files import ClusterRecord, Desired, session_name, session_names, store_names, supervisor_names
 
 
 class Deployment(Protocol):
@@ -53,13 +54,18 @@ class SupervisorState:
         self.tokens_may_be_stale = False  # True if some machine may still have outdated tokens
         self.leaving: frozenset[str] = frozenset()  # machines that Ray is draining or that no longer match `--on`
         self.layouts = desired.record.layouts  # The newest known, from the record or from the register.
+        self.sessions: tuple[str, ...] = ()
+        self.former_sessions: tuple[str, ...] = ()  # No longer wanted, but they may still run, and even own a partition.
         self.set_desired(desired)
-        self.watched = {actor: WatchedActor() for actor in self.actors}
+        self.watched = {actor: WatchedActor() for actor in (*self.actors, *self.former_sessions)}
 
     def set_desired(self, desired: Desired) -> None:
         self.desired, self.trust.token = replace(desired, host=self.desired.host), desired.token
         self.layouts = max(self.layouts, desired.record.layouts, key=attrgetter("step"))
+        known = [*self.sessions, *self.former_sessions, *(desired.record.places.ports if desired.record.places else ())]
         self.stores, self.sessions = store_names(desired.record), session_names(desired.record)
+        self.former_sessions = tuple(takewhile({*known}.__contains__, map(session_name, count(len(self.sessions)))))
+        self.all_sessions = (*self.sessions, *self.former_sessions)
         self.others = tuple(name for name in supervisor_names(desired.record) if name != self.name)
         self.actors = (*self.stores, *self.sessions, *self.others)
 
@@ -86,7 +92,7 @@ class SupervisorState:
     @property
     def addresses(self) -> dict[str, str]:
         """The last known address of each actor that should be running."""
-        retired = self.retired_stores
+        retired = self.retired_stores.union(name for name in self.former_sessions if self.connection_to(name) is None)
         others = {name: actor.address for name, actor in self.watched.items() if actor.address and name not in retired}
         return others | {self.name: self.address}
 

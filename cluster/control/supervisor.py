@@ -95,6 +95,8 @@ class Supervisor:
             state.tokens_may_be_stale |= state.trust.tokens() != Trust(state.desired.token).tokens()
             coordinator.all_open_s, self._reconfigurer.growth = state.clock(), Growth(state.limits)
             coordinator.publish()
+            if self._listening.is_set():
+                self._watcher.watch_new()
 
     async def rest(self) -> None:
         """Stop all supervision (creating actors, killing actors, assigning partitions), because the system is shutting down."""
@@ -133,7 +135,7 @@ class Supervisor:
             "state": state.problem or "open",
             "run": self._run_files.facts,
             "is_current": state.is_current.is_set(),
-            "watched": {name: actor.state for name, actor in state.watched.items()},
+            "watched": {name: one.state for name, one in state.watched.items() if one.connection or name in state.actors},
             "processes": self._run_files.processes,
             "losses": {name: actor.losses for name, actor in state.watched.items() if actor.losses},
             "record": fields_of(record),

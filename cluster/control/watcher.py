@@ -28,6 +28,7 @@ class _Search:
 
     address: str
     is_unknown_to_ray: bool = False
+    is_stopped: bool = False  # True once a former SessionActor is gone for good.
     has_news: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -43,6 +44,12 @@ class ActorWatcher:
     def watch(self, name: str) -> None:
         """Stay connected to the actor for as long as it should be running. Create it whenever it cannot be found."""
         spawn(self._watch(name, self.state.watched.setdefault(name, WatchedActor())), f"watch of {name}")
+
+    def watch_new(self) -> None:
+        """Watch all actors that should run, and look for the SessionActors that should not."""
+        for name in (*self.state.actors, *self.state.former_sessions):
+            if name not in self.state.watched:
+                self.watch(name)
 
     async def _watch(self, name: str, actor: WatchedActor) -> None:
         state = self.state
@@ -72,7 +79,7 @@ class ActorWatcher:
         search = _Search(actor.address)
         looking_up = spawn(self._look_up(name, actor, search), f"look-up of {name}")
         try:
-            while name in state.actors:
+            while name in state.actors or (name in state.former_sessions and not search.is_stopped):
                 search.has_news.clear()
                 lost: asyncio.Future[str] = asyncio.get_running_loop().create_future()
                 try:
@@ -107,12 +114,16 @@ class ActorWatcher:
                 if name in state.actors and state.clock() - created_s > limits.supervisor_create_ms / 1000:
                     created_s = state.clock()
                     await self._create(name, actor)
+                if name in state.former_sessions:
+                    if self.leadership.leads:  # Ray may still be starting it.
+                        await asyncio.to_thread(state.deployment.end, name)
+                    search.is_stopped = True
             polls_slowly = actor.address or name in state.retired_stores
             wait_ms = limits.supervisor_ask_ray_ms if polls_slowly else limits.supervisor_look_ms
 
     async def _connect(self, name: str, address: str, lost: asyncio.Future[str]) -> Connection:
         def on_closed(_: Connection, reason: str) -> None:
-            if name in self.state.sessions:
+            if name in self.state.all_sessions:
                 self.coordinator.handle(ActorDisconnectedEvent(name, self.state.now_ms()))
             if not lost.done():
                 lost.set_result(reason)
@@ -126,7 +137,7 @@ class ActorWatcher:
     def _on_connected(self, name: str, connection: Connection) -> None:
         self.state.tokens_may_be_stale |= self.state.desired.record.token_changes > 0
         self.coordinator.register.poll_soon()
-        if name in self.state.sessions:
+        if name in self.state.all_sessions:
             self.coordinator.send_plan(name)
             self.coordinator.update_assignment()
             spawn(self.coordinator.poll_session_actor(name, connection), f"pings of {name}")

@@ -28,7 +28,7 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.session import inheritance
 from trilogue.actors.session.actor import SessionActor
-from trilogue.cluster.files import SUPERVISOR, ClusterRecord, Desired, session_names
+from trilogue.cluster.files import SUPERVISOR, ClusterRecord, Desired, actor_names, session_names
 from trilogue.cluster.locate import ask
 
 FAULTS_S = 2.0
@@ -66,7 +66,8 @@ class ChangingDeployment(Deployment):
             self._system.world.after(0, self._system.processes[name].end)
 
     def change(self, record: ClusterRecord, token: str = "") -> Desired:
-        self._system.record = record._replace(changes=record.changes + 1)
+        places = record.places._replace(ports=record.places.ports | dict.fromkeys(session_names(record), PORT))
+        self._system.record = record._replace(places=places, changes=record.changes + 1)
         return self.newest()
 
     def newest(self) -> Desired:
@@ -158,7 +159,10 @@ class DivisionRun(GrowthRun):
             await asyncio.sleep(max([0, *(step.at_s + step.for_s + BEGIN_S - world.now for step in self.plan.steps)]))
             found = [*await callers.anomalies(2 * PATIENCE_S), *await traffic.anomalies(PATIENCE_S)]
         world.covered.update(callers.counts)
-        return found
+        deadline = world.now + PATIENCE_S
+        while (extra := self.system.created.keys() - {*actor_names(self.system.record)}) and world.now < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(0.2)
+        return [*found, *(f"leak: {name} still exists" for name in sorted(extra))]
 
     async def _operate(self) -> None:
         rng, counts = self.world.rng, self.system.counts

@@ -373,6 +373,8 @@ def test_retention_rules_reach_only_actors_that_can_read_them(monkeypatch: pytes
         assert world.actors["session-1"].plan[4:] == [0, 0]
         with pytest.raises(Refused, match="upgrade session-1 first"):
             await request_to(supervisor, MessageType.CHANGE, {"keep_rules": rules[:1]})
+        with pytest.raises(Refused, match=r"more partitions need a newer release on every machine: upgrade .*session-1"):
+            await request_to(supervisor, MessageType.CHANGE, {"partitions": 8})
         await request_to(supervisor, MessageType.CHANGE, {"keep_rules": [], "keep_s": 0, "keep_bytes": 0})
         await until(lambda _: world.actors["session-0"].plan[4:] == [0, 0], supervisor)
 

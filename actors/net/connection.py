@@ -33,7 +33,7 @@ from trilogue.actors.net.framing import (
     pack_item,
     pack_prefix,
 )
-from trilogue.actors.net.handshake import OLDEST, Handshake
+from trilogue.actors.net.handshake import Handshake
 from trilogue.actors.net.pending_requests import PendingRequests
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import Forbidden, NotAuthorized, ProtocolError, TrilogueError, Unavailable
@@ -139,7 +139,9 @@ class Connection(asyncio.Protocol):
         self._writer = FrameWriter(self._counts)
         self._reader = FrameReader(self, self._stream, self._writer, limits, self._counts, may_hold_back=acceptor is not None)
         self._requests = PendingRequests()
-        handshake = Handshake(self._trust, info, OLDEST if acceptor is None else acceptor.oldest, token=token)
+        handshake = Handshake(self._trust, info, token=token)
+        if acceptor is not None:
+            handshake.require(acceptor.oldest)
         self._authentication = Authentication(handshake, limits.handshake_timeout_ms, self._on_handshake_timeout)
         self._drained: asyncio.Future[None] | None = None
         self._reason = ""  # why the connection was closed, or is about to be

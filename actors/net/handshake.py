@@ -166,6 +166,10 @@ class Handshake:
             case _:
                 raise ProtocolError("the handshake result has an unknown shape")
 
+    def require(self, version: int) -> None:
+        """Refuse a peer that is older than this version. Call this before the handshake begins."""
+        self._oldest = max(self._oldest, version)
+
     def _too_old(self, peer: str, newest: int) -> str:
         """Return a message that asks the user to upgrade `peer`.
 

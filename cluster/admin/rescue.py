@@ -142,7 +142,11 @@ def _layout(status: SystemStatus) -> Layout:
         raise Unavailable("only a Supervisor knows which stores there are, and no up-to-date one responds: try again shortly")
     stores, partitions = tuple(supervisor["stores"]), len(supervisor["partitions"])
     return Layout(
-        stores, partitions, supervisor["copies"], supervisor["min_copies"], (*supervisor["record"].get("divisions", ()),)
+        stores,
+        partitions,
+        supervisor["copies"],
+        supervisor["min_copies"],
+        (*supervisor.get("record", {}).get("divisions", ()),),
     )
 
 

@@ -12,6 +12,8 @@ from trilogue.actors.status import StoreStatus
 
 CORES_PER_PARTITION: Final = 4
 """A busy partition keeps its SessionActor, three stores and its clients at work. With fewer cores, they only compete."""
+PARTITIONS_PER_MACHINE_MAX: Final = 4
+"""Beyond this, a machine's stores are the limit."""
 DEFAULT_PARTITIONS_MAX: Final = 64
 INHERITED_FRAME_BYTES: Final = 96
 """What each child adds for each frame of its parent: a header and an `Inherited` record."""
@@ -26,7 +28,8 @@ def partitions_for(machines: int, cores: int) -> int:
 
     Fewer partitions mean larger batches and fewer processes, and more can be added later. Each machine gets at least one.
     """
-    return max(1, min(max(machines, cores // CORES_PER_PARTITION), cores, DEFAULT_PARTITIONS_MAX))
+    by_cores = min(cores // CORES_PER_PARTITION, machines * PARTITIONS_PER_MACHINE_MAX)
+    return max(1, min(max(machines, by_cores), cores, DEFAULT_PARTITIONS_MAX))
 
 
 def check_growth(present: int, wanted: Any) -> None:

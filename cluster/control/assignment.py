@@ -28,6 +28,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeAlias
 
+from trilogue.actors.protocol.layout import generation_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.timing.failure_detector import AwakeTime, FailureDetector
 
@@ -248,7 +249,10 @@ class Assignment:
     def _on_report(self, event: ActorReportedEvent) -> bool:
         """Record a SessionActor's report, and return whether it changed anything."""
         actor = self._actors.get(event.name)
-        if actor is None or event.partition < NO_PARTITION:
+        # A log of another generation makes the actor busy, although this Supervisor does not keep it served.
+        log = event.partition
+        is_known = log == NO_PARTITION or log in self._partitions
+        if actor is None or not (is_known or (log >= 0 and generation_of(log) not in map(generation_of, self._partitions))):
             return False
         known = self._is_responsive(actor)
         if actor.detector is None:

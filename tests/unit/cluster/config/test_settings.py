@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import stat
 from datetime import timedelta
 from pathlib import Path
@@ -133,7 +134,7 @@ def test_data_directory_is_created_once_and_keeps_its_settings(tmp_path: Path) -
 
 @pytest.mark.parametrize(
     ("machines", "cores", "partitions"),
-    [(0, 0, 4), (1, 96, 4), (2, 16, 4), (3, 24, 6), (3, 3, 4), (10, 80, 20), (10, 10, 10), (32, 256, 64), (100, 800, 64)],
+    [(0, 0, 1), (1, 2, 1), (1, 8, 2), (1, 96, 4), (3, 24, 6), (3, 3, 3), (10, 80, 20), (10, 5, 5), (100, 800, 64)],
 )
 def test_default_partition_count_grows_with_the_cluster_up_to_a_limit(machines: int, cores: int, partitions: int) -> None:
     assert partitions_for(machines, cores) == partitions
@@ -148,7 +149,7 @@ def test_cluster_size_sets_the_partition_count_only_for_a_new_system(tmp_path: P
 
     assert partitions("all") == 20
     assert partitions("some", on="disk=ssd") == 8
-    assert partitions("one machine", spread=False) == 4
+    assert partitions("one machine", spread=False) == partitions_for(1, len(os.sched_getaffinity(0)))
     assert partitions("requested", partitions=2) == 2
     assert partitions("requested") == 2
     del nodes[6:]
@@ -167,7 +168,7 @@ def test_token_is_readable_only_by_its_owner(tmp_path: Path) -> None:
     assert stat.S_IMODE((tmp_path / "data" / "token").stat().st_mode) == 0o600
 
 
-@pytest.mark.parametrize("change", [{"partitions": 5}, {"name": "shop"}, {"stores": 3}])
+@pytest.mark.parametrize("change", [{"name": "shop"}, {"stores": 3}])
 def test_settings_that_conflict_with_existing_data_are_refused(tmp_path: Path, change: dict[str, int]) -> None:
     start(settings_of(data=tmp_path))
     with pytest.raises(SettingsDiffer, match="is not supported"):
@@ -292,14 +293,26 @@ def test_running_system_refuses_invalid_changes(tmp_path: Path, requested: dict[
 def test_running_system_refuses_changes_to_immutable_settings(tmp_path: Path) -> None:
     record = start(settings_of(data=tmp_path, stores=3))
     with pytest.raises(SettingsDiffer, match="leave it out"):
-        running(settings_of(data=tmp_path, partitions=2), record)
+        running(settings_of(data=tmp_path, name="shop"), record)
 
 
-@pytest.mark.parametrize("content", ["", "[]", "5", "{}", '{"format": 3}', '{"format": 5}', '{"format": 7, "more": 1}'])
+@pytest.mark.parametrize(
+    ("wanted", "advice"), [(2, "cannot shrink: choose 6,"), (8, "whole factor: choose 6 or 12,"), (1023, "choose 1020,")]
+)
+def test_partitions_grow_only_by_a_whole_factor(tmp_path: Path, wanted: int, advice: str) -> None:
+    record = start(settings_of(data=tmp_path, partitions=6))
+    assert open_data(settings_of(data=tmp_path, partitions=18))[0].partitions == 6, "the running system adds them"
+    with pytest.raises(SettingsDiffer, match=advice):
+        open_data(settings_of(data=tmp_path, partitions=wanted))
+    with pytest.raises(SettingsDiffer, match=advice):
+        running(settings_of(data=tmp_path, partitions=wanted), record)
+
+
+@pytest.mark.parametrize("content", ["", "[]", "5", "{}", '{"format": 3}', '{"format": 5}', '{"format": 8, "more": 1}'])
 def test_unusable_cluster_file_is_left_unchanged(tmp_path: Path, content: str) -> None:
     path = tmp_path / "cluster.json"
     path.write_text(content)
-    with pytest.raises(NewerFormat if "7," in content else DirectoryUnusable, match=r"cluster\.json") as refusal:
+    with pytest.raises(NewerFormat if "8," in content else DirectoryUnusable, match=r"cluster\.json") as refusal:
         open_data(settings_of(data=tmp_path))
     assert "\n" not in str(refusal.value)
     assert path.read_text() == content

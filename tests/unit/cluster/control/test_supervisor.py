@@ -420,7 +420,7 @@ def test_changing_a_running_system_notifies_its_session_actors() -> None:
         with pytest.raises(Refused, match="removing stores is not supported"):
             await request_to(supervisor, MessageType.CHANGE, {"stores": 2})
         with pytest.raises(Refused, match="only copies, stores"):
-            await request_to(supervisor, MessageType.CHANGE, {"partitions": 2})
+            await request_to(supervisor, MessageType.CHANGE, {"name": "shop"})
 
         await request_to(supervisor, MessageType.CHANGE, {"spare_sessions": 1})
         await until(lambda status: "session-2" not in status["watched"], supervisor)

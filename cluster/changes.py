@@ -14,7 +14,7 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import DIVISION_SINCE
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.files import session_names
-from trilogue.cluster.locate import LocatedSystem, check_system_responds, connection_to
+from trilogue.cluster.locate import LocatedSystem, check_system_responds, connection_to, wait_for
 from trilogue.cluster.status import StatusPoller, gather, leading, record_in, session_actors_in
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Progress, run, shell_command_line
@@ -77,6 +77,9 @@ def grow(system: LocatedSystem, partitions: int, timeout_s: float, progress: Pro
         return None
     if (supervisor := leading(status["actors"])) is not None and supervisor["version"] < DIVISION_SINCE:
         raise SettingsDiffer("more partitions need a newer release on every machine: upgrade the running system first")
+    if "division" not in status and status["missing"]:  # A restarting actor would make the Supervisor refuse.
+        progress(f"waiting for {', '.join(status['missing'])}")
+        wait_for(lambda: not run(gather(system))["missing"], DEFAULT_LIMITS.come_back_ms)
     changed = run(request_supervisor(system, MessageType.CHANGE, {"partitions": partitions})).get("partitions")
     poller, shown = StatusPoller(system), ""
     seen: object = None

@@ -51,7 +51,8 @@ def contents(client: SyncClient) -> dict:
 def begin(system: LocalSystem, partitions: int) -> subprocess.Popen:
     command = [sys.executable, "-m", "trilogue.cluster", "up", "--data", str(system.data), "--partitions", str(partitions)]
     process = subprocess.Popen(command, env=system.environment, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
-    eventually(lambda: "division" in system.status(), COMMAND_TIMEOUT_S, "the division begins")
+    eventually(lambda: "division" in system.status() or process.poll(), COMMAND_TIMEOUT_S, "the division begins")
+    assert not process.poll(), process.stderr.read()
     return process
 
 

@@ -47,9 +47,10 @@ class ChangingDeployment(Deployment):
 class SystemWithRules(WithoutPrograms):
     """As under Ray, a restarted SessionActor or Supervisor has the rules with which it was first created."""
 
+    DEPLOYMENT = ChangingDeployment
+
     def __init__(self, world: World, record: ClusterRecord, limits: Limits, *more: Any) -> None:
         plant([
-            (system_module, "Deployment", ChangingDeployment),
             (system_module, "SessionConfig", partial(SessionConfig, keep_rules=FIRST_RULES)),
             (followers, "thread_time", world.clock),
         ])  # fmt: skip

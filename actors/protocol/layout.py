@@ -21,8 +21,6 @@ DIVISION_SINCE: Final = 9
 GENERATIONS_MAX: Final = 1 << 20
 LAYOUTS_LOG: Final = GENERATIONS_MAX * PARTITIONS_MAX
 """Above all logs. A store keeps the `Layouts` as this number's fence: the step is its epoch, and the numbers its writer."""
-LAYOUTS_KEY: Final = "layouts"
-"""The register's key for the `Layouts`. It is absent until the first division."""
 
 
 class Layout(NamedTuple):
@@ -62,7 +60,7 @@ def generation_of(log: int) -> int:
 
 
 class Layouts(NamedTuple):
-    """The layouts whose logs a system keeps. The register decides each change, and the greater of two values is the later one.
+    """The layouts whose logs a system keeps. Of two values, the one with the higher `step` is the later one.
 
     Clients use `serving`. During a division, `beside` is first the children's layout, while they *copy*. Then the two *switch*,
     and `beside` is the parents' layout until the children are verified. Only a division that is still copying can be abandoned.
@@ -72,6 +70,7 @@ class Layouts(NamedTuple):
     serving: Layout
     beside: Layout | None = None
     generations: int = 0  # The highest generation that was ever begun.
+    voter_set: int = 0  # The register's voter set when that generation was begun. Its keys did not exist before.
 
     @classmethod
     def of(cls, numbers: Any, partitions: int = 0) -> Layouts:
@@ -79,16 +78,16 @@ class Layouts(NamedTuple):
         if isinstance(numbers, list | tuple) and {*map(type, numbers)} <= {int} and min(numbers, default=0) >= 0:
             if not numbers and partitions:
                 return cls(0, Layout(partitions))
-            if len(numbers) == 6 and 0 < numbers[1] <= PARTITIONS_MAX >= numbers[3] and numbers[5] < GENERATIONS_MAX:
-                step, count, generation, other_count, other_generation, generations = numbers
+            if len(numbers) == 7 and 0 < numbers[1] <= PARTITIONS_MAX >= numbers[3] and numbers[5] < GENERATIONS_MAX:
+                step, count, generation, other_count, other_generation, generations, voter_set = numbers
                 beside = Layout(other_count, other_generation) if other_count else None
-                return cls(step, Layout(count, generation), beside, generations)
+                return cls(step, Layout(count, generation), beside, generations, voter_set)
         raise ProtocolError("the layouts have an unknown shape")
 
     @property
     def numbers(self) -> tuple[int, ...]:
         """The form in which the layouts are stored and sent."""
-        return self.step, *self.serving, *(self.beside or (0, 0)), self.generations
+        return self.step, *self.serving, *(self.beside or (0, 0)), self.generations, self.voter_set
 
     @property
     def is_copying(self) -> bool:
@@ -118,17 +117,18 @@ class Layouts(NamedTuple):
         """Return whether the log was replaced or abandoned, and so will never be needed again."""
         return 0 <= generation_of(log) <= self.generations and self.step > 0 and self.layout_of(log) is None
 
-    def begun(self, partitions: int) -> Layouts:
+    def begun(self, partitions: int, voter_set: int = 1) -> Layouts:
         """Return the layouts in which children for this many partitions are copying."""
         require(self.beside is None, "a division begins while another one runs")
-        return Layouts(self.step + 1, self.serving, Layout(partitions, self.generations + 1), self.generations + 1)
+        generation = self.generations + 1
+        return Layouts(self.step + 1, self.serving, Layout(partitions, generation), generation, voter_set)
 
     def switched(self) -> Layouts:
         """Return the layouts in which the children serve."""
         require(self.is_copying, "only children that are copying can begin to serve")
         assert self.beside is not None
-        return Layouts(self.step + 1, self.beside, self.serving, self.generations)
+        return self._replace(step=self.step + 1, serving=self.beside, beside=self.serving)
 
     def ended(self) -> Layouts:
         """Return the layouts without the abandoned children, or without the replaced parents."""
-        return Layouts(self.step + 1, self.serving, None, self.generations)
+        return self._replace(step=self.step + 1, beside=None)

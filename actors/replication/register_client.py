@@ -88,6 +88,7 @@ class RegisterClient:
         """`founders` are the stores of the first voter set (`founders_of`). `others` returns further stores to ask for the
         current voter set. Create a new client after each process start, so that no ballot number is used twice."""
         require(founders, "a register has founders")
+        self.births: dict[str, int] = {}  # For each key that was added later, the voter set under which it was born.
         self._founders = tuple(founders)
         self._connection_of = connection_of
         self._limits = limits
@@ -192,7 +193,7 @@ class RegisterClient:
 
     async def _operate(self, key: str, operation: Operation, pinned: int = 0) -> Outcome:
         await self._known()
-        proposal = Proposal(key, operation, self._voter_sets, self._ballots, pinned)
+        proposal = Proposal(key, operation, self._voter_sets, self._ballots, pinned, self.births.get(key, 0))
         events: asyncio.Queue[Event] = asyncio.Queue()
         effects = proposal.start()
         fruitless = 0

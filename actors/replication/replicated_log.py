@@ -33,11 +33,11 @@ from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.inherited_frames import ending_of
 from trilogue.actors.protocol.format.records import KINDS_SINCE, SEALED, Inherited, Sealed, pack_records
 from trilogue.actors.protocol.format.wire_messages import APPEND, HEARTBEAT, STORED, Code, MessageType, StoreView
-from trilogue.actors.protocol.layout import DIVISION_SINCE, Layout, generation_of
+from trilogue.actors.protocol.layout import DIVISION_SINCE, Layout, Layouts, generation_of
 from trilogue.actors.protocol.register.voter_set import VoterSet, founders_of
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 from trilogue.actors.protocol.replication.log_writer import LogWriter
-from trilogue.actors.protocol.replication.partition_record import Replica
+from trilogue.actors.protocol.replication.partition_record import Replica, births_of
 from trilogue.actors.protocol.replication.partition_writer import PartitionWriter, RecoveredEffect
 from trilogue.actors.protocol.replication.writer_events import (
     FramesCommittedEffect,
@@ -122,6 +122,10 @@ class ReplicatedLog:
     def learn(self, voter_set: VoterSet) -> None:
         """Cache the register's voter set. Asking the stores for it would be slow if a machine has just stopped responding."""
         self._register.learn(voter_set)
+
+    def learn_layouts(self, layouts: Layouts) -> None:
+        """Learn which logs are new, so that their records can be created in the register."""
+        self._register.births = births_of(layouts)
 
     def change(self, config: SessionConfig) -> None:
         """Apply a new configuration, which may change the stores or the desired replicas."""

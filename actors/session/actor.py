@@ -278,6 +278,7 @@ class SessionActor:
 
     def _adopt(self, layouts: Layouts) -> None:
         self._layouts = layouts
+        self._log.learn_layouts(layouts)
         log = self._log.partition
         if layouts.serving.generation:
             self._server.require(DIVISION_SINCE)

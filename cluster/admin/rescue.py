@@ -36,6 +36,7 @@ from trilogue.actors.protocol.register.votes import NO_BALLOT, vote_from_prepare
 from trilogue.actors.protocol.replication.partition_record import (
     PartitionRecord,
     Replica,
+    decision_key,
     decode_record,
     encode_record,
     record_key,
@@ -83,9 +84,9 @@ class Layout(NamedTuple):
     divisions: tuple[int, ...] = ()
 
     @property
-    def logs(self) -> list[int]:
-        """All logs that the system keeps, including both sets during a division."""
-        return Layouts.of(self.divisions, self.partitions).logs
+    def layouts(self) -> Layouts:
+        """The logs that the system keeps. There are two sets during a division."""
+        return Layouts.of(self.divisions, self.partitions)
 
 
 async def rescue(
@@ -212,7 +213,7 @@ class Rescue:
 
     async def _is_complete(self) -> bool:
         try:
-            await self._register.settle([*map(record_key, self._layout.logs)], timeout_ms=UNFINISHED_MS)
+            await self._register.settle([*map(record_key, self._layout.layouts.logs)], timeout_ms=UNFINISHED_MS)
         except Unavailable:
             return False
         return True
@@ -240,7 +241,7 @@ class Rescue:
         found: dict[int, PartitionRecord] = {}
         first = max(1, voter_set.number // ERA * ERA, voter_set.number - VOTER_SETS_BACK)
         for number in range(voter_set.number, first - 1, -1):
-            pending = [p for p in self._layout.logs if p not in found]
+            pending = [p for p in self._layout.layouts.logs if p not in found]
             cells = await asyncio.gather(*(self._accepted(number, record_key(partition)) for partition in pending))
             found |= {p: decode_record(data) for p, data in zip(pending, cells, strict=True) if data}
         return found
@@ -297,7 +298,7 @@ class Rescue:
         writer = f"rescue {uuid.uuid4().hex}"
         epochs: dict[int, int] = {}
         recoveries: dict[int, Recovery] = {}
-        for partition in self._layout.logs:
+        for partition in self._layout.layouts.logs:
             progress(f"fencing partition {partition_number(partition)} of {self._layout.partitions}")
             epochs[partition], responses = await self._fence(partition, writer)
             logs = await self._surviving_logs(partition, responses)
@@ -308,6 +309,9 @@ class Rescue:
         progress(f"forming the new metadata quorum (voter set {voter_set.number}) on {', '.join(voter_set.acceptors)}")
         await self._register.adopt(voter_set)
         await self._register.tell(voter_set, self._connections)
+        if (layouts := self._layout.layouts).is_copying:
+            # Restore it as undecided. If a parent has sealed its log, the Supervisor decides to switch again.
+            await self._register.restore(decision_key(layouts), 0, b"")
         kept = set()
         for partition, recovery in recoveries.items():
             progress(f"restoring the record of partition {partition_number(partition)} of {self._layout.partitions}")

@@ -17,7 +17,7 @@ from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.layout import DIVISION_SINCE, LAYOUTS_LOG, partition_number
-from trilogue.actors.protocol.replication.partition_record import register_keys
+from trilogue.actors.protocol.replication.partition_record import births_of, register_keys
 from trilogue.actors.protocol.retention_policy import RULES_SINCE
 from trilogue.actors.runtime.process import aligned_delay_s, spawn
 from trilogue.cluster.control import assignment
@@ -38,6 +38,7 @@ class Coordinator:
         self.assignment = assignment.Assignment(state.sessions, state.stores, 0, state.limits, state.now_ms())
         self.assignment.set_logs(state.layouts.logs)
         self.register = RegisterKeeper(state.stores, register_keys(state.layouts), state.limits, state.connection_to)
+        self.register.client.births = births_of(state.layouts)
         self._published = state.layouts
         self.leaving_stores = self.retired_stores = frozenset[str]()
         self.voter_set = self.register.voter_set
@@ -74,7 +75,7 @@ class Coordinator:
             self.send_plan(name)
         if (layouts := self._state.layouts) != self._published:
             self._published = layouts
-            self.register.keys = register_keys(layouts)
+            self.register.keys, self.register.client.births = register_keys(layouts), births_of(layouts)
             self.assignment.set_logs(layouts.logs)
             for name, connection in self._state.connections(self._state.stores).items():
                 spawn(self.query_new_store(name, connection), f"query to {name}")

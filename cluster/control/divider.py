@@ -1,10 +1,9 @@
 """Leads a division of the partitions (``protocol.layout``) through its steps. The children do the copying. Rules:
 
-1. Each step is a compare-and-set in the register. So a division that was abandoned never switches, and one that has switched is
-   never abandoned, even if two Supervisors lead.
+1. A division begins and ends with a change of the ClusterRecord. In between, the register decides once whether it switches or
+   is abandoned. So it never does both, even if two Supervisors lead.
 2. The children take over once all are ready. The parents' logs are dropped once all children are verified.
-3. The ClusterRecord gets each step before the next one is taken, because it determines how many SessionActors there are.
-4. Nothing is kept elsewhere, so any Supervisor can continue.
+3. Nothing is kept elsewhere, so any Supervisor can continue.
 """
 
 import asyncio
@@ -18,8 +17,9 @@ import msgpack
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.layout import DIVISION_SINCE, LAYOUTS_KEY, Layouts
+from trilogue.actors.protocol.layout import DIVISION_SINCE, Layouts
 from trilogue.actors.protocol.register.proposal import ValueWritten
+from trilogue.actors.protocol.replication.partition_record import decision_key
 from trilogue.actors.session.actor import DIVIDED
 from trilogue.actors.status import InheritanceStatus
 from trilogue.cluster.config.partitions import check_growth, space_problem
@@ -46,7 +46,7 @@ class Divider:
         self._reconfigurer = changes
         self._stepping = asyncio.Lock()
         self._children: list[InheritanceStatus] = []
-        self._may_be_behind = True  # Whether the register may have a step that this Supervisor does not know.
+        self._may_be_behind = True  # Whether the register may have a decision that this Supervisor does not know.
 
     def status(self) -> DivisionStatus | None:
         """Return the progress of the running division, or None if there is none."""
@@ -83,31 +83,30 @@ class Divider:
         old = sorted(name for name, connection in connections.items() if connection.version < DIVISION_SINCE)
         if old and partitions != state.layouts.serving.partitions:
             raise UsageError(f"more partitions need a newer release on every machine: upgrade {', '.join(old)} first")
+        await state.is_current.wait()
         async with self._stepping:
-            self._may_be_behind = True
             await self._continue()
             layouts = self._state.layouts
             before = (layouts.children or layouts.serving).partitions
             if partitions == before:
                 return {}
             if layouts.is_copying and partitions == layouts.serving.partitions:
-                step = layouts.ended()
+                if not await self._decide(layouts.ended()):
+                    raise UsageError(f"it is too late to abandon the change: the system has {before} partitions now")
+                await self._record(self._state.layouts)
             elif layouts.beside is not None:
                 advice = f", or abandon it with --partitions {layouts.serving.partitions}" if layouts.is_copying else ""
                 raise UsageError(f"the system is growing to {before} partitions: wait until that is done{advice}")
             else:
                 check_growth(before, partitions)
                 await self._check_actors(partitions // before)
-                step = layouts.begun(partitions)
-            if not await self._take(step):
-                raise Unavailable("the partitions were changed meanwhile: see `trilogue status`")
-            await self._record()
+                await self._record(layouts.begun(partitions, self._coordinator.register.voter_set.number))
             return {"partitions": [before, partitions]}
 
     async def _continue(self) -> None:
-        if self._may_be_behind:
-            await self._read()
-        await self._record()
+        if self._may_be_behind and self._state.layouts.is_copying:
+            self._adopt((await self._coordinator.register.client.read(decision_key(self._state.layouts))).data)
+        await self._record(self._state.layouts)
         layouts = self._state.layouts
         if layouts.children is None:
             self._children = []
@@ -120,12 +119,12 @@ class Divider:
         self._children = [found.get((generation, number)) or _NOT_BEGUN for number in range(partitions)]
         if not layouts.is_copying:
             if all(one["is_verified"] for one in self._children):
-                await self._take(layouts.ended())
+                await self._record(layouts.ended())
             return
         parents = {owners[log].state for log in layouts.serving.logs}
         # A parent has ended already if a rescue has set the register back.
         if f"waiting: {DIVIDED}" in parents or (parents == {"open"} and all(one["is_ready"] for one in self._children)):
-            await self._take(layouts.switched())
+            await self._decide(layouts.switched())
 
     async def _status_of(self, name: str) -> dict[str, Any]:
         """Return an actor's status, which is empty if it does not respond."""
@@ -141,39 +140,33 @@ class Divider:
         statuses = dict(zip(names, await asyncio.gather(*map(self._status_of, names)), strict=True))
         if silent := [name for name, status in statuses.items() if not status]:
             raise Unavailable(f"partitions are added only while all actors respond, and {', '.join(silent)} does not")
+        if not self._coordinator.register.voter_set.number:
+            raise Unavailable("the metadata quorum has not responded yet: try again shortly")
         stores = [one for one in statuses.values() if one["role"] == "store"]
         if problem := space_problem(stores, state.desired.record.copies, factor):  # type: ignore[arg-type]
             raise UsageError(problem)
 
     # ------------------------------------------------------------------ the register and the record
 
-    async def _read(self) -> int:
-        """Adopt the register's layouts, and return their version there. A restored or rescued register may have none."""
-        found = await self._coordinator.register.client.read(LAYOUTS_KEY)
-        self._may_be_behind = False
-        if found.data is not None:
-            numbers, _ = msgpack.unpackb(found.data)
-            self._adopt(Layouts.of(numbers))
-        return found.version
-
-    async def _take(self, step: Layouts) -> bool:
-        """Store the next step, unless another one was stored first (rule 1)."""
-        version = await self._read()
-        if self._state.layouts.step + 1 != step.step:
-            return False
+    async def _decide(self, step: Layouts) -> bool:
+        """Switch or abandon, unless the opposite was decided first (rule 1). Return whether `step` is the decision."""
         self._may_be_behind = True
         data = msgpack.packb([step.numbers, secrets.token_bytes(8)])  # No two proposals may be equal.
-        if not isinstance(await self._coordinator.register.client.compare_and_set(LAYOUTS_KEY, version, data), ValueWritten):
-            return False
-        self._adopt(step)
-        return True
+        outcome = await self._coordinator.register.client.compare_and_set(decision_key(step), 0, data)
+        return self._adopt(data if isinstance(outcome, ValueWritten) else outcome.data) == step
 
-    def _adopt(self, layouts: Layouts) -> None:
-        if layouts.step > self._state.layouts.step:
-            logger.info("serves %d partitions%s", layouts.serving.partitions, "; a division runs" if layouts.beside else "")
+    def _adopt(self, decision: bytes | None) -> Layouts | None:
+        """Act on the register's decision, if there is one."""
+        self._may_be_behind = False
+        if not decision:
+            return None
+        numbers, _ = msgpack.unpackb(decision)
+        if (layouts := Layouts.of(numbers)).step > self._state.layouts.step:
+            logger.info("has %s", "switched to the new partitions" if layouts.beside else "abandoned the new partitions")
             self._state.layouts = layouts
             self._coordinator.publish()
+        return layouts
 
-    async def _record(self) -> None:
-        if self._state.desired.record.layouts.step < self._state.layouts.step:
-            await self._reconfigurer.change(lambda record: record.with_layouts(self._state.layouts))
+    async def _record(self, layouts: Layouts) -> None:
+        if self._state.desired.record.layouts.step < layouts.step:
+            await self._reconfigurer.change(lambda record: record.with_layouts(layouts))

@@ -19,6 +19,8 @@ most one response from each acceptor to each request. Rules:
    and then carried over to voter set v.
 7. The first voter set after a quorum rescue starts with the values that the rescue restores. Under that voter set, an empty key
    is one that has not been restored yet. Only `Restore` may write it, and all other operations retry.
+8. A key may be *born* under a later voter set, because its name was not in use before. It is never looked up or written under
+   an earlier one, whose voters may be gone.
 """
 
 from __future__ import annotations
@@ -153,7 +155,9 @@ class Proposal:
     pinned.
     """
 
-    def __init__(self, key: str, operation: Operation, voter_sets: KnownVoterSets, ballots: Ballots, pinned: int = 0) -> None:
+    def __init__(
+        self, key: str, operation: Operation, voter_sets: KnownVoterSets, ballots: Ballots, pinned: int = 0, born: int = 0
+    ) -> None:
         require((key == VOTER_SET_KEY) == (pinned > 0), "an operation must be pinned if and only if its key is VOTER_SET_KEY")
         require(voter_sets.newest is not None, "a register that was not founded")
         self._key = key
@@ -167,11 +171,12 @@ class Proposal:
         self._carried: _Carried | None = None
         self._lookup: Proposal | None = None
         # The number of the voter set in which the operation takes effect. In earlier sets, it only marks the key as moved.
-        self._goal = pinned
+        self._goal = pinned or born
+        self._born = born
         self._votes: dict[str, Vote] = {}
         self._failed: set[str] = set()
         self._then: Outcome | None = None
-        self._enter(pinned)
+        self._enter(self._goal)
 
     def start(self) -> list[Effect]:
         """Start a round. Responses to earlier requests are ignored from now on."""
@@ -239,7 +244,7 @@ class Proposal:
         in_force = all(vote.accepted == top.accepted for vote in self._votes.values())
         value = top.value
         if value is None:
-            if self._here == 1 or self._pinned:
+            if self._here in (1, self._born) or self._pinned:
                 value = ABSENT
             elif is_first(self._here):
                 if not isinstance(self._operation, Restore):

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.layout import LAYOUTS_KEY, Layouts
+from trilogue.actors.protocol.layout import Layouts, generation_of
 
 Identity = tuple[str, int]
 """A store's UUID and incarnation."""
@@ -62,7 +62,18 @@ def record_key(partition: int) -> str:
 
 def register_keys(layouts: Layouts) -> tuple[str, ...]:
     """Return all keys that the register must keep."""
-    return *map(record_key, layouts.logs), *([LAYOUTS_KEY] if layouts.step else [])
+    return *map(record_key, layouts.logs), *([decision_key(layouts)] if layouts.is_copying else [])
+
+
+def decision_key(layouts: Layouts) -> str:
+    """Return the key that says whether the newest division switches or is abandoned. It is written once."""
+    return f"division/{layouts.generations}"
+
+
+def births_of(layouts: Layouts) -> dict[str, int]:
+    """Return, for each key that the newest division has added to the register, the voter set under which it was added."""
+    logs = (log for log in layouts.logs if generation_of(log) == layouts.generations)
+    return dict.fromkeys([*map(record_key, logs), decision_key(layouts)], layouts.voter_set) if layouts.step else {}
 
 
 def is_member(member: Replica, identity: Identity) -> bool:

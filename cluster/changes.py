@@ -106,8 +106,8 @@ def _has_settled(status: SystemStatus, partitions: int) -> bool:
         return False
     if record.partitions != partitions:
         raise LaunchError(f"the change to {partitions} partitions was abandoned: the system has {record.partitions}")
-    has_extra = not session_actors_in(status["actors"]).keys() <= {*session_names(record)}
-    return not has_extra and all(one["state"] == "open" for one in status["partitions"])
+    has_its_actors = session_actors_in(status["actors"]).keys() == {*session_names(record)}
+    return has_its_actors and all(one["state"] == "open" for one in status["partitions"])
 
 
 def _work_done(status: SystemStatus) -> object:

@@ -262,6 +262,21 @@ def test_every_client_follows_a_voter_set_change(tmp_path: Path) -> None:
     run_scenario(tmp_path, scenario)
 
 
+def test_a_key_that_is_born_later_needs_no_earlier_voter_set(tmp_path: Path) -> None:
+    async def scenario(system: System) -> None:
+        mover, stale = system.client(), system.client()
+        assert await stale.compare_and_set("k", 0, b"a") == ValueWritten(1)
+        await mover.move_voter_set(("store-2", "store-3", "store-4"), ["k"])
+        mover.births = stale.births = {"new": 2}
+        assert await stale.compare_and_set("new", 0, b"b") == ValueWritten(1), "it must not write under voter set 1"
+        await system.down("store-1", "store-2")
+        assert await mover.read("new") == ValueFound(1, b"b")
+        mover.births = {"newer": 2}
+        assert await mover.read("newer") == ValueFound(0, None)
+
+    run_scenario(tmp_path, scenario)
+
+
 @pytest.mark.parametrize("last", [MessageType.FOUND, MessageType.PREPARE], ids=["decided", "told"])
 def test_interrupted_voter_set_change_is_finished_by_another_client(tmp_path: Path, last: MessageType) -> None:
     async def scenario(system: System) -> None:

@@ -293,7 +293,7 @@ def test_a_second_up_reports_that_the_system_is_already_running(running: Shell) 
     assert "is already running" in running("up", "--data", str(running.data)).stdout
     assert running.run_file == before
     refused = running("up", "--data", str(running.data), "--partitions", "3", code=1)
-    assert "the system runs with partitions=2, not 3: leave it out" in refused.stderr
+    assert "can only grow by a whole factor: choose 2 or 4, not 3" in refused.stderr
     assert (
         f"`trilogue down --data {running.data}` first"
         in running("up", "--data", str(running.data), "--listen", "127.0.0.1:9", code=1).stderr

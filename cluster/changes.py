@@ -1,10 +1,11 @@
-"""Asks the Supervisor to change a running system, and follows the progress of a division (``control.divider``)."""
+"""Asks the Supervisor to change a running system, and follows the progress of added copies and partitions."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import time
+from collections.abc import Iterator
 from typing import Any, Final
 
 from trilogue.actors.net.connection import Refused
@@ -13,9 +14,11 @@ from trilogue.actors.protocol.errors import LaunchError, SettingsDiffer, Unavail
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import DIVISION_SINCE
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.cluster.config.descriptions import one_copy_in_words
+from trilogue.cluster.config.settings import REDUNDANCY, Settings, changes, leaves_one_copy
 from trilogue.cluster.files import session_names
 from trilogue.cluster.locate import LocatedSystem, check_system_responds, connection_to, wait_for
-from trilogue.cluster.status import StatusPoller, gather, leading, record_in, session_actors_in
+from trilogue.cluster.status import StatusPoller, gather, layout_in, leading, record_in, session_actors_in, stores_in
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Progress, run, shell_command_line
 
@@ -47,6 +50,66 @@ async def request_supervisor(system: LocatedSystem, message_type: MessageType, *
         return await retry_until(notice_deadline(), once)
     except Refused as refusal:
         raise Unavailable(refusal.text) from None
+
+
+def copies_in_words(found: SystemStatus) -> str:
+    """Say so if the system has one copy or is growing from one, and return an empty string otherwise."""
+    record = record_in(found)
+    if record is not None and record.is_adding_copies:
+        shares = [*_copied_frames(found, record.copies)]
+        percent = 100 * sum(held for held, _ in shares) // max(1, sum(frames for _, frames in shares))
+        return (
+            f"growing from one copy to {record.copies}: {min(percent, 99)} % copied, {len(found['register']['answering'])} "
+            "voting in the metadata quorum; until that is done, a lost disk can lose messages"
+        )
+    writers = session_actors_in(found["actors"]).values()
+    copies = record.copies if record is not None else max((one.get("copies_wanted", 0) for one in writers), default=0)
+    return ": ".join(one_copy_in_words(found["data"])) if copies == 1 else ""
+
+
+def _copied_frames(status: SystemStatus, copies: int) -> Iterator[tuple[int, int]]:
+    """Yield (frames that it has, frames of the log) for each added copy of each partition."""
+    for bases, frames in zip(_first_frames(status), (max(1, one["committed"]) for one in status["partitions"]), strict=True):
+        held = [min(frames, max(0, frames + 1 - base)) for base in bases]
+        yield from ((count, frames) for count in [*held, *[0] * copies][1:copies])
+
+
+def _first_frames(status: SystemStatus) -> Iterator[tuple[int, ...]]:
+    """Yield for each partition, in ascending order, the frames from which its replicas hold the log."""
+    logs = {name: one["partitions"] for name, one in stores_in(status["actors"]).items()}
+    for log, partition in zip(layout_in(status).logs, status["partitions"], strict=True):
+        yield tuple(sorted(logs[name][log]["base"] for name in partition["stores"] if log in logs.get(name, ())))
+
+
+def add_copies(system: LocatedSystem, settings: Settings, timeout_s: float, progress: Progress) -> None:
+    """Give a system with one copy the copies in `settings`, or join such a change, and wait until it is complete.
+
+    Every message then has all its copies, and the metadata quorum its voters. The work goes on if this process ends. Raises
+    `Unavailable`, or `LaunchError` if nothing has advanced for `timeout_s`.
+    """
+    poller, shown = StatusPoller(system), "no Supervisor responds"
+    seen: set[int] = set()  # A process that keeps restarting repeats these states, which is no progress.
+    deadline = time.monotonic() + timeout_s
+    while time.monotonic() < deadline:
+        try:
+            status = run(poller.status())
+        except Unavailable:
+            time.sleep(LOOK_S)
+            continue
+        supervisor, record = leading(status["actors"]), record_in(status)
+        if supervisor is not None and supervisor["is_current"] and record is not None:
+            if leaves_one_copy(settings, record):
+                requested = {name: value for name, value in changes(settings).items() if name in REDUNDANCY}
+                run(request_supervisor(poller.system, MessageType.CHANGE, requested))
+            elif not record.is_adding_copies:
+                return
+            else:
+                progress(shown := copies_in_words(status))
+        if (now := hash((*_first_frames(status), *status["register"]["answering"], *status["missing"]))) not in seen:
+            seen.add(now)
+            deadline = time.monotonic() + timeout_s
+        time.sleep(LOOK_S)
+    raise LaunchError(f"no progress for {timeout_s:g} s, but the system keeps trying: {shown}; see `trilogue status`")
 
 
 def division_in_words(found: SystemStatus) -> str:

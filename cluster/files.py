@@ -98,6 +98,7 @@ class ClusterRecord(NamedTuple):
         tls, mutual, token_changes: The actors' `Trust` settings, and the number of changes to the token file.
         unmigrated: Each store's directory. It is set only while stores of an earlier release still need migration.
         divisions: The numbers of the `layouts`, once a division has begun. They may lag behind those in the register.
+        is_adding_copies: Set from the request to grow from one copy until all messages and the register have their copies.
         later: Fields added by a later version, preserved for that version.
     """
 
@@ -129,6 +130,7 @@ class ClusterRecord(NamedTuple):
     keep_rules: tuple[RetentionRule, ...] = ()
     keep_grace: GracePeriod | None = None
     divisions: tuple[int, ...] = ()
+    is_adding_copies: bool = False
     later: Mapping[str, Any] = MappingProxyType({})
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -289,6 +291,8 @@ def fields_of(record: ClusterRecord) -> dict[str, Any]:
     grace = fields.pop("keep_grace")
     if not record.divisions:
         del fields["divisions"]
+    if not record.is_adding_copies:
+        del fields["is_adding_copies"]
     if rules := fields.pop("keep_rules"):
         kept = {"rules": [*map(list, rules)], "keep_s": record.keep_s, "keep_bytes": record.keep_bytes}
         if grace is not None:

@@ -352,6 +352,8 @@ def _protection(stores: Mapping[str, StoreStatus], partitions: Sequence[Partitio
     served = [[name for name in one["stores"] if name in at] for one in partitions]
     if not all(served) or not served:
         return "unknown: not every partition is served"
+    if any(one["copies"] == 1 for one in partitions):  # Added replicas may still lack the older messages.
+        served = [members[:1] for members in served]
     worst = min(served, key=lambda members: (len({at[name] for name in members}), len(members)))
     servers = {name: stores[name]["url"] for name in worst if stores[name].get("url")}
     return protection({name: at[name] for name in worst}, len(worst), servers)

@@ -7,7 +7,8 @@ It executes the effects of ``protocol.register.proposal``, and discovers, create
 2. A failed round is retried after a random delay (``backoff``) until the caller's timeout. `Unavailable` then lists the missing
    stores and warns that the change may have been applied.
 3. The voters of voter set 1 are the *founders*. That set is created only if no founder, and no other store that responds, knows
-   a voter set. It is used once all founders have it on disk.
+   a voter set. It is used once all founders have it on disk. While stores are added to a system with fewer than three,
+   processes may disagree about the founders. They agree on the first, so that one must accept the set before the others get it.
 4. If an acceptor does not know its voter set yet, this client sends it the set (FOUND) and retries the request once.
 5. Changing the voter set takes four steps. First, all of the register's keys are migrated to the current set. Then the next set
    is decided, its acceptors are notified, and the keys are migrated to it. Another process can finish an interrupted change.
@@ -56,6 +57,7 @@ from trilogue.actors.protocol.register.voter_set import (
     decode_voter_set,
     encode_voter_set,
     following,
+    founders_of,
     voter_set_from,
 )
 from trilogue.actors.protocol.register.votes import Ballots, Vote, check_key, vote_from_accept, vote_from_prepare
@@ -121,6 +123,10 @@ class RegisterClient:
         outcome = await self._bounded(f"set {key!r}", change, timeout_ms)
         assert not isinstance(outcome, ValueFound)
         return outcome
+
+    def add_founders(self, stores: Iterable[str]) -> None:
+        """Count added stores among the founders, so that one emptied store does not look like a new system (rule 3)."""
+        self._founders = founders_of([*dict.fromkeys([*self._founders, *stores])])
 
     def learn(self, voter_set: VoterSet) -> None:
         """Cache a decided voter set that another process has reported. This saves a request to the stores."""
@@ -329,12 +335,14 @@ class RegisterClient:
         """Try once to discover a voter set or to create voter set 1 (rule 3). Raises `Unavailable`."""
         acceptors = await self._learn(self._everyone(), 0)
         if self._voter_sets.newest is None:
-            founding = {name: acceptors[name] for name in self._founders if name in acceptors}
-            if len(founding) < len(self._founders):
+            founders = self._founders
+            founding = {name: acceptors[name] for name in founders if name in acceptors}
+            if len(founding) < len(founders):
                 raise Unavailable("a store of the initial voter set does not respond")
             voter_set = following(VoterSet(0, {}), founding)
-            if len(await self.tell(voter_set, self._founders)) < len(self._founders):
-                raise Unavailable("a store has not accepted the initial voter set")
+            for stores in (founders[:1], founders[1:]):
+                if len(await self.tell(voter_set, stores)) < len(stores):
+                    raise Unavailable("a store has not accepted the initial voter set")
             self._voter_sets.learn(voter_set)
         assert self._voter_sets.newest is not None
         return self._voter_sets.newest

@@ -34,7 +34,7 @@ from trilogue.actors.protocol.format.inherited_frames import ending_of
 from trilogue.actors.protocol.format.records import KINDS_SINCE, SEALED, Inherited, Sealed, pack_records
 from trilogue.actors.protocol.format.wire_messages import APPEND, HEARTBEAT, STORED, Code, MessageType, StoreView
 from trilogue.actors.protocol.layout import DIVISION_SINCE, Layout, Layouts, generation_of
-from trilogue.actors.protocol.register.voter_set import VoterSet, founders_of
+from trilogue.actors.protocol.register.voter_set import FOUNDERS, VoterSet, founders_of
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 from trilogue.actors.protocol.replication.log_writer import LogWriter
 from trilogue.actors.protocol.replication.partition_record import Replica, births_of
@@ -117,7 +117,9 @@ class ReplicatedLog:
     def start(self) -> None:
         """Start connecting to the stores."""
         self._links.connect_to(self._config.stores)
-        spawn(self._warm_up(), "voter set discovery")
+        # With fewer stores, the settings may date from before more were added, and must not be used to create a register.
+        if len(self._config.stores) >= FOUNDERS:
+            spawn(self._warm_up(), "voter set discovery")
 
     def learn(self, voter_set: VoterSet) -> None:
         """Cache the register's voter set. Asking the stores for it would be slow if a machine has just stopped responding."""
@@ -131,6 +133,7 @@ class ReplicatedLog:
         """Apply a new configuration, which may change the stores or the desired replicas."""
         self._config = config
         self._links.connect_to(config.stores)
+        self._register.add_founders(config.stores)
         if self._attempt is not None:
             self._feed(OptionsChangedEvent(self._options(self.partition)))
             self._note()
@@ -144,9 +147,14 @@ class ReplicatedLog:
     def _first_stores(self, partition: int) -> tuple[str, ...]:
         """Return a new log's replicas. By the time of a division, some of the system's first stores may be gone."""
         config = self._config
-        if not generation_of(partition):
-            return config.ensemble(partition)
         staying = tuple(store for store in config.stores if store not in config.leaving)
+        if not generation_of(partition):
+            first = config.ensemble(partition)
+            if len(first) >= config.min_copies:
+                return first
+            # The system began with fewer stores. Those stay, because only they can show that the log is not new.
+            added = tuple(store for store in staying if store not in first)
+            return *first, *preferred_stores(added, config.copies - len(first), partition)
         connected = tuple(store for store in staying if self._links.by_name(store) is not None)
         return preferred_stores(connected if len(connected) >= config.min_copies else staying, config.copies, partition)
 

@@ -24,8 +24,8 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.platforms import platform_problem
 from trilogue.cluster.admin.problems import niceness_in_words, problems_in_words, saturation_in_words
-from trilogue.cluster.changes import division_in_words
-from trilogue.cluster.config.descriptions import grace_in_words
+from trilogue.cluster.changes import copies_in_words, division_in_words
+from trilogue.cluster.config.descriptions import grace_in_words, one_copy_in_words
 from trilogue.cluster.config.ports import PORT_TRIES, PORTS, is_free
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.files import read_record
@@ -66,6 +66,8 @@ async def examine_system(system: LocatedSystem) -> list[Finding]:
     findings = [Finding("system", "", text, "see `trilogue status` and `trilogue logs`") for text in problems]
     if not problems:
         findings.append(Finding("system", "", "every partition takes messages, and has all its copies"))
+    if copies := copies_in_words(status):
+        findings.append(Finding("copies", "", copies))
     if division := division_in_words(status):
         findings.append(Finding("partitions", "", division))
     if saturation := saturation_in_words(status):
@@ -107,6 +109,8 @@ async def examine_machine(data: Path) -> list[Finding]:
         *of_machines({"here": facts}),
         Finding("Ray", "here", f"it would run at niceness {os.nice(0)}", "start it without `nice`" if os.nice(0) > 0 else ""),
     ]
+    if record is not None and record.copies == 1:
+        findings.append(Finding("copies", "", ": ".join(one_copy_in_words(str(data)))))
     for what, ports in (("actors", PORTS), ("Ray's head", HEAD_PORTS)):
         percent = 100 * sum(is_free("127.0.0.1", port) for port in random.sample(ports, PORT_TRIES)) // PORT_TRIES
         found = f"about {percent} % of {ports.start}-{ports[-1]} are free (ports for {what})"

@@ -82,6 +82,7 @@ class Layout(NamedTuple):
     copies: int
     min_copies: int
     divisions: tuple[int, ...] = ()
+    is_adding_copies: bool = False  # If so, a message may have only one copy, whatever `min_copies` is.
 
     @property
     def layouts(self) -> Layouts:
@@ -148,6 +149,7 @@ def _layout(status: SystemStatus) -> Layout:
         supervisor["copies"],
         supervisor["min_copies"],
         (*supervisor.get("record", {}).get("divisions", ()),),
+        supervisor.get("record", {}).get("is_adding_copies", False),
     )
 
 
@@ -179,6 +181,7 @@ class Rescue:
         records = await self._old_records(voter_set)
         self._check_records(records)
         uncertain = await self._inspect_partitions(records)
+        min_copies = 1 if self._layout.is_adding_copies else self._layout.min_copies
         return RescueFacts(
             voter_set=voter_set,
             votes=tuple(name for name in voter_set.acceptors if self._has_vote(voter_set, name)),
@@ -186,7 +189,7 @@ class Rescue:
             left=self._survivors,
             fresh=tuple(name for name in self._lost if name in self._acceptors),
             partitions=self._layout.partitions,
-            least=least_ensemble(self._layout.min_copies, [one for record in records.values() for one in record.ranges]),
+            least=least_ensemble(min_copies, [one for record in records.values() for one in record.ranges]),
             uncertain=uncertain,
             resumed=resumed,
         )

@@ -16,7 +16,7 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.retention_policy import GRACE_SINCE, RULES_SINCE
 from trilogue.actors.runtime.platforms import check_platform
-from trilogue.cluster.changes import grow, request_supervisor
+from trilogue.cluster.changes import add_copies, grow, request_supervisor
 from trilogue.cluster.config.descriptions import grace_in_words
 from trilogue.cluster.config.keep_rules import options_text
 from trilogue.cluster.config.placement import machine_of
@@ -85,14 +85,23 @@ def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: 
     Raises `DataError`, `LaunchError` or `UsageError`.
     """
     result = _up(settings, ray_address, timeout_s, progress)
+    # Do not hold the lock meanwhile: another `up` may abandon the division, and `down` may stop the system.
+    if settings.copies is not None and _is_adding_copies(result.run):
+        add_copies(LocatedSystem.of(result.run), settings, timeout_s, progress)
     if settings.partitions is None:
         return result
-    # Do not hold the lock meanwhile: another `up` may abandon the division, and `down` may stop the system.
     if (grown := grow(LocatedSystem.of(result.run), settings.partitions, timeout_s, progress)) is None:
         return result
     now = _current_addresses(result.run)
     run_file = replace(result.run, actors={name: now[name] for name in (*result.run.actors, *now) if name in now})
     return result._replace(run=run_file, changed={**result.changed, "partitions": grown})
+
+
+def _is_adding_copies(run_file: RunFile) -> bool:
+    """Ask the system, because a machine without stores does not get the changes of the record."""
+    status = wait_for(lambda: _with_supervisor(run(gather(LocatedSystem.of(run_file)))), DEFAULT_LIMITS.come_back_ms)
+    records = read_record(Path(run_file.data)), record_in(status) if status else None
+    return any(record is not None and record.is_adding_copies for record in records)
 
 
 def _up(settings: Settings, ray_address: str | None, timeout_s: float, progress: Progress) -> UpResult:

@@ -9,7 +9,7 @@ from trilogue.actors.protocol.errors import counted
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule
 from trilogue.cluster.config.keep_rules import options_text
 from trilogue.cluster.config.quantities import bytes_text, time_text
-from trilogue.cluster.config.settings import LOOPBACK
+from trilogue.cluster.config.settings import COPIES_DEFAULT, LOOPBACK
 from trilogue.cluster.files import ClusterRecord
 from trilogue.cluster.terminal import shell_command_line
 
@@ -36,6 +36,12 @@ def _protection(hosts: Mapping[str, str], copies: int) -> str:
     if machines > 1:
         return f"{where}: a lost disk or machine loses nothing"
     return f"{where}: a crashed process loses nothing; a lost disk or machine can lose messages"
+
+
+def one_copy_in_words(data: str | None) -> tuple[str, str]:
+    """Return a warning about data that has one copy, and the advice that goes with it."""
+    command = shell_command_line("up", *(("--data", data) if data else ()), "--copies", str(COPIES_DEFAULT))
+    return "there is only one copy of each message, so a lost disk loses messages", f"`{command}` adds copies"
 
 
 def describe_retention(seconds: int, size: int) -> str:

@@ -9,6 +9,8 @@ SessionActor.
 2. Changed settings are returned, not written. The system may still be running with the old settings. So ``startup`` first
    checks that a start is possible, and only then writes the new settings.
 3. An error names the option, and explains in one line what to pass.
+4. Data with one copy can get more, and then gets the defaults of new data for the settings that are not given. It never goes
+   back to one copy.
 """
 
 from __future__ import annotations
@@ -66,7 +68,9 @@ BOUNDS: Final = {
 }
 CHANGEABLE_AT_RESTART: Final = ("cpus", "memory", "tls", "mutual")
 """Settings that can change only at a restart."""
-CHANGEABLE: Final = ("copies", "stores", "min_copies", "spare_sessions", "keep_s", "keep_bytes", "keep_rules", "on")
+REDUNDANCY: Final = ("copies", "stores", "min_copies", "spare_sessions")
+"""Settings that change together when data with one copy gets more."""
+CHANGEABLE: Final = (*REDUNDANCY, "keep_s", "keep_bytes", "keep_rules", "on")
 """Settings that can change while the system runs."""
 LOOPBACK: Final = ("127.0.0.1", "localhost", "::1")
 ANY_HOST: Final = ("0.0.0.0", "::")
@@ -335,15 +339,18 @@ def _apply(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterReco
     if settings.partitions is not None:  # More partitions are added once the system runs.
         check_growth(record.partitions, settings.partitions)
     copies = settings.copies or record.copies
-    if copies != record.copies and 1 in (copies, record.copies):
+    if copies == 1 < record.copies:
         raise SettingsDiffer(
-            f"{settings.data} has --copies {record.copies}, not {copies}: the number cannot change between 1 and "
-            f"{LEAST_COPIES} or more; leave it out, or use another --data"
+            f"{settings.data} has --copies {record.copies}, and cannot go down to one copy: leave it out, give "
+            f"{LEAST_COPIES} or more, or use another --data"
         )
     if settings.urls is not None and record.places is None:
         record = record._replace(stores=0, first_stores=0, urls=())  # The first start failed before creating any store.
     urls = _apply_urls(settings, record)
     machines = record.places.machines if record.places is not None else nodes
+    if leaves_one_copy(settings, record):
+        machines = max(machines, nodes)
+        record = _with_defaults_for(copies, record, machines)
     enough = stores_for(copies, machines) if copies > record.copies or not record.stores else 0
     stores = settings.stores or max(record.stores, enough)
     if stores < record.stores:
@@ -356,9 +363,8 @@ def _apply(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterReco
     may_change = {name: getattr(settings, name) for name in {*CHANGEABLE_AT_RESTART, *CHANGEABLE} - {"stores", "keep_rules"}}
     changed: dict[str, Any] = {"min_copies": min(record.min_copies, copies)}
     changed |= {name: value for name, value in may_change.items() if value is not None}
-    # Default to enough spare SessionActors to take over all partitions of a lost node, even if another node is already down.
     if record.places is None and nodes > 1:
-        changed.setdefault("spare_sessions", min(math.ceil(record.partitions / max(1, nodes - 2)), SPARE_SESSIONS_MAX))
+        changed.setdefault("spare_sessions", _spare_sessions_for(record.partitions, nodes))
     if settings.stores is not None:
         changed["stores_asked"] = True
     record = record._replace(urls=urls, stores=stores, first_stores=record.first_stores or stores, **changed)
@@ -370,6 +376,26 @@ def _apply(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterReco
         bounds = f"a whole number from {least} to {record.copies}" if least < record.copies else str(least)
         raise InvalidSettings(f"--min-copies {record.min_copies}: with {record.copies} copies give {bounds}")
     return record
+
+
+def leaves_one_copy(settings: Settings, record: ClusterRecord) -> bool:
+    """Return whether the settings give more copies to data that has one."""
+    return record.copies == 1 < (settings.copies or 1)
+
+
+def _with_defaults_for(copies: int, record: ClusterRecord, machines: int) -> ClusterRecord:
+    """Replace the settings that were chosen for one copy (rule 4)."""
+    return record._replace(
+        is_adding_copies=True,
+        min_copies=copies,
+        spare_sessions=record.spare_sessions or _spare_sessions_for(record.partitions, machines),
+        stores_asked=record.stores_asked and record.stores >= stores_for(copies, machines),
+    )
+
+
+def _spare_sessions_for(partitions: int, nodes: int) -> int:
+    """Return enough spare SessionActors to take over all partitions of a lost node, even if another node is already down."""
+    return min(math.ceil(partitions / max(1, nodes - 2)), SPARE_SESSIONS_MAX) if nodes > 1 else SPARE_SESSIONS_DEFAULT
 
 
 def changed(record: ClusterRecord, requested: Mapping[Any, Any]) -> ClusterRecord:

@@ -5,6 +5,9 @@
 2. An order that gets no response counts as refused.
 3. A SessionActor is told to delete nothing if its release does not understand retention rules, or while the Supervisor's
    settings may be outdated. Without this rule, it might delete messages that a rule keeps.
+4. Ray restarts the Supervisor and the SessionActors with the settings of their creation. If those have one copy or fewer than
+   three stores, the system may have grown since, and no takeover is ordered until the current settings are published. A writer
+   with the old ones could mistake an emptied first store for a new system.
 """
 
 import asyncio
@@ -16,7 +19,8 @@ from typing import Any
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
-from trilogue.actors.protocol.layout import DIVISION_SINCE, LAYOUTS_LOG, partition_number
+from trilogue.actors.protocol.layout import DIVISION_SINCE, LAYOUTS_LOG, generation_of, partition_number
+from trilogue.actors.protocol.register.voter_set import FOUNDERS
 from trilogue.actors.protocol.replication.partition_record import births_of, register_keys
 from trilogue.actors.protocol.retention_policy import RULES_SINCE
 from trilogue.actors.runtime.process import aligned_delay_s, spawn
@@ -55,6 +59,7 @@ class Coordinator:
                 spawn(self.query_stores(), "queries to the stores")
 
     async def _order(self, name: str, partition: int, epoch: int) -> None:
+        await self._wait_for_settings()
         try:
             if (connection := self._state.connection_to(name)) is None:
                 raise Unavailable("it is not connected")
@@ -65,6 +70,12 @@ class Coordinator:
         else:
             logger.info("%s takes partition %d over", name, partition)
             self.handle(assignment.TakeoverStartedEvent(name, partition, self._state.now_ms()))
+
+    async def _wait_for_settings(self) -> None:
+        """Wait until the settings are good enough for a takeover (rule 4)."""
+        state = self._state
+        if state.desired.record.copies == 1 or len(state.stores) < FOUNDERS:
+            await state.is_current.wait()
 
     def publish(self) -> None:
         """Send the current desired state to the `RegisterKeeper`, the `Assignment` and every SessionActor."""
@@ -168,6 +179,27 @@ class Coordinator:
                 return None
         self.all_open_s = self._state.clock()
         return needed
+
+    async def has_all_copies(self) -> bool:
+        """Return whether all replicas have all frames, and the register has its voters. Divided logs do not count."""
+        state, layouts = self._state, self._published
+        copies = state.desired.record.copies
+        wanted = {*layouts.serving.logs, *(layouts.children.logs if layouts.children is not None else ())}
+        for log, partition in zip(layouts.logs, self.assignment.serving(), strict=True):
+            if log in wanted and not await self._has_copies(partition.owner, log, copies):
+                return False
+        is_unchanged = (layouts, copies) == (self._published, state.desired.record.copies)
+        return is_unchanged and self.register.has_voters_for(len({*state.stores} - state.retired_stores - state.drained_stores))
+
+    async def _has_copies(self, writer: str, log: int, copies: int) -> bool:
+        if (connection := self._state.connection_to(writer)) is None:
+            return False
+        try:
+            status = await connection.request(MessageType.STATUS)
+            is_its_writer = (status["partition"], status.get("generation", 0)) == (partition_number(log), generation_of(log))
+            return bool(is_its_writer and len(status["ranges"]) == 1 and status["whole_copies"] >= copies)
+        except (Unavailable, Refused, TypeError, KeyError, AttributeError):
+            return False
 
     async def is_needed(self, store: str) -> bool:
         """Return whether the store must keep running although its machine is drained."""

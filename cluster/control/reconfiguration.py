@@ -7,6 +7,8 @@
 3. An actor is stopped only to evacuate a machine, to rebalance, or to scale down. SessionActors are stopped one at a time. A
    store is stopped only when no partition needs it and it is no longer a voter. Until then, it is recreated if it dies.
 4. The leading Supervisor ends omitted retention rules when their time is up. It ignores a short-lived jump of its clock.
+5. Data that grows from one copy is marked in the record until all its copies and voters are complete. The writers and the
+   `RegisterKeeper` do the work, so any Supervisor can end it.
 """
 
 import asyncio
@@ -14,7 +16,7 @@ import contextlib
 import logging
 import secrets
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.tokens import Trust
@@ -34,6 +36,9 @@ from trilogue.cluster.terminal import one_line
 
 logger = logging.getLogger(__name__)
 Result = TypeVar("Result")
+
+ADDING_COPIES_SINCE: Final = 9
+"""The wire version from which a SessionActor with outdated settings does no harm to data that has grown from one copy."""
 
 
 class Reconfigurer:
@@ -58,6 +63,7 @@ class Reconfigurer:
             now_s = self._clock.read(wall_us(), boot_us()).clock_us // 1_000_000
             if self._leadership.leads and state.is_current.is_set():
                 await self._end_omitted_rules(now_s)
+                await self._end_adding_copies()
                 # A system on loopback cannot use other machines: stores there could not reach its actors.
                 if state.desired.host not in LOOPBACK:
                     await self._check_machines()
@@ -81,7 +87,9 @@ class Reconfigurer:
         async with self._changing:
             before, record = self._state.desired.record._asdict(), change(self._state.desired.record)
             if record.keep_rules and record.keep_rules != before["keep_rules"]:
-                self._check_rules_are_understood()
+                self._check_releases("--keep", RULES_SINCE)
+            if record.is_adding_copies and not before["is_adding_copies"]:
+                self._check_releases("growing from one copy", ADDING_COPIES_SINCE)
             if changes := {name: [before[name], value] for name, value in record._asdict().items() if value != before[name]}:
                 desired = await _call_ray(self._state.deployment.change, record, token)
                 logger.info("has changed %s", ", ".join(f"{name} to {now}" for name, (_, now) in changes.items()))
@@ -96,10 +104,18 @@ class Reconfigurer:
             except TrilogueError as error:
                 logger.info("cannot end the omitted retention rules: %s", error)
 
-    def _check_rules_are_understood(self) -> None:
+    async def _end_adding_copies(self) -> None:
+        record = self._state.desired.record
+        if record.is_adding_copies and await self._coordinator.has_all_copies():
+            try:
+                await self.change(lambda now: now._replace(is_adding_copies=False) if now.copies == record.copies else now)
+            except TrilogueError as error:
+                logger.info("cannot record that the copies are complete: %s", error)
+
+    def _check_releases(self, feature: str, version: int) -> None:
         connections = self._state.connections(self._state.watched)
-        if old := sorted(name for name, connection in connections.items() if connection.version < RULES_SINCE):
-            raise UsageError(f"--keep needs a newer release on every actor: upgrade {', '.join(old)} first")
+        if old := sorted(name for name, connection in connections.items() if connection.version < version):
+            raise UsageError(f"{feature} needs a newer release on every actor: upgrade {', '.join(old)} first")
 
     async def drain(self, machine: str, empty: bool) -> dict[str, list[Any]]:
         """Drain the machine or, if `empty` is false, put it back into use. Raises the same errors as `change`."""

@@ -165,6 +165,13 @@ class RegisterKeeper:
         """The newest voter set seen so far. Its number is 0 if none has been seen."""
         return self._watch.health.voter_set if self._watch.health is not None else VoterSet(0, {})
 
+    def has_voters_for(self, stores: int) -> bool:
+        """Return whether there are as many voters as this many stores allow, all respond, and they have all keys."""
+        health = self._watch.health
+        if health is None or health.voter_set.number != self.settled:
+            return False
+        return len(health.answering) >= min(FOUNDERS, stores)
+
     def poll_soon(self) -> None:
         """Poll without waiting for the interval, because a store has just connected."""
         self._wake_up.set()
@@ -214,8 +221,10 @@ class RegisterKeeper:
             voter_set = await self.client.move_voter_set(wanted, self.keys, timeout_ms=self._limits.register_move_ms)
             self._moves += 1
             self._watch.update(voter_set, acceptors, self._now_ms(), machines)
-        elif voter_set.number != self.settled and health.may_lose >= 0:
-            await self.client.settle(self.keys, timeout_ms=self._limits.register_move_ms)
-        else:
+        elif voter_set.number == self.settled or health.may_lose < 0:
             return
-        self.settled = voter_set.number
+        # A change may have been another process's, or a division may have added keys meanwhile.
+        keys = self.keys
+        await self.client.settle(keys, timeout_ms=self._limits.register_move_ms)
+        if keys == self.keys:
+            self.settled = voter_set.number

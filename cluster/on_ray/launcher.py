@@ -25,11 +25,20 @@ from trilogue.actors.runtime.platforms import check_platform
 from trilogue.client import ownership
 from trilogue.client.connection.discovery import SUPERVISORS, DiscoveredSystem, forget, namespace_of, remember
 from trilogue.cluster import files
-from trilogue.cluster.changes import grow
+from trilogue.cluster.changes import add_copies, grow
 from trilogue.cluster.config.descriptions import grace_in_words
 from trilogue.cluster.config.keep_rules import Keep
 from trilogue.cluster.config.quantities import KeepBytes, KeepFor, SettingsWarning, warn
-from trilogue.cluster.config.settings import Settings, changes, check_running, option_text, settings_of, system_name
+from trilogue.cluster.config.settings import (
+    REDUNDANCY,
+    Settings,
+    changes,
+    check_running,
+    leaves_one_copy,
+    option_text,
+    settings_of,
+    system_name,
+)
 from trilogue.cluster.config.spread import spread_advice
 from trilogue.cluster.files import Desired, RayRun, RunFile
 from trilogue.cluster.locate import LocatedSystem, locate, wait_for
@@ -85,8 +94,19 @@ class Cluster:
         known = _run_file_of(self._desired) or self._known
         return run(gather(LocatedSystem(known.addresses, self.token, known, tls=known.tls)))
 
-    def _grow(self, partitions: int, timeout_s: float) -> None:
-        grow(LocatedSystem(self.addresses, self.token, self._known, tls=self._known.tls), partitions, timeout_s, lambda _: None)
+    def _grow(self, settings: Settings, timeout_s: float) -> None:
+        """Add the copies and partitions that `settings` ask for."""
+        record = self._desired.record
+        adds_copies = leaves_one_copy(settings, record) or (record.is_adding_copies and settings.copies is not None)
+        # A program that starts again with its old number does not abandon an operator's division.
+        partitions = max(settings.partitions or 0, record.partitions)
+        if not adds_copies and partitions == record.partitions:
+            return
+        system = LocatedSystem(self.addresses, self.token, self._known, tls=self._known.tls)
+        if adds_copies:
+            add_copies(system, settings, timeout_s, lambda _: None)
+        if partitions > record.partitions:
+            grow(system, partitions, timeout_s, lambda _: None)
         self._desired = replace(self._desired, record=record_in(self._status()) or self._desired.record)
         self._known = _run_file_of(self._desired) or self._known
 
@@ -151,7 +171,7 @@ def launch(
 
     If this process is connected to a Ray cluster, the system runs there. If not, `launch` joins the Ray at `ray_address`, or
     starts a private Ray that stops with the system. If the same system is already running on that Ray, `launch` returns the
-    system unchanged, except that it adds partitions.
+    system unchanged, except that it adds partitions, and copies if there is only one.
 
     The numbers of partitions and copies, and the retention and TLS settings, persist across launches that omit them.
     By default all messages are kept. If both `keep_for` and `keep_bytes` are set, a message is deleted as soon as either limit
@@ -160,7 +180,8 @@ def launch(
     Args:
         partitions: The number of partitions. If the system has fewer, it grows to this number, which must be a multiple, also
             while it runs. Default for new data: one for each machine or each four cores, up to 64.
-        copies: The number of copies of each message, for new data. Default: 3.
+        copies: The number of copies of each message. Data with one copy grows to this number, also while it runs, and
+            `launch` returns when all messages have their copies. Default for new data: 3.
         stores: The total number of stores, which any later launch may raise. Default: `copies + 1`, or on a cluster enough
             per node to survive the loss of any node. Instead of a number, you can pass one URL per store (`file://DIR`,
             `redis://HOST:PORT/DB`, `rediss://…`), as for `trilogue up --store`. Redis credentials come from
@@ -186,7 +207,7 @@ def launch(
         memory: The memory that Ray reserves for each store and SessionActor, in bytes or as a string. Default: 1 MiB.
         tls: A directory of certificates on each machine (see `trilogue certs`), or "off".
         mutual: Whether clients must present a certificate too.
-        timeout_s: Seconds to wait for startup.
+        timeout_s: Seconds to wait for startup, and for any progress while copies or partitions are added.
         keep: Retention rules by session name, such as `{"tokens-*": "1h", "order-*": "forever", "log-*": "last:100"}`. The
             first matching rule overrides `keep_for` and `keep_bytes`. The rules replace all earlier ones; `{}` clears them.
             If messages depend on an omitted rule, `launch` warns, and that rule lasts another day.
@@ -225,9 +246,7 @@ def launch(
     cluster = _find_or_start(settings, ray_address, timeout_s, data_is_given=data is not None)
     with contextlib.ExitStack() as stack:  # A warning filter may turn the warning into an exception.
         stack.push(cluster)
-        # A program that starts again with its old number does not abandon an operator's division.
-        if settings.partitions is not None and settings.partitions > cluster._desired.record.partitions:
-            cluster._grow(settings.partitions, timeout_s)
+        cluster._grow(settings, timeout_s)
         if warning := grace_in_words(cluster._desired.record, cluster._desired.data):
             warn(f"{warning}, or launch(confirm_keep=True)" if cluster._created else warning, SettingsWarning)
         stack.pop_all()
@@ -316,7 +335,10 @@ def find_running(settings: Settings, *, data_is_given: bool) -> Cluster | None:
     address = join_address(desired.host, desired.places.ports.get(files.store_name(1), 0))
     check_running(settings, desired.record, address)
     asked = desired.record._replace(keep_rules=desired.record.asked_rules)
-    if differ := {name: value for name, value in changes(settings).items() if value != getattr(asked, name)}:
+    growing = REDUNDANCY if leaves_one_copy(settings, asked) else ()
+    if differ := {
+        name: value for name, value in changes(settings).items() if name not in growing and value != getattr(asked, name)
+    }:
         options = " ".join(option_text(name, value) for name, value in differ.items())
         raise SettingsDiffer(
             f"the system runs with other settings: `{shell_command_line('up', '--data', desired.data)} {options}` changes them"

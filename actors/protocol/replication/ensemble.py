@@ -17,6 +17,8 @@ The set of replicas is the *ensemble*; ``log_writer`` carries out changes to it.
    store has been connected for a while, it replaces a replica that shares a machine with another replica.
 8. If there are more replicas than `copies`, the least useful are removed: first those that are disconnected, slow or draining,
    then those that share a machine.
+9. A log with several replicas never goes back to one copy. Options that ask for that date from before the system got more
+   copies, so the writer changes nothing until it has the current ones.
 """
 
 from __future__ import annotations
@@ -112,6 +114,8 @@ def choose_replicas(
     is_healthy = len(members) == options.copies and not (failed or slow or options.leaving)
     if is_healthy and {machines.get(key, key) for key in settled} <= {machines.get(key, key) for key in inside}:
         return None  # The usual case, on every tick: no replica must leave, and there is no unused machine.
+    if options.copies == 1 < len(members):
+        return None
     if sum(member.key not in up and not is_replaced(member, up) for member in members) > unreachable_replicas_max(len(members)):
         return None
     choice = _ReplicaChoice(options, members, up, failed, slow, machines)

@@ -139,7 +139,7 @@ class SystemRun:
         register = system.register()
         world.covered["simulated ms in all"] = round((world.now - BEGIN_S) * 1000)
         world.covered["takeover"] = sum(one.epoch - 1 for one in register.partitions.values())
-        found = check_history(history, system.contents(), system.record.min_copies, register)
+        found = check_history(history, system.contents(), self.plan.min_copies, register)
         return [*world.problems, *map(str, found), *self._overstated(history), *late]
 
     def _await_recovery(self) -> list[str]:

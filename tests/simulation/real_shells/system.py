@@ -187,8 +187,8 @@ class System:
             self._actors[name] = Supervisor(desired, self, self.DEPLOYMENT(self, desired), limits)
         else:
             self._actors[name] = SessionActor(SessionConfig(
-                name, record.partitions, *common, self.stores, record.copies, record.min_copies, TOKEN, f"{name}:{PORT}",
-                limits=limits, first_stores=self.stores[: record.first_stores], layouts=record.divisions,
+                name, record.partitions, *common, store_names(record), record.copies, record.min_copies, TOKEN,
+                f"{name}:{PORT}", limits=limits, first_stores=self.stores[: record.first_stores], layouts=record.divisions,
             ), self)  # fmt: skip
 
     def _ended(self, process: Process) -> None:

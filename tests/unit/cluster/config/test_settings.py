@@ -259,7 +259,7 @@ def test_raising_the_number_of_copies_adds_stores_but_does_not_change_min_copies
     assert start(settings_of(data=tmp_path, copies=5)) == more._replace(places=start(settings_of(data=tmp_path)).places)
     fewer = changed(more, {"copies": 2})
     assert (fewer.copies, fewer.min_copies, fewer.stores) == (2, 2, 6)
-    with pytest.raises(SettingsDiffer, match="cannot change between 1 and 2 or more"):
+    with pytest.raises(SettingsDiffer, match="cannot go down to one copy"):
         changed(more, {"copies": 1})
 
 

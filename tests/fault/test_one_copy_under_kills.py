@@ -1,0 +1,202 @@
+"""Data with one copy grows to three under load, while every kind of process is killed. It then survives its first disk."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from itertools import cycle, islice
+from random import Random
+
+import pytest
+
+from history_checker import read_register, truth_of
+from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
+from local_system.waiting import eventually
+from sizes import full_size
+from trilogue.client import SyncClient
+from trilogue.cluster.locate import locate
+
+pytestmark = pytest.mark.guarantee("G1", "G2", "G3", "G5", "G11")
+
+ROLES = ("writer", "first store", "command", "supervisor", "new store")
+SESSIONS = [f"room-{k}" for k in range(6)]
+LAUNCH = """
+import sys
+from trilogue.cluster import launch
+with launch(data=sys.argv[1], copies=3, partitions=int(sys.argv[2]), timeout_s=600) as cluster:
+    status = cluster.status()
+    print([one["copies"] for one in status["partitions"]], len(status["register"]["answering"]), len(status["stores"]))
+"""
+
+
+class OneCopy(LocalSystem):
+    """A system with one copy, and the messages that it has acked. Only its first start has the options."""
+
+    def __init__(self, partitions: int, *options: str) -> None:
+        super().__init__(partitions, ("--copies", "1", *options))
+        self.sent: dict[str, list[bytes]] = {session: [] for session in SESSIONS}
+        self.acked_copies: list[int] = []
+
+    def __enter__(self) -> OneCopy:
+        super().__enter__()
+        self._up_options = ()
+        return self
+
+    def client(self) -> SyncClient:
+        known = locate(None, self.data)
+        return SyncClient("ann", address=",".join(known.addresses), token=known.token)
+
+    def send(self, client: SyncClient, count: int) -> None:
+        for session in islice(cycle(SESSIONS), count):
+            body = b"%d " % len(self.sent[session]) * 20
+            ack = client.send(session, body)
+            self.sent[session].append(body)
+            assert ack.seq == len(self.sent[session])
+            self.acked_copies.append(ack.copies)
+
+    @contextlib.contextmanager
+    def under_load(self) -> Iterator[None]:
+        stop = threading.Event()
+
+        def keep_sending() -> None:
+            while not stop.wait(0.05):
+                self.send(client, len(SESSIONS))
+
+        with ThreadPoolExecutor(1) as pool, self.client() as client:
+            sending = pool.submit(keep_sending)
+            try:
+                yield
+            finally:
+                stop.set()
+            sending.result(COMMAND_TIMEOUT_S)
+
+    def check_messages(self) -> None:
+        """New messages get three copies, and each session has exactly what was acked."""
+        with self.client() as client:
+            self.send(client, len(SESSIONS))
+            assert self.acked_copies[-len(SESSIONS) :] == [3] * len(SESSIONS)
+            for session, bodies in self.sent.items():
+                assert [one.body for one in client.history(session, limit=len(bodies) + 1)] == bodies
+
+    def check_three_whole_copies(self) -> None:
+        eventually(self.is_well, COMMAND_TIMEOUT_S, "all actors have restarted")
+        eventually(lambda: not self.lacks(), COMMAND_TIMEOUT_S, self.lacks)
+        assert not [note for note in self.verify()["notes"] if "backfilled" in note]
+        self.down()
+        assert self.verify()["offline"]
+        register = read_register(self.stores)
+        assert truth_of([*map(self.contents_of, self.stores)], 3, register.partitions)[1] == []
+
+
+class Growing:
+    """Runs `trilogue up --copies 3` until it succeeds, and kills processes meanwhile."""
+
+    def __init__(self, system: OneCopy) -> None:
+        self._system, self._dice = system, Random(0)
+        self.command: subprocess.Popen[bytes] | None = None
+        self.kills: Counter[str] = Counter()
+
+    def has_ended(self) -> bool:
+        """Start the command unless it is running or has succeeded. It may fail while a killed actor is restarting."""
+        if self.command is None or self.command.poll():
+            up = ["up", "--data", str(self._system.data), "--copies", "3", "--timeout", str(COMMAND_TIMEOUT_S)]
+            command = [sys.executable, "-m", "trilogue.cluster", *up]
+            self.command = subprocess.Popen(command, env=self._system.environment, stdout=subprocess.DEVNULL)
+        return self.command.poll() == 0
+
+    def is_marked(self) -> bool:
+        return bool(json.loads((self._system.data / "cluster.json").read_bytes()).get("is_adding_copies"))
+
+    def kill(self, role: str) -> None:
+        pid = self._dice.choice(eventually(lambda: self._victims(role), COMMAND_TIMEOUT_S, f"a {role} runs"))
+        self.kills["during the growth" if self.is_marked() else "afterwards"] += 1
+        if role == "command":
+            self.command.kill()
+        elif pid in [one.pid for one in self._system.processes()]:  # A replaced writer exits by itself.
+            self._system.signal(pid, signal.SIGKILL)
+        time.sleep(self._dice.uniform(0, 0.3))
+
+    def _victims(self, role: str) -> list[int]:
+        self.has_ended()
+        if role == "command":
+            return [self.command.pid]
+        actors = self._system.status().get("actors", {}).values()
+        victims = {
+            "writer": [one for one in actors if one.get("partition") is not None],
+            "first store": [one for one in actors if one["name"] == "store-1"],
+            "new store": [one for one in actors if one["role"] == "store" and one["name"] != "store-1"],
+            "supervisor": [one for one in actors if one["role"] == "supervisor"],
+        }
+        return [one["pid"] for one in victims[role]]
+
+
+@pytest.mark.parametrize(
+    ("kills", "partitions", "options"),
+    [(5, 1, ("--stores", "1", "--spare-sessions", "0")), full_size(30, 2, ("--stores", "1")), full_size(30, 3, ())],
+    ids=["short", "full", "full with a spare store"],
+)
+def test_a_running_system_grows_from_one_copy_under_kills(kills: int, partitions: int, options: tuple[str, ...]) -> None:
+    with OneCopy(partitions, *options) as system:
+        for command in ("status", "doctor"):
+            shown = " ".join((done := system.run(command)).stdout.split() + done.stderr.split())
+            assert "only one copy" in shown
+            assert "--copies 3" in shown
+        with system.client() as client:
+            system.send(client, 100 * kills)
+        assert set(system.acked_copies) == {1}
+
+        growing = Growing(system)
+        with system.under_load():
+            eventually(lambda: growing.has_ended() or growing.is_marked(), COMMAND_TIMEOUT_S, "the growth begins")
+            for role in islice(cycle(ROLES), kills):
+                growing.kill(role)
+            eventually(growing.has_ended, COMMAND_TIMEOUT_S, "the growth ends")
+        print(f"{len(system.acked_copies):,} messages; kills: {dict(growing.kills)}")
+        assert growing.kills["during the growth"] > 1
+        assert not growing.is_marked()
+
+        eventually(system.is_well, COMMAND_TIMEOUT_S, "all actors have restarted")
+        eventually(lambda: not system.lacks(), COMMAND_TIMEOUT_S, system.lacks)
+        pid = system.pid_of("store-1")
+        system.delete_directory("store-1")
+        with contextlib.suppress(ProcessLookupError):  # The store may have noticed the loss, and exited.
+            system.signal(pid, signal.SIGKILL)
+        system.until_replaced("store-1", pid, COMMAND_TIMEOUT_S)
+        eventually(lambda: not system.lacks(), COMMAND_TIMEOUT_S, system.lacks)
+        system.check_messages()
+        assert len(system.status()["spare_sessions"]) <= 1
+        assert "one copy" not in system.run("status").stdout
+        assert "cannot go down to one copy" in system.try_up("--copies", "1").stderr
+        system.check_three_whole_copies()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("by", ["up", "launch", "up on a backup"])
+def test_a_stopped_system_gets_more_copies_and_partitions_at_once(by: str) -> None:
+    with OneCopy(1, "--stores", "1", "--spare-sessions", "0") as system:
+        with system.client() as client:
+            system.send(client, 600)
+        if by == "up on a backup":
+            assert system.run("backup", "--to", str(system.root / "backup")).returncode == 0
+        system.down()
+        if by == "up on a backup":
+            system.data = system.root / "backup"
+        system.partitions = 2
+        if by == "launch":
+            command = [sys.executable, "-c", LAUNCH, str(system.data), "2"]
+            done = subprocess.run(command, env=system.environment, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S)
+            assert done.stdout.splitlines()[-1:] == ["[3, 3] 3 4"], done.stderr
+        system.up(*(() if by == "launch" else ("--copies", "3")))
+        status = system.status()
+        assert [one["copies"] for one in status["partitions"]] == [3, 3]
+        assert len(status["register"]["answering"]) == 3
+        system.check_messages()
+        system.check_three_whole_copies()

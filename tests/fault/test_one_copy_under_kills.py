@@ -17,7 +17,7 @@ from random import Random
 
 import pytest
 
-from history_checker import read_register, truth_of
+from history_checker import read_register
 from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
 from sizes import full_size
@@ -29,9 +29,10 @@ pytestmark = pytest.mark.guarantee("G1", "G2", "G3", "G5", "G11")
 ROLES = ("writer", "first store", "command", "supervisor", "new store")
 SESSIONS = [f"room-{k}" for k in range(6)]
 LAUNCH = """
-import sys
+import contextlib, sys
 from trilogue.cluster import launch
-with launch(data=sys.argv[1], copies=3, partitions=int(sys.argv[2]), timeout_s=600) as cluster:
+running = launch(data=sys.argv[1], timeout_s=600) if sys.argv[2] == "a second launch" else contextlib.nullcontext()
+with running, launch(data=sys.argv[1], copies=3, partitions=2, timeout_s=600) as cluster:
     status = cluster.status()
     print([one["copies"] for one in status["partitions"]], len(status["register"]["answering"]), len(status["stores"]))
 """
@@ -92,8 +93,16 @@ class OneCopy(LocalSystem):
         assert not [note for note in self.verify()["notes"] if "backfilled" in note]
         self.down()
         assert self.verify()["offline"]
-        register = read_register(self.stores)
-        assert truth_of([*map(self.contents_of, self.stores)], 3, register.partitions)[1] == []
+        stores = {store.name: self.contents_of(store) for store in self.stores}
+        logs = sorted(read_register(self.stores).partitions.items())[-self.partitions :]
+        assert len(logs) == self.partitions
+        for log, record in logs:
+            (replicas,) = record.ranges
+            copies = [stores[name].partitions[log] for name in replicas.members]
+            committed = max(copy.committed_upto for copy in copies)
+            chains = [[frame.crc for frame in copy.frames[:committed]] for copy in copies]
+            assert chains == [chains[0]] * 3
+            assert (len(chains[0]), [copy.base for copy in copies]) == (committed, [1, 1, 1])
 
 
 class Growing:
@@ -179,8 +188,8 @@ def test_a_running_system_grows_from_one_copy_under_kills(kills: int, partitions
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("by", ["up", "launch", "up on a backup"])
-def test_a_stopped_system_gets_more_copies_and_partitions_at_once(by: str) -> None:
+@pytest.mark.parametrize("by", ["up", "up on a backup", "launch", "a second launch"])
+def test_a_system_with_one_copy_gets_more_copies_and_partitions_at_once(by: str) -> None:
     with OneCopy(1, "--stores", "1", "--spare-sessions", "0") as system:
         with system.client() as client:
             system.send(client, 600)
@@ -190,11 +199,11 @@ def test_a_stopped_system_gets_more_copies_and_partitions_at_once(by: str) -> No
         if by == "up on a backup":
             system.data = system.root / "backup"
         system.partitions = 2
-        if by == "launch":
-            command = [sys.executable, "-c", LAUNCH, str(system.data), "2"]
+        if "launch" in by:
+            command = [sys.executable, "-c", LAUNCH, str(system.data), by]
             done = subprocess.run(command, env=system.environment, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S)
             assert done.stdout.splitlines()[-1:] == ["[3, 3] 3 4"], done.stderr
-        system.up(*(() if by == "launch" else ("--copies", "3")))
+        system.up(*(() if "launch" in by else ("--copies", "3")))
         status = system.status()
         assert [one["copies"] for one in status["partitions"]] == [3, 3]
         assert len(status["register"]["answering"]) == 3

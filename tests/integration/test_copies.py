@@ -76,6 +76,20 @@ def test_writes_wait_for_a_lost_store_if_all_copies_are_required(tmp_path: Path)
         assert system.until("session-0", state="open")["ranges"] == [[1, ["store-1", "store-2"]]]
 
 
+@pytest.mark.guarantee("G1")
+def test_a_partition_without_a_record_begins_with_all_copies_after_one_copy_has_grown(tmp_path: Path) -> None:
+    with BareSystem(tmp_path, stores=3, record=NEW._replace(first_stores=1)) as system:
+        system.start(*system.stores, "session-0")
+        for store in system.stores:
+            system.until(store, register=lambda register: isinstance(register, dict) and register["charter"] == 1)
+        system.kill("store-3")
+        system.take("session-0")
+        shown = system.until("session-0", state=lambda state: state == "open" or state.startswith("waiting: store-3"))
+        assert shown["state"] != "open"
+        system.start("store-3")
+        assert [(ack.seq, ack.copies) for ack in send(system, b"1")] == [(1, 3)]
+
+
 @pytest.mark.guarantee("G2")
 def test_a_store_that_starts_slowly_is_not_replaced_by_a_spare(tmp_path: Path) -> None:
     with BareSystem(tmp_path, stores=4, limits=PATIENT) as system:

@@ -119,6 +119,35 @@ def test_register_accepts_reads_and_writes_once_it_is_created_on_all_initial_vot
     run_scenario(tmp_path, scenario)
 
 
+def test_added_founders_get_no_voter_set_that_the_first_founder_refuses(tmp_path: Path) -> None:
+    """A process that knows only one store creates the register just after another has found none on three stores."""
+
+    async def scenario(system: System) -> None:
+        late = system.client()
+        tell = late.tell
+
+        async def overtaken(voter_set: VoterSet, stores: tuple[str, ...]) -> frozenset[str]:
+            await system.client(founders=STORES[:1]).voter_set()
+            return await tell(voter_set, stores)
+
+        late.tell = overtaken
+        alone = VoterSet(1, {"store-1": "id of store-1"})
+        assert await late.voter_set() == alone
+        assert {name for name, store in system.stores.items() if store.acceptor.voter_set not in (None, alone)} == set()
+
+    run_scenario(tmp_path, scenario)
+
+
+def test_an_emptied_first_store_does_not_look_like_a_new_system_once_stores_were_added(tmp_path: Path) -> None:
+    async def scenario(system: System) -> None:
+        client = system.client(QUICK, founders=STORES[:1])
+        client.add_founders(STORES)
+        with pytest.raises(Unavailable, match="founding it needs all of store-1, store-2, store-3;"):
+            await client.read("k")
+
+    run_scenario(tmp_path, scenario, "store-1")
+
+
 def test_register_is_not_bootstrapped_while_an_initial_voter_is_missing(tmp_path: Path) -> None:
     async def scenario(system: System) -> None:
         with pytest.raises(Unavailable, match=r"founding it needs all .* missing: store-3 \(not connected\)"):

@@ -205,6 +205,25 @@ def test_rescue_is_refused_if_a_store_was_wiped_but_is_not_declared_lost(tmp_pat
 
 
 @pytest.mark.guarantee("G8")
+def test_rescue_counts_on_one_copy_only_while_copies_are_being_added(tmp_path: Path) -> None:
+    """The surviving voter's record may be outdated, so it does not prove that the copies were complete."""
+    with started(tmp_path) as system:
+        send(system, b"1")
+        lose(system, "store-2", "store-3")
+
+        async def is_whole(is_adding_copies: bool) -> bool:
+            async with AsyncExitStack() as stack:
+                named = dict(zip(system.stores, system.addresses, strict=False))
+                connections = {
+                    name: await stack.enter_async_context(connection_to(named[name], TOKEN)) for name in ("store-1", "store-4")
+                }
+                layout = Layout(system.stores, 1, COPIES, COPIES, is_adding_copies=is_adding_copies)
+                return (await Rescue(layout, connections, ("store-2", "store-3")).look()).whole
+
+        assert [run(is_whole(is_adding_copies)) for is_adding_copies in (False, True)] == [True, False]
+
+
+@pytest.mark.guarantee("G8")
 def test_rescue_reports_possible_data_loss_if_too_many_stores_are_lost(tmp_path: Path) -> None:
     """The number of lost stores equals `min_copies`."""
     with started(tmp_path, min_copies=2) as system:

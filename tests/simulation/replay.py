@@ -12,6 +12,7 @@
 --features is like --real, with patterns, headers and retention rules (`real_shells/features.py`).
 --growth is like --real, with growing actors on more workers than partitions (`real_shells/growth.py`).
 --division is like --growth, while partitions are added (`real_shells/division.py`).
+--one-copy is like --real, while one copy grows to three (`real_shells/one_copy.py`).
 """
 
 from __future__ import annotations
@@ -133,6 +134,7 @@ def main() -> int:
     parser.add_argument("--features", action="store_true")
     parser.add_argument("--growth", action="store_true")
     parser.add_argument("--division", action="store_true")
+    parser.add_argument("--one-copy", action="store_true")
     parser.add_argument("--bug", choices=sorted([*BUGS, *REAL_BUGS]))
     parser.add_argument("--shrink", action="store_true")
     parser.add_argument("--only", help="comma-separated step numbers")
@@ -142,7 +144,7 @@ def main() -> int:
     if options.handlers or options.shares or options.calls:
         run = CallsRun if options.calls else SharedRun if options.shares else handled.HandlerRun
         return int(replay_handlers(run(int(first))))
-    if options.real or options.features or options.growth or options.division:
+    if options.real or options.features or options.growth or options.division or options.one_copy:
         kind, plans = SystemRun, plan_of
         if options.growth:
             from real_shells import growth
@@ -152,6 +154,10 @@ def main() -> int:
             from real_shells import division
 
             kind, plans = division.DivisionRun, division.division_plan
+        if options.one_copy:
+            from real_shells import one_copy
+
+            kind, plans = one_copy.OneCopyRun, one_copy.one_copy_plan
         if options.features:
             from real_shells.features import FeaturesRun as kind  # Only these runs need Arrow and pandas.
         return int(replay_real(int(first), int(last) if last else None, options.bug, only, options.shrink, kind, plans))

@@ -8,6 +8,7 @@
 .venv/bin/python tests/simulation/soak.py --features         simulate patterns, headers and retention rules (``real_shells``)
 .venv/bin/python tests/simulation/soak.py --growth           simulate growing actors on many workers (``real_shells``)
 .venv/bin/python tests/simulation/soak.py --division         the same, while partitions are added
+.venv/bin/python tests/simulation/soak.py --one-copy         simulate the growth from one copy to three (``real_shells``)
 .venv/bin/python tests/simulation/soak.py --seeds 20000      run 20,000 seeds, starting at 0
 .venv/bin/python tests/simulation/soak.py --minutes 30 --first 1000000
 The exit code is 1 if a run violated a guarantee. Each failing run is printed with the command that replays it.
@@ -100,6 +101,13 @@ def play_division_chunk(first: int, count: int) -> SoakResult:
     return play_real_chunk(first, count, play_division)
 
 
+def play_one_copy_chunk(first: int, count: int) -> SoakResult:
+    """Like `play_real_chunk`, while one copy grows to three."""
+    from real_shells.one_copy import play_one_copy
+
+    return play_real_chunk(first, count, play_one_copy)
+
+
 def play_handlers_chunk(first: int, count: int, play: Callable[[int], Any] = handled.play) -> SoakResult:
     """Like `play_chunk`, for handlers."""
     played = SoakResult(count, Counter(), [])
@@ -121,6 +129,7 @@ KINDS = {
     " --features": play_features_chunk,
     " --growth": play_growth_chunk,
     " --division": play_division_chunk,
+    " --one-copy": play_one_copy_chunk,
 }
 
 
@@ -204,6 +213,7 @@ def main() -> int:
         "--features": "patterns, headers and retention rules",
         "--growth": "growing actors on many workers",
         "--division": "divisions of the partitions",
+        "--one-copy": "the growth from one copy to three",
     }
     for name, what in simulations.items():
         parser.add_argument(name, dest="option", action="store_const", const=f" {name}", default="", help=f"simulate {what}")

@@ -40,6 +40,20 @@ def test_seeded_runs_cover_writes_refusals_reads_and_voter_set_changes() -> None
     assert voter_sets_seen > 100
 
 
+@pytest.mark.parametrize("founders", [1, 2])
+@pytest.mark.guarantee("G2", "G11")
+def test_a_register_keeps_its_guarantees_while_it_grows_to_three_voters(founders: int) -> None:
+    worlds = [World(seed, founders) for seed in range(200)]
+    assert [f"seed {seed}: {anomaly}" for seed, world in enumerate(worlds) for anomaly in world.play()[:1]] == []
+    assert sum(3 in map(len, world.checker.voter_sets.values()) for world in worlds) > 50
+
+
+@pytest.mark.parametrize("name", ["old_charter_ok", "promise_unsynced", "timeout_is_no", "one_voice_is_in_force"])
+def test_the_checker_detects_planted_bugs_while_one_voter_grows_to_three(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    plant_in_register(name, monkeypatch.setattr)
+    assert any(World(seed, founders=1).play() for seed in range(1_000))
+
+
 def test_same_seed_always_gives_the_same_run() -> None:
     first, second = World(5), World(5)
     first.play()

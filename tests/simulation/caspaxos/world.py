@@ -51,17 +51,17 @@ class Process:
 
 
 class World:
-    """The simulation state for one seed."""
+    """The simulation state for one seed. A register with fewer than three `founders` grows, and loses no directory."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, founders: int = 3) -> None:
         self.rng = random.Random(seed)
         self.disks = {name: Disk(f"{name}#1") for name in STORES}
-        self.first = voter_sets.VoterSet(1, {name: self.disks[name].id for name in STORES[:3]})
+        self.first = voter_sets.VoterSet(1, {name: self.disks[name].id for name in STORES[:founders]})
         for name in self.first.acceptors:
             self.disks[name].voter_sets.learn(self.first)
         self.checker = RegisterChecker(set(self.first.acceptors.values()))
         self.net: list[tuple[Any, ...]] = []
-        self.emptied = False
+        self.emptied = founders < 3
         self.calm = False
         self.started = self.operations = self.moves = 0
         self.processes = [self._process() for _ in range(3)]
@@ -137,8 +137,7 @@ class World:
         pinned = 0
         if rng.random() < 0.12 and self.moves < MOVES_MAX:
             self.moves += 1
-            names = [*rng.sample(sorted(newest.acceptors), len(newest.acceptors) - 1)]
-            names.append(rng.choice([name for name in STORES if name not in names]))
+            names = self._next_voters(sorted(newest.acceptors))
             pinned, process.key, process.name = newest.number, NEXT, f"{NEXT}@{newest.number}"
             following = voter_sets.following(newest, {name: self.disks[name].id for name in names})
             operation: Any = proposals.RegisterCompareAndSet(0, voter_sets.encode_voter_set(following))
@@ -152,6 +151,14 @@ class World:
         process.floor = self.checker.top(process.name)
         process.proposal = proposals.Proposal(process.key, operation, process.voter_sets, process.ballots, pinned)
         self._run(process, process.proposal.start())
+
+    def _next_voters(self, voters: list[str]) -> list[str]:
+        """Add one or two voters, or replace one of three."""
+        rng = self.rng
+        if len(voters) < 3:
+            return voters + rng.sample([name for name in STORES if name not in voters], rng.randint(1, 3 - len(voters)))
+        names = rng.sample(voters, len(voters) - 1)
+        return [*names, rng.choice([name for name in STORES if name not in names])]
 
     def _overdue(self, process: Process) -> None:
         """Time out the process's outstanding requests, either to unresponsive acceptors or to all."""

@@ -12,7 +12,7 @@ from collections.abc import Collection, Sequence
 from random import Random
 from typing import Any
 
-from planting import Patch
+from planting import Patch, plant
 
 from history_checker import History
 from real_shells.division import STORES, ChangingDeployment
@@ -23,6 +23,7 @@ from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import KIB, Limits
+from trilogue.actors.store.acceptor import Acceptor
 from trilogue.cluster.config.settings import changed
 from trilogue.cluster.files import SUPERVISOR, ClusterRecord, Desired, actor_names, store_names
 from trilogue.cluster.locate import ask
@@ -82,6 +83,7 @@ class OneCopyRun(SystemRun):
     def inject_faults(self) -> None:
         world = self.world
         self._complete_ns = 0
+        self._watch_voter_sets()
         operator = Process(world, "operator", lambda _: None, self.system.network).create_task(self._operate())
         super().inject_faults()
         if not world.run(GROWTH_S, until=operator.done):
@@ -89,6 +91,17 @@ class OneCopyRun(SystemRun):
             return
         operator.result()
         world.run(3.0)
+
+    def _watch_voter_sets(self) -> None:
+        """Report stores that accept different voter sets under one number, because each set could decide on its own."""
+        found, accepted = Acceptor._found, dict[int, Any]()
+
+        def watched(acceptor: Acceptor, voter_set: Any) -> None:
+            found(acceptor, voter_set)
+            if accepted.setdefault(voter_set.number, voter_set) != voter_set:
+                self.world.problems.append(f"forked: {voter_set} and {accepted[voter_set.number]}")
+
+        plant([(Acceptor, "_found", watched)])
 
     def _do(self, step: Step) -> None:
         if step.who in self.system.processes:

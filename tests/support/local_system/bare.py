@@ -201,6 +201,8 @@ class BareSystem:
         options = {name: getattr(record, name) for name in ("copies", "min_copies", "keep_s", "keep_bytes")}
         if record.keep_rules:  # Earlier releases have no such field.
             options["keep_rules"] = record.keep_rules
+        if 0 < record.first_stores < len(self.stores):
+            options["first_stores"] = self.stores[: record.first_stores]
         return {**common, **options, "stores": self.stores, "book": self._addresses}
 
 

@@ -263,6 +263,40 @@ def test_raising_the_number_of_copies_adds_stores_but_does_not_change_min_copies
         changed(more, {"copies": 1})
 
 
+@pytest.mark.parametrize(
+    ("created", "asked", "expected"),
+    [
+        ({"stores": 1, "spare_sessions": 0}, {"copies": 3}, (4, 3, 1, False)),
+        ({}, {"copies": 3}, (4, 3, 1, False)),
+        ({"stores": 6, "spare_sessions": 2}, {"copies": 3}, (6, 3, 2, True)),
+        ({"stores": 1}, {"copies": 2}, (3, 2, 1, False)),
+        ({"stores": 1}, {"copies": 3, "stores": 3, "min_copies": 2, "spare_sessions": 0}, (3, 2, 0, True)),
+    ],
+)
+def test_one_copy_grows_with_the_defaults_of_new_data(tmp_path: Path, created: dict, asked: dict, expected: tuple) -> None:
+    record = start(settings_of(data=tmp_path, copies=1, **created))
+    assert not record.is_adding_copies
+    while_running, at_a_start = changed(record, asked), start(settings_of(data=tmp_path, **asked))
+    for grown in (while_running, at_a_start, open_data(settings_of(data=tmp_path))[0]):
+        assert (grown.stores, grown.min_copies, grown.spare_sessions, grown.stores_asked) == expected
+        assert (grown.copies, grown.first_stores, grown.is_adding_copies) == (asked["copies"], record.stores, True)
+        assert grown.is_sound
+    with pytest.raises(SettingsDiffer, match="cannot go down to one copy"):
+        changed(while_running, {"copies": 1})
+
+
+def test_one_copy_that_grows_on_a_cluster_can_lose_any_node(tmp_path: Path) -> None:
+    start(settings_of(data=tmp_path, copies=1, stores=1, spare_sessions=0, partitions=2))
+    grown = start(settings_of(data=tmp_path, copies=3), nodes=3)
+    assert (grown.stores, grown.spare_sessions) == (6, 2)
+
+
+def test_one_copy_does_not_grow_with_a_minimum_of_one(tmp_path: Path) -> None:
+    record = start(settings_of(data=tmp_path, copies=1))
+    with pytest.raises(InvalidSettings, match="--min-copies 1: with 3 copies"):
+        changed(record, {"copies": 3, "min_copies": 1})
+
+
 def test_node_selection_persists_until_it_is_changed(tmp_path: Path) -> None:
     record = start(settings_of(data=tmp_path))
     requested = changes(settings_of(data=tmp_path, on=["store", "disk=ssd", "store"]))

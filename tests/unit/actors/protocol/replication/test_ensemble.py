@@ -46,6 +46,19 @@ def wanted(
 # ---------------------------------------------------------------------- replacing lost replicas
 
 
+def test_one_replica_grows_when_enough_stores_are_there() -> None:
+    assert wanted((A,), up=(A, B)) is None
+    assert wanted((A,), up=(A, B), options=REDUCED) == {A, B}
+    assert wanted((A,), up=(A, B, C, D)) == {A, B, C}
+
+
+def test_outdated_options_do_not_take_a_log_back_to_one_copy() -> None:
+    outdated = ReplicationOptions(copies=1, min_copies=1, order=ORDER[:2])
+    assert wanted(ABC, up=ABC, options=outdated) is None
+    assert wanted(ABC, up=(A, B), failed=(C,), options=outdated) is None
+    assert wanted((A,), up=(B,), failed=(A,), options=outdated) == {B}
+
+
 def test_healthy_ensemble_is_not_changed() -> None:
     assert wanted(ABC, up=(A, B, C, D, E)) is None
 

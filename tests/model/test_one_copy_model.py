@@ -1,0 +1,31 @@
+"""The log model grows from one replica to three under faults, and needs the rules of an ensemble change for that."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+from log_model import Broken
+from one_copy_model import REPORTS_OLDEST, GrowingSchedule
+
+from sizes import sizes
+
+
+@pytest.mark.guarantee("G1", "G2")
+@sizes("seeds", ci=200, long=5_000)
+def test_no_frame_is_lost_and_no_ack_overstates_its_copies_while_one_copy_grows_to_three(seeds: int) -> None:
+    happened: Counter[str] = Counter()
+    for seed in range(seeds):
+        schedule = GrowingSchedule(seed)
+        schedule.play()
+        assert schedule.is_grown(), seed
+        happened += schedule.happened
+    assert min(happened[what] for what in ("takeovers while growing", "commits while copying", "damage")) > seeds / 2
+    assert happened["frames given up"] == 0
+
+
+@pytest.mark.parametrize("rule", [REPORTS_OLDEST, "both_ensembles", "copy_first", "whole_first", "no_answer_is_no_no"])
+def test_growing_from_one_copy_fails_when_a_rule_is_left_out(rule: str) -> None:
+    with pytest.raises(Broken):  # noqa: PT012
+        for seed in range(1_000):
+            GrowingSchedule(seed, rule).play()

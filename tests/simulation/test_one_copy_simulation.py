@@ -1,0 +1,32 @@
+"""Simulate the growth from one copy to three under load and faults."""
+
+from __future__ import annotations
+
+from concurrent.futures import ProcessPoolExecutor
+
+import pytest
+from real_shells.one_copy_bugs import ONE_COPY_BUGS, first_anomaly_with_one_copy_bug
+from soak import REPLAY, play_one_copy_chunk, play_until_covered
+
+from sizes import sizes
+
+SEEDS = 200
+EXPECTED_COVERAGE = [
+    "grown while running", "grown while stopped", "faults while copies are added", "restarts with the old settings",
+    "ack: 1 copies", "ack: 3 copies",
+]  # fmt: skip
+
+
+@pytest.mark.guarantee("G1", "G2", "G3", "G11")
+@sizes("seeds", ci=6, long=SEEDS)
+def test_nothing_is_lost_while_one_copy_grows_to_three_or_with_the_first_disk(pool: ProcessPoolExecutor, seeds: int) -> None:
+    played = play_until_covered(pool, play_one_copy_chunk, EXPECTED_COVERAGE, seeds, SEEDS)
+    assert [f"{anomaly}\n    {REPLAY} {seed} --one-copy" for seed, anomaly in played.failed] == []
+    assert [name for name in EXPECTED_COVERAGE if not played.covered[name]] == []
+
+
+@pytest.mark.long
+def test_each_bug_planted_in_the_growth_from_one_copy_is_detected(pool: ProcessPoolExecutor) -> None:
+    found = dict(zip(ONE_COPY_BUGS, pool.map(first_anomaly_with_one_copy_bug, ONE_COPY_BUGS), strict=True))
+    print(*(f"{bug}: {anomaly[:100]} … {anomaly[-10:]}" for bug, anomaly in found.items()), sep="\n")
+    assert [bug for bug, anomaly in found.items() if not anomaly] == []

@@ -2,7 +2,7 @@
 
 1. An event has a time, a level, the system, the actor and a text. A writer's events also have its partition and epoch.
 2. Events are written as JSON to `DATA/logs/ACTOR.jsonl`, a file that outlives the process. They are also written as text to
-   stderr, which Ray saves.
+   stderr, which Ray saves and by default never prunes, until the process has written `STDERR_BYTES_MAX` there.
 3. At most `LOG_REPEATS_MAX` events of one kind are written per minute. The next event reports how many were suppressed.
 4. A failure to write the log is ignored.
 """
@@ -23,11 +23,12 @@ from typing import Any, Final
 
 from trilogue.actors.log_records import original_message
 from trilogue.actors.printable import printable_text
-from trilogue.actors.protocol.limits import LOG_EVENTS_MAX, LOG_FILE_BYTES, LOG_TEXT_MAX
+from trilogue.actors.protocol.limits import LOG_EVENTS_MAX, LOG_FILE_BYTES, LOG_TEXT_MAX, MIB
 from trilogue.actors.runtime.log_repeats import LogRepeats
 
 Event = dict[str, Any]
 LEVELS: Final = {"INFO": logging.INFO, "WARNING": logging.WARNING, "ERROR": logging.ERROR}
+STDERR_BYTES_MAX: Final = 1 * MIB
 
 about: Event = {}
 """Fields added to every event of this process."""
@@ -40,6 +41,7 @@ class EventLog(RotatingFileHandler):
         super().__init__(directory / f"{actor}.jsonl", maxBytes=LOG_FILE_BYTES, backupCount=1, delay=True)
         self.directory = directory
         self._repeats = LogRepeats()
+        self._stderr_bytes = 0
 
     def emit(self, record: logging.LogRecord) -> None:
         if (suffix := self._repeats.suffix_of((record.pathname, record.lineno), monotonic())) is None:
@@ -47,9 +49,17 @@ class EventLog(RotatingFileHandler):
         text = original_message(record)[:LOG_TEXT_MAX] + suffix
         time = datetime.fromtimestamp(record.created, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
         event = {"time": time, "level": record.levelname, **about, "text": text}
-        with contextlib.suppress(OSError):
-            os.write(2, f"{line_of(event)}\n".encode())
+        if self._stderr_bytes <= STDERR_BYTES_MAX:
+            self._copy_to_stderr(event)
         super().emit(logging.makeLogRecord({"msg": json.dumps(event)}))
+
+    def _copy_to_stderr(self, event: Event) -> None:
+        line = line_of(event)
+        self._stderr_bytes += len(line.encode()) + 1
+        if self._stderr_bytes > STDERR_BYTES_MAX:
+            line = line_of({**event, "text": f"this and later events are only in {self.baseFilename}: run `trilogue logs`"})
+        with contextlib.suppress(OSError):
+            os.write(2, f"{line}\n".encode())
 
     def handleError(self, record: logging.LogRecord) -> None:
         """Ignore write errors (rule 4)."""

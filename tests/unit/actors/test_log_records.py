@@ -37,3 +37,15 @@ def test_lines_of_ever_new_kinds_are_bounded_too():
     repeats = LogRepeats()
     assert sum(repeats.suffix_of(kind, 0) is not None for kind in range(10_000)) == 256 + 20
     assert repeats.suffix_of("another", 60) == " (9,724 similar events were suppressed)"
+
+
+def test_stderr_gets_a_bounded_part_of_the_events_and_says_where_the_others_are(tmp_path, capfd):
+    log = EventLog(tmp_path, "store-1")
+    for number in range(5000):
+        log.emit(logging.makeLogRecord({"lineno": number % 250, "levelname": "INFO", "msg": f"{number} {'é' * 500}"}))
+    log.close()
+    written = capfd.readouterr().err
+    assert 2**19 < len(written.encode()) < 2**20 + 1000
+    assert written.splitlines()[-1].endswith(f"later events are only in {tmp_path / 'store-1.jsonl'}: run `trilogue logs`")
+    assert written.count("later events") == 1
+    assert json.loads((tmp_path / "store-1.jsonl").read_text().splitlines()[-1])["text"].startswith("4999 ")

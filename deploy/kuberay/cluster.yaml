@@ -57,6 +57,16 @@ spec:
         containers: [*ray]
         volumes: [{name: data, persistentVolumeClaim: {claimName: trilogue-3}}]
 ---
+# The name for clients. Each actor has its own port on one pod, so the Service is headless: the name resolves to all ready pods,
+# and a client tries each of them. The first three stores are on different pods.
+apiVersion: v1
+kind: Service
+metadata: {name: trilogue}
+spec:
+  clusterIP: None
+  selector: {ray.io/cluster: trilogue, ray.io/is-ray-node: "yes"}
+  ports: [{name: store-1, port: 20000}, {name: store-2, port: 20001}, {name: store-3, port: 20002}]
+---
 # Lets Kubernetes drain only one node at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -66,9 +76,10 @@ spec:
   selector: {matchLabels: {ray.io/cluster: trilogue}}
 ---
 # Starts the system once all pods are ready. Does nothing if the system is already running.
+# The command repeats itself until it succeeds, because KubeRay refuses `backoffLimit` together with `clusterSelector`.
 apiVersion: ray.io/v1
 kind: RayJob
 metadata: {name: trilogue-up}
 spec:
   clusterSelector: {ray.io/cluster: trilogue}
-  entrypoint: trilogue up --ray-address auto --data /var/lib/trilogue --listen 0.0.0.0:20000
+  entrypoint: sh -c 'until trilogue up --ray-address auto --data /var/lib/trilogue --listen 0.0.0.0:20000; do sleep 10; done'

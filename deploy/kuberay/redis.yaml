@@ -1,4 +1,5 @@
 # Holds the Ray head's cluster metadata, so that the head pod can be replaced. It holds no messages.
+# Delete it only after the RayCluster is gone, because KubeRay's clean-up job connects to it.
 apiVersion: v1
 kind: Service
 metadata: {name: trilogue-redis}

@@ -1,6 +1,6 @@
 """The files in `deploy/` are consistent with the project and each other: versions, commands, paths, disks and names.
 
-KubeRay's schema is a megabyte, so it is not included. `docs/operations.md` lists the versions that the files were tested with.
+`tests/fault/test_kuberay.py` checks them against KubeRay's schema, and runs their commands.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ def test_the_ray_up_cluster_file_matches_the_ray_schema() -> None:
 
 def test_trilogue_commands_in_the_deployment_files_use_only_existing_options() -> None:
     commands = typer.main.get_command(app).commands  # type: ignore[attr-defined]
-    lines = re.findall(r"^(?:Exec\w+=\S+/|\s*entrypoint: )trilogue (.+)$", TEXT, re.MULTILINE)
+    lines = re.findall(r"^(?:Exec\w+=\S+/|\s*entrypoint: .*?)trilogue ([^;\n]+)", TEXT, re.MULTILINE)
     for name, *arguments in map(shlex.split, lines):
         commands[name].make_context(name, arguments)  # This raises for an unknown option.
     assert sorted(line.split()[0] for line in lines) == ["down", "up", "up"]
@@ -94,7 +94,8 @@ def test_each_store_pod_has_its_own_worker_group_disk_and_node() -> None:
 
 def test_the_ray_head_points_to_its_redis_server() -> None:
     address = named("RayCluster")["trilogue"]["spec"]["gcsFaultToleranceOptions"]["redisAddress"]
-    [(name, service)] = named("Service").items()
+    name = address.partition(":")[0]
+    service = named("Service")[name]
     assert address == f"{name}:{service['spec']['ports'][0]['port']}"
     assert service["spec"]["selector"] == named("StatefulSet")[name]["spec"]["template"]["metadata"]["labels"]
 

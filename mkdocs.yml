@@ -65,12 +65,14 @@ nav:
       - Following a pattern: following.md
       - Atomic batches: batches.md
       - Durable actors: actors.md
+      - From Ray actors: from-ray.md
       - Examples: examples.md
       - Handlers: handlers.md
       - State and steps: state.md
       - Testing: testing.md
       - Listing, rebuilding and forgetting: lifecycle.md
       - Agents: agents.md
+      - Ray Data: ray-data.md
       - HTTP gateway: http.md
       - Guarantees: guarantees.md
   - Operating:

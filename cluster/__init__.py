@@ -1,5 +1,6 @@
 """Run trilogue on Ray. `launch` starts the actors (and Ray, if needed) and returns a `Cluster`. `read_sessions` returns
-messages as a Ray dataset. An `App` runs handlers on messages, with a durable state for each session.
+messages as a Ray dataset, and `write_sessions` stores one. An `App` runs handlers on messages, with a durable state for each
+session.
 
 These names are imported on first use, so importing the package does not load Ray and the command line starts quickly.
 
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from trilogue.client.management.rebuilding import RebuildReport
     from trilogue.cluster.app import App, Workers
     from trilogue.cluster.export.datasets import read_sessions
+    from trilogue.cluster.importing.datasets import write_sessions
     from trilogue.cluster.importing.job import ImportReport, import_messages
     from trilogue.cluster.on_ray.launcher import Cluster, launch
 
@@ -26,6 +28,7 @@ __all__ = [
     "Cluster",
     "launch",
     "read_sessions",
+    "write_sessions",
     "App",
     "Workers",
     "Event",
@@ -44,6 +47,7 @@ _HOMES = {
     "Cluster": "cluster.on_ray.launcher",
     "launch": "cluster.on_ray.launcher",
     "read_sessions": "cluster.export.datasets",
+    "write_sessions": "cluster.importing.datasets",
     "App": "cluster.app",
     "Workers": "cluster.app",
     "Event": "client.handlers.event",

@@ -70,6 +70,9 @@ def read_sessions(
 
     Internal sessions (`~read/…`, `$trilogue/…`) are included only if `sessions` names them.
 
+    Ray Data cannot execute a dataset in a program that is connected through `ray://`. Trying raises `UsageError`; pass the
+    dataset to a Ray task instead.
+
     Raises `UsageError`, `InvalidSession`, or `Unavailable` if the system is not found. Raises `InvalidRange` for a bad cursor,
     and for one that a restore has made invalid.
     """
@@ -80,11 +83,9 @@ def read_sessions(
         raise UsageError(f"columns={named}: must be one or more of {', '.join(PLAIN.names)}")
     wanted = None if sessions is None else list(dict.fromkeys(check_session(session) for session in sessions))
     start = None if after in (None, START) else NOW if after == NOW else parse_cursor(after)
-    try:
-        import ray
-        import ray.data  # This fails without pandas.
-    except ImportError as error:
-        raise UsageError(f"Ray Data is not installed here ({error}): {install_advice('data')}") from None
+    need_ray_data()
+    import ray
+
     from trilogue.cluster.export.datasource import dataset
 
     parts, hosts, cursor = run(plan_after(wanted, start, skips_trimmed=skip_trimmed))
@@ -92,6 +93,14 @@ def read_sessions(
     result = dataset([(nodes.get(host, ""), mine) for host, mine in assign(parts, hosts, nodes).items()], named)
     result.cursor = cursor  # type: ignore[attr-defined]
     return result
+
+
+def need_ray_data() -> None:
+    """Import Ray Data. Raises `UsageError` if it is not installed."""
+    try:
+        import ray.data  # noqa: F401  # This fails without pandas.
+    except ImportError as error:
+        raise UsageError(f"Ray Data is not installed here ({error}): {install_advice('data')}") from None
 
 
 async def plan_after(

@@ -5,17 +5,19 @@ Importing this module takes a second.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from inspect import signature
 from typing import Any, Final
 
 import pyarrow as pa
 import ray.data
+import ray.util.client
 from ray.data import Datasource, ReadTask
 from ray.data.block import BlockMetadata
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.cluster.export.read_tasks import PLAIN, AnyPart, read
 
@@ -25,6 +27,8 @@ CPUS_EACH: Final = 0.5
 
 class SessionsDatasource(Datasource):
     """A Ray Data source with one read task per partition."""
+
+    has_dataset = False
 
     def __init__(self, parts: list[AnyPart], columns: list[str]) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
@@ -36,11 +40,17 @@ class SessionsDatasource(Datasource):
 
     def estimate_inmemory_data_size(self) -> int | None:
         """Return None, because the size is unknown until everything has been read."""
+        # Ray asks when it creates the dataset, which works under ray://, and again when it plans an execution.
+        if self.has_dataset:
+            refuse_ray_client("execute the dataset of read_sessions")
         return None
 
     def get_read_tasks(self, parallelism: int, *_: Any, **__: Any) -> list[ReadTask]:
         """Return one task per partition. `parallelism` is ignored, because a session stays in order only within one task."""
         unknown = partial(BlockMetadata, num_rows=None, size_bytes=None, exec_stats=None, input_files=None)
+        if not self._parts:
+            nothing = PLAIN.empty_table().select(self._columns)
+            return [ReadTask(lambda: [nothing], unknown(num_rows=0), schema=nothing.schema)]
         return [ReadTask(partial(read_in_task, part, self._columns), unknown()) for part in self._parts]
 
 
@@ -49,16 +59,22 @@ def dataset(assigned: list[tuple[str, list[AnyPart]]], columns: list[str]) -> ra
 
     `assigned` holds pairs of (preferred node id, the inputs of that node's tasks). The id "" means any node.
     """
-    datasets: list[ray.data.Dataset] = [
-        ray.data.read_datasource(
-            SessionsDatasource(parts, columns), override_num_blocks=len(parts), num_cpus=CPUS_EACH, **_on(node)
-        )
-        for node, parts in assigned
-    ]
-    if not datasets:
-        nothing: ray.data.Dataset = ray.data.from_arrow(PLAIN.empty_table().select(columns))
-        return nothing
+    datasets: list[ray.data.Dataset] = []
+    for node, parts in assigned or [("", [])]:
+        source = SessionsDatasource(parts, columns)
+        blocks = len(parts) or 1
+        datasets.append(ray.data.read_datasource(source, override_num_blocks=blocks, num_cpus=CPUS_EACH, **_on(node)))
+        source.has_dataset = True
     return datasets[0].union(*datasets[1:]) if len(datasets) > 1 else datasets[0]
+
+
+def refuse_ray_client(action: str) -> None:
+    """Raise `UsageError` if this program is connected through Ray Client. `action` says what must be done elsewhere."""
+    if ray.util.client.ray.is_connected():  # type: ignore[no-untyped-call]
+        raise UsageError(
+            f"Ray Data cannot run in a program that is connected through ray://: {action} inside a @ray.remote function, or "
+            "run the program with `ray job submit`"
+        )
 
 
 def _on(node: str) -> dict[str, Any]:
@@ -71,7 +87,12 @@ def _on(node: str) -> dict[str, Any]:
 
 
 def read_in_task(part: AnyPart, columns: list[str], limits: Limits = DEFAULT_LIMITS) -> Iterator[pa.Table]:
-    core: Any = ray._private.worker.global_worker.core_worker  # type: ignore[attr-defined]
-    # The number of earlier attempts at this task. Ray's public `RuntimeContext` lacks it, and so do some core workers.
-    attempt: Callable[[], int] | None = getattr(core, "get_current_task_attempt_number", None)
-    return read(part, columns, is_retry=attempt is None or attempt() != 0, limits=limits)
+    return read(part, columns, is_retry=_may_be_retry(), limits=limits)
+
+
+def _may_be_retry() -> bool:
+    """Return false only if this is certainly the task's first attempt. Ray has no public API for that."""
+    try:
+        return bool(ray._private.worker.global_worker.core_worker.get_current_task_attempt_number())  # type: ignore[attr-defined]
+    except AttributeError:
+        return True

@@ -111,6 +111,7 @@ def test_cluster_exports_exactly_the_public_names() -> None:
         "launch",
         "Cluster",
         "read_sessions",
+        "write_sessions",
         "App",
         "Workers",
         "Event",

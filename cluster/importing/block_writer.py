@@ -1,0 +1,177 @@
+"""A write task of `write_sessions`: it sends the rows of one Arrow table, each under its idempotency key. Rules:
+
+1. A session's rows are stored in the table's order. The client orders only one sender's messages (G4), so a row waits for the
+   acks of the session's earlier rows from other senders.
+2. No row is given up while later ones are sent. An attempt therefore leaves a prefix of each session's rows, and a repeated or
+   concurrent attempt continues in the same order.
+3. A row whose key has another body is counted, and the rows after it are still sent.
+
+This module does not import Ray.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from itertools import groupby
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
+
+import pyarrow as pa
+
+from trilogue.actors.protocol.errors import ConflictingKey, Unavailable, UsageError
+from trilogue.actors.protocol.messages import Ack
+from trilogue.client.client import Client
+from trilogue.cluster.importing.findings import short
+from trilogue.cluster.importing.requests import OUTAGE_S_MAX
+from trilogue.cluster.importing.values import body_of, is_null, name_of
+
+SLICE_ROWS: Final = 8_192
+"""The number of rows that are Python objects at one time."""
+SESSIONS_AT_ONCE: Final = 1_024
+
+
+class Fields(NamedTuple):
+    """The columns that hold the rows' keys and order, and the sender of the rows that have none."""
+
+    key: str
+    order: str | None = None
+    sender: str | None = None
+
+    def select(self, table: pa.Table) -> pa.Table:
+        """Return the columns that are written. Raises `UsageError` if one is missing."""
+        needed = ["session", "body", self.key, *([self.order] if self.order else ()), *(() if self.sender else ["sender"])]
+        for name in needed:
+            if name not in table.column_names:
+                fix = "add it, or pass sender=" if name == "sender" else "add it, or use `rename_columns`"
+                raise UsageError(f"the dataset has no column {name!r} (found: {short(table.column_names)}): {fix}")
+        return table.select([name for name in table.column_names if name in (*needed, "sender", "headers")])
+
+
+@dataclass(slots=True)
+class Written:
+    """The number of rows with each outcome, and the description of one conflicting row."""
+
+    counts: Counter[str] = field(default_factory=lambda: Counter(stored=0, already_present=0, conflicting=0))
+    conflict: str = ""
+
+
+class _Row(NamedTuple):
+    session: str
+    sender: str
+    key: str
+    body: bytes
+    headers: dict[str, str] | None
+
+
+async def write_table(client: Client, table: pa.Table, fields: Fields) -> Written:
+    """Send the rows through an open client. Raises `UsageError` for a bad row, `Unavailable`, and the errors of `post`."""
+    table = fields.select(table)
+    if fields.order:
+        table = _sorted(table, fields.order, fields.key)
+    written = Written()
+    for start in range(0, table.num_rows, SLICE_ROWS):
+        sessions: defaultdict[str, list[_Row]] = defaultdict(list)
+        for record in table.slice(start, SLICE_ROWS).to_pylist():
+            row = _row_of(record, fields)
+            sessions[row.session].append(row)
+        try:
+            await _Sending(client, written).send(sessions)
+        except TimeoutError:
+            raise Unavailable(
+                f"the system has stored no row for {OUTAGE_S_MAX:.0f} s: check `trilogue status`, then repeat the call"
+            ) from None
+    return written
+
+
+def _sorted(table: pa.Table, order: str, key: str) -> pa.Table:
+    """Sort the rows. The key decides between equal values, so that every attempt has the same order."""
+    if table[order].null_count:
+        raise UsageError(f"the column {order!r} has nulls: give every row a value to order it by")
+    try:
+        return table.sort_by([(order, "ascending"), (key, "ascending")])
+    except pa.ArrowException as error:
+        raise UsageError(f"the rows cannot be sorted by {order!r} and {key!r} ({error}): use numbers, times or text") from None
+
+
+def _row_of(record: Mapping[str, Any], fields: Fields) -> _Row:
+    sender = fields.sender if is_null(record.get("sender")) else record["sender"]
+    try:
+        if (body := body_of(record["body"], None)) is None:
+            raise ValueError("the body is null: filter such rows out, or give them a body")
+        names = _name("session", record["session"]), _name("sender", sender), _name("key", record[fields.key])
+        return _Row(*names, body, _headers(record.get("headers")))
+    except ValueError as error:
+        raise UsageError(f"{_where(record['session'], record[fields.key])}: {error}") from None
+
+
+def _name(what: str, value: Any) -> str:
+    try:
+        return name_of(what, value)
+    except ValueError:  # Its advice names options of `trilogue import`.
+        raise ValueError(f"the {what} is {short(value)}: it must be text, an integer or a UUID") from None
+
+
+def _headers(value: Any) -> dict[str, str] | None:
+    """Convert a map or a struct. A struct has nulls for the headers of other rows."""
+    if is_null(value):
+        return None
+    try:
+        return {name: text for name, text in dict(value).items() if text is not None}
+    except (TypeError, ValueError):
+        raise ValueError(f"headers is {short(value)}: it must map text to text") from None
+
+
+def _where(session: object, key: object) -> str:
+    return f"the row with the key {short(key)} of session {short(session)}"
+
+
+class _Sending:
+    """Sends the rows of several sessions concurrently, for as long as any of them makes progress."""
+
+    def __init__(self, client: Client, written: Written) -> None:
+        self._client = client
+        self._written = written
+        self._outage = asyncio.timeout(OUTAGE_S_MAX)
+
+    async def send(self, sessions: Mapping[str, list[_Row]]) -> None:
+        """Raise `TimeoutError` after an outage, or else the first error of a row."""
+        waiting = iter(sessions.values())
+        try:
+            async with self._outage, asyncio.TaskGroup() as tasks:
+                for _ in range(min(len(sessions), SESSIONS_AT_ONCE)):
+                    tasks.create_task(self._take(waiting))
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from None
+
+    async def _take(self, waiting: Iterator[list[_Row]]) -> None:
+        for rows in waiting:
+            for _, of_sender in groupby(rows, attrgetter("sender")):
+                posted: list[tuple[_Row, asyncio.Future[Ack]]] = []
+                try:
+                    for row in of_sender:
+                        await self._client.drain()
+                        posted.append((row, self._post(row)))
+                    for row, ack in posted:
+                        await self._count(row, ack)
+                finally:
+                    for _, ack in posted:  # Otherwise asyncio logs the error of each row that was not awaited.
+                        ack.cancel()
+                if not self._outage.expired():
+                    self._outage.reschedule(asyncio.get_running_loop().time() + OUTAGE_S_MAX)
+
+    def _post(self, row: _Row) -> asyncio.Future[Ack]:
+        try:
+            return self._client.post(row.session, row.body, sender=row.sender, key=row.key, headers=row.headers)
+        except UsageError as error:
+            raise type(error)(f"{_where(row.session, row.key)}: {error}") from None
+
+    async def _count(self, row: _Row, ack: asyncio.Future[Ack]) -> None:
+        try:
+            outcome = "already_present" if (await ack).duplicate else "stored"
+        except ConflictingKey:
+            outcome = "conflicting"
+            self._written.conflict = self._written.conflict or _where(row.session, row.key)
+        self._written.counts[outcome] += 1

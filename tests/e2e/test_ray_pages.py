@@ -1,0 +1,48 @@
+"""Run the programs of the manual's pages for Ray users, unchanged."""
+
+from __future__ import annotations
+
+import re
+import sys
+
+import pytest
+
+from .test_readme import ROOT, Newcomer, new_user
+
+
+def blocks(page: str, language: str = "python") -> list[str]:
+    return re.findall(rf"^```{language}\n(.*?)^```", (ROOT / "docs" / page).read_text(), re.MULTILINE | re.DOTALL)
+
+
+def run(user: Newcomer, program: str) -> str:
+    (user.folder / "program.py").write_text(program)
+    return user.run(sys.executable, "program.py")
+
+
+@pytest.mark.long
+def test_the_ray_actor_answers(tmp_path_factory: pytest.TempPathFactory) -> None:
+    assert "answer 1 to 'hello'\nanswer 2 to 'tea?'\n" in run(new_user(tmp_path_factory), blocks("from-ray.md")[0])
+
+
+@pytest.mark.long
+def test_the_durable_actor_keeps_its_state_and_each_gpu_worker_loads_the_model_once(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
+    user, program = new_user(tmp_path_factory), blocks("from-ray.md")[1]
+    loads = user.folder / "loads"
+    record = f"    with open({str(loads)!r}, 'a') as file: print(os.getpid(), gpu, file=file)\n"
+    recording = program.replace("    return lambda", f"{record}    return lambda")
+    for text, first in ((program, 1), (recording, 3)):
+        answers = re.findall(r"^(\w+) answer (\d) to '(.*)', from GPU [01]$", run(user, text), re.MULTILINE)
+        questions = enumerate(["hello", "tea?"], first)
+        assert answers == [(name, str(k), question) for k, question in questions for name in ("ann", "bob", "cy")]
+    processes, gpus = zip(*map(str.split, loads.read_text().splitlines()), strict=True)
+    assert len(processes) == len(set(processes)) == 4
+    assert sorted(gpus) == ["0", "0", "1", "1"]
+
+
+@pytest.mark.long
+def test_the_dataset_is_written_once(tmp_path_factory: pytest.TempPathFactory) -> None:
+    [program] = blocks("ray-data.md")
+    printed = [line for line in run(new_user(tmp_path_factory), program).splitlines() if line.startswith(("{", "[b"))]
+    assert printed == blocks("ray-data.md", "text")[0].splitlines()

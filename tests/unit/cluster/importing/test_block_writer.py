@@ -1,0 +1,95 @@
+"""One write task of `write_sessions`, without Ray."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Any
+
+import pyarrow as pa
+import pytest
+
+from in_process_system import TOKEN, System, in_system
+from trilogue.client import Client, Unavailable, Unsent, UsageError
+from trilogue.cluster.importing.block_writer import Fields, write_table
+
+ROW = {"session": "s", "sender": "ann", "id": 1, "body": "x"}
+
+
+def table(*rows: dict[str, Any]) -> pa.Table:
+    return pa.Table.from_pylist([ROW | row for row in rows])
+
+
+@in_system
+async def test_concurrent_attempts_keep_the_order_of_rows_from_several_senders(system: System):
+    rows = table(*({"id": k, "sender": f"s{k // 2 % 3}", "body": str(k)} for k in range(60)))
+    async with system.new_client() as other:
+        first, second = await asyncio.gather(*(write_table(one, rows, Fields("id")) for one in (system.client, other)))
+    assert await system.bodies("s") == [b"%d" % k for k in range(60)]
+    assert first.counts["stored"] + second.counts["stored"] == 60
+
+
+@in_system
+async def test_rows_are_ordered_by_their_column_and_then_by_their_key(system: System):
+    rows = table({"id": 3, "at": 1, "body": "b"}, {"id": 1, "at": 2, "body": "c"}, {"id": 2, "at": 1, "body": "a"})
+    await write_table(system.client, rows, Fields("id", order="at"))
+    assert await system.bodies("s") == [b"a", b"b", b"c"]
+
+
+@in_system
+async def test_a_key_belongs_to_its_session_and_a_conflict_stops_no_later_row(system: System):
+    await system.client.send("s", b"first", key="1")
+    written = await write_table(system.client, table({}, {"id": 2}, {"id": 2}, {"session": "t"}), Fields("id"))
+    assert written.counts == {"stored": 2, "already_present": 1, "conflicting": 1}
+    assert written.conflict == "the row with the key '1' of session 's'"
+    assert (await system.bodies("s"), await system.bodies("t")) == ([b"first", b"x"], [b"x"])
+
+
+@in_system
+async def test_values_of_other_types_are_converted(system: System):
+    rows = table(
+        {"session": 7, "sender": None, "body": {"a": 1}, "headers": {"x": "1"}},
+        {"session": 7, "id": 2, "body": {"a": 2}, "headers": {"y": "2"}},
+    )
+    await write_table(system.client, rows, Fields("id", sender="job"))
+    found = [(one.sender, one.body, dict(one.headers)) for one in await system.client.history("7")]
+    assert found == [("job", b'{"a":1}', {"x": "1"}), ("ann", b'{"a":2}', {"y": "2"})]
+
+
+@pytest.mark.parametrize(
+    ("row", "cause"),
+    [
+        ({"body": None}, "key 1 of session 's': the body is null"),
+        ({"id": None}, "the key is None"),
+        ({"id": 1.5}, "the key is 1.5"),
+        ({"id": ""}, "idempotency key"),
+        ({"sender": None}, "the sender is None"),
+        ({"session": "$trilogue/x"}, "reserved"),
+        ({"headers": "text"}, "headers is 'text'"),
+        ({"headers": {"a": 1}}, "key '1' of session 's'"),
+        ({"body": b"x" * 3_000_000}, "key '1' of session 's'"),
+        ({"at": None}, "'at' has nulls"),
+        ({"at": [1]}, "cannot be sorted by 'at'"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+@in_system
+async def test_a_bad_row_is_named_with_its_cause(system: System, row: dict[str, Any], cause: str):
+    with pytest.raises(UsageError, match=cause):
+        await write_table(system.client, table({"at": 0} | row), Fields("id", order="at"))
+    assert await system.bodies("s") == []
+
+
+@pytest.fixture
+def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("trilogue.cluster.importing.block_writer.OUTAGE_S_MAX", 0.2)
+
+
+@in_system
+async def test_a_long_outage_ends_the_task(system: System, impatient: None):
+    with suppress(Unsent):
+        async with Client("ann", address=",".join(system.known.addresses), token=TOKEN, close_timeout_s=0) as client:
+            await client.send("s", b"x")
+            await system.close()
+            with pytest.raises(Unavailable, match="repeat the call"):
+                await write_table(client, table({}), Fields("id"))

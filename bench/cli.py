@@ -21,7 +21,7 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.bench import limits
 from trilogue.cluster.commands.options import bytes_option, named_path, seconds_option
-from trilogue.cluster.terminal import reporting_interruption
+from trilogue.cluster.terminal import reporting_interruption, write_lines
 
 DEFAULT_SEED = 1
 PICTURES = (".png", ".svg")
@@ -33,6 +33,14 @@ NEIGHBOURS_SECONDS = 8
 CALL_WORKLOADS = ("lone", "callers", "read-only", "new-actors")
 GROWING_CHAT = "growing-chat"
 GROWING_CHAT_TURNS = 100_000
+ON_THIS_MACHINE = (
+    "failover",
+    "finding",
+    "handlers",
+    "idle",
+    "peers",
+    "sessions",
+)  # They signal or watch the actors' processes.
 PEERS = ("trilogue", "nats", "kafka", "redis")
 PEER_CONFIGURATIONS = ("default", "syncing")
 PEER_WORKLOADS = ("lone", "callers", "new-sessions", "history", "pipelined", "failover")
@@ -154,7 +162,9 @@ def chat(
     seconds: Annotated[
         int | None, _duration(f"Duration of each workload (default: {CHAT_SECONDS}; {NEIGHBOURS}: {NEIGHBOURS_SECONDS}).")
     ] = None,
-    processes: Annotated[int, _count("Client processes that share the callers.", limits.CALLER_PROCESSES_MAX)] = 1,
+    processes: Annotated[
+        int | None, _count("Client processes that share the callers (default: one per machine).", limits.CALLER_PROCESSES_MAX)
+    ] = None,
     partitions: Annotated[int | None, _count(f"Number of partitions (default: {CHAT_PARTITIONS}).", PARTITIONS_MAX)] = None,
     seed: Seed = DEFAULT_SEED,
     address: Address = None,
@@ -167,6 +177,8 @@ def chat(
 
     The workload `neighbours` runs only if --workloads names it, and on a new system of its own. It measures a light user's
     latency beside each of five heavy users. It takes about three minutes, and up to 12 GiB of disk for messages of 1 MiB.
+
+    If RAY_ADDRESS is set, as in a Ray job, the system and the client processes are spread over that Ray cluster.
     """
     chosen = [*CHAT_WORKLOADS] if workloads is None else _chosen("--workloads", workloads, (*CHAT_WORKLOADS, NEIGHBOURS))
     if NEIGHBOURS in chosen and address is not None:
@@ -233,8 +245,16 @@ def scale(
     nodes: Annotated[int, _count("Nodes of a simulated Ray cluster on this machine.", limits.NODES_MAX)] = 1,
     messages: Messages = 300_000,
     sessions: Sessions = 256,
+    processes: Annotated[
+        int | None, _count("Client processes that share the load (default: one per machine).", limits.CALLER_PROCESSES_MAX)
+    ] = None,
 ) -> Overrides:
-    """Measure CPU time per message by partition count, with the same load on a fresh system for each count."""
+    """Measure CPU time per message by partition count, with the same load on a fresh system for each count.
+
+    If RAY_ADDRESS is set, as in a Ray job, the systems and the client processes are spread over that Ray cluster.
+    """
+    if processes is not None and processes > min(messages, sessions):
+        raise UsageError(f"--processes {processes}: each needs a session and a message, so raise --sessions and --messages")
     counts = [int(part) if part.strip().isdecimal() else 0 for part in partitions.split(",")]
     if not all(1 <= count <= PARTITIONS_MAX for count in counts):
         raise UsageError(
@@ -400,6 +420,22 @@ def redis_recipe(
     """
 
 
+def _ray_to_join(scenario: str, nodes: int, restate: Path | None) -> str | None:
+    """Return RAY_ADDRESS, or None if the benchmark starts a Ray of its own. Print a notice if RAY_ADDRESS is ignored."""
+    if not (ray_address := os.environ.get("RAY_ADDRESS")):
+        return None
+    if scenario in ON_THIS_MACHINE:
+        reason = f"`bench {scenario}` watches or signals the system's processes"
+    elif nodes > 1:
+        reason = "--nodes simulates a Ray cluster"
+    elif restate is not None:
+        reason = "--restate compares two systems on the same disk"
+    else:
+        return ray_address
+    write_lines(f"trilogue: {reason}, so it runs on this machine alone, and not on the Ray at {ray_address}", stderr=True)
+    return None
+
+
 def _run(
     module: str,
     scenario: str,
@@ -432,14 +468,19 @@ def _run(
             raise UsageError(f"{option} {file}: it exists and is not a writable file")
 
     from trilogue.bench.harness.measure import Bench
-    from trilogue.bench.harness.system import SystemOptions
+    from trilogue.bench.harness.system import SystemOptions, own_environment
     from trilogue.bench.output import plots
     from trilogue.bench.output.report import Progress, show, write_json
     from trilogue.cluster.console import OutputConsole
 
     state = "nothing was written" + ("" if address is not None else ", and the measured system has been stopped")
-    with Progress() as progress, reporting_interruption("measuring", lambda: f"it was {progress.now}; {state}"):
-        system_options = SystemOptions(address, data, partitions or 1, nodes, store or ())
+    ray_address = None if address is not None else _ray_to_join(scenario, nodes, options.get("restate"))
+    system_options = SystemOptions(address, data, partitions or 1, nodes, store or (), ray_address)
+    with (
+        own_environment(system_options),
+        Progress() as progress,
+        reporting_interruption("measuring", lambda: f"it was {progress.now}; {state}"),
+    ):
         function = getattr(importlib.import_module(f"trilogue.bench.{module}"), scenario)
         outcome = function(Bench(system_options, seed, progress), **options)
     # Write the files first, because printing fails if stdout has been closed.

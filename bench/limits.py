@@ -31,6 +31,12 @@ PROGRESS_LINE_S: Final = 10.0  # without a terminal, a long benchmark prints its
 STUCK_S: Final = 60.0  # a benchmark fails after this long without progress
 EXIT_TIMEOUT_S: Final = 20.0
 
+# an existing Ray cluster
+AGENT_TIMEOUT_S: Final = 120.0  # for a machine to start its agent, or to respond
+AGENT_POLL_S: Final = 1.0  # the longest time that an agent waits for a client's report, during which it cannot clean up
+CLOCK_PROBES: Final = 5  # round trips to compare a machine's clock with this one's; the quickest counts
+CLUSTER_START_NOTICE_NS: Final = 100_000_000  # `START_NOTICE_NS` for clients on other machines
+
 # submitting messages
 BODY_BYTES: Final = 256  # the default size of a message body
 WARM_UP_MESSAGES: Final = 20_000

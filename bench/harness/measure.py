@@ -14,6 +14,7 @@ import numpy as np
 from trilogue.actors.protocol.errors import Unavailable, counted
 from trilogue.bench import limits
 from trilogue.bench.harness.baseline import HardwareBaseline, measure_baseline
+from trilogue.bench.harness.clients import ClientProcess
 from trilogue.bench.harness.system import MeasuredSystem, SystemOptions, running_system
 from trilogue.bench.load.driver import ReportType
 from trilogue.bench.load.machine import commit, machine_facts, us_each
@@ -96,9 +97,15 @@ class Bench:
         self, system: MeasuredSystem, settings: Mapping[str, Any], work: Work[ReportType], *arguments: Any, **options: Any
     ) -> MeasuredRun[ReportType]:
         """Run `work` on `system.target` between two baseline measurements. Raises `Unavailable` if the work fails."""
+        return self.between_baselines(system, settings, lambda: self.run(work, system.target, *arguments, **options))
+
+    def between_baselines(
+        self, system: MeasuredSystem, settings: Mapping[str, Any], load: Callable[[], ReportType]
+    ) -> MeasuredRun[ReportType]:
+        """Call `load` between two baseline measurements."""
         floor = self.baseline(system.scratch)
         before = system.status().get("failovers")
-        report: ReportType = self.run(work, system.target, *arguments, **options)
+        report = load()
         system.check_replicas()
         after = system.status().get("failovers")
         floor = floor.merged_with(self.baseline(system.scratch))
@@ -111,7 +118,7 @@ def warm_up_count(messages: int) -> int:
     return min(limits.WARM_UP_MESSAGES, max(1, messages // 10))
 
 
-def show_progress(worker: BenchSubprocess, progress: Progress) -> None:
+def show_progress(worker: ClientProcess, progress: Progress) -> None:
     """Show the worker's progress until it finishes. Raises `Unavailable` after `STUCK_S` without progress."""
     seen, since = None, time.monotonic()
     for report in worker.reports():

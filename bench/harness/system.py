@@ -1,7 +1,7 @@
 """Starts the system to measure, or connects to a running one. Rules:
 
-1. Only directories that a benchmark created are removed. If a benchmark is killed, the next benchmark removes its directories.
-2. A system that the benchmark started is stopped, along with its Ray cluster, when the `with` block exits.
+1. A system that the benchmark started is stopped when the `with` block exits, and so is a Ray cluster that was started for it.
+2. On an existing Ray cluster, the system has a name and a directory of its own (``cluster_machines``).
 3. Signals are sent only to processes of the Ray cluster that was started for the system.
 """
 
@@ -19,20 +19,25 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, cast
+from typing import Any, Final, cast
 
 import psutil
 
 from trilogue.actors.journal.media.redis_address import parse_redis_url
-from trilogue.actors.protocol.errors import DirectoryInUse, DirectoryUnusable, LaunchError, TrilogueError, Unavailable
-from trilogue.actors.runtime.locks import filesystem_of, lock_directory
+from trilogue.actors.protocol.errors import LaunchError, Unavailable
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.bench import limits
+from trilogue.bench.harness.agent import SYSTEM_VARIABLES
+from trilogue.bench.harness.clients import Clients, LocalClients
+from trilogue.bench.harness.cluster_machines import ClusterClients, ClusterMachines, cluster_machines
+from trilogue.bench.harness.scratch import temporary_directory
 from trilogue.bench.load.driver import LoadTarget
+from trilogue.bench.load.machine import largest_memory_mib
 from trilogue.bench.output.report import Progress
 from trilogue.client.connection.discovery import RAY_NAMESPACE
 from trilogue.client.paths import absolute_data_path
-from trilogue.cluster.config.settings import redis_credentials
+from trilogue.cluster.config.placement import machine_of
+from trilogue.cluster.config.settings import ANY_HOST, redis_credentials
 from trilogue.cluster.files import data_home, data_run_file, read_record, read_run_file, store_name, store_names
 from trilogue.cluster.locate import LocatedSystem, locate
 from trilogue.cluster.on_ray.head import (
@@ -44,26 +49,28 @@ from trilogue.cluster.on_ray.head import (
     short_temp_dir,
 )
 from trilogue.cluster.on_ray.ray_start import without_unused_processes
-from trilogue.cluster.on_ray.startup import clean
 from trilogue.cluster.status import gather, healthy
 from trilogue.cluster.status_types import AnyActorStatus, SystemStatus
 from trilogue.cluster.terminal import run
 
-MEMORY_FILE_SYSTEMS: Final = frozenset({"tmpfs", "ramfs", "devtmpfs", "rootfs"})
 LOOPBACK: Final = ("127.", "localhost", "[::1]")
 ROLES: Final = ("session", "store")
-SCRATCH_MARK: Final = "made-by-trilogue-bench"  # marker file that allows a directory to be removed
+RAY_VARIABLES: Final = ("RAY_ADDRESS", "RAY_JOB_CONFIG_JSON_ENV_VAR")  # Ray sets both in a job
 
 
 @dataclass(frozen=True, slots=True)
 class SystemOptions:
-    """The system to measure: the running one at `address`, or a new one under `data`. `stores` are Redis store URLs."""
+    """The system to measure: the running one at `address`, or a new one under `data`.
+
+    `stores` are Redis store URLs. A new system runs on the Ray cluster at `ray_address`, or else on a Ray of its own.
+    """
 
     address: str | None = None
     data: Path | None = None
     partitions: int = 1
     nodes: int = 1
     stores: Sequence[str] = ()
+    ray_address: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,12 +88,36 @@ class MeasuredSystem:
     status: Callable[[], SystemStatus]
     prefix: str = ""
     on_redis: tuple[str, ...] = ()  # the stores on Redis, which must remain replicas of every partition
+    machines: ClusterMachines | None = None  # set if the system was started on an existing Ray cluster
+    hosts: frozenset[str] = frozenset()  # the machines of the actors
 
     @property
-    def settings(self) -> dict[str, int]:
+    def settings(self) -> dict[str, Any]:
         """The settings of this system that a benchmark result records."""
         on_redis = {"stores_on_redis": len(self.on_redis)} if self.on_redis else {}
-        return {"partitions": self.partitions, "copies": self.target.copies, "nodes": self.nodes, **on_redis}
+        where = {"nodes": self.nodes} if self.machines is None else self.machines.usage(self.hosts)
+        return {"partitions": self.partitions, "copies": self.target.copies, **where, **on_redis}
+
+    def clients(self) -> Clients:
+        """Return the place for client processes: all machines of the Ray cluster if it has several, or else this machine."""
+        if self.machines is None or not self.machines.are_several:
+            return LocalClients(self.target.pids)
+        return ClusterClients(self.machines, self._pids_by_machine())
+
+    def largest_memory_mib(self) -> dict[str, float]:
+        """Return the memory use of each role's largest process. Raises `Unavailable`."""
+        if self.machines is None or not self.machines.are_several:
+            status = self.status()
+            return {role: largest_memory_mib(pids_of(status, role)) for role in ROLES}
+        found = self.machines.ask("largest_memory_mib", self._pids_by_machine()).values()
+        return {role: max((one.get(role, 0) for one in found), default=0) for role in ROLES}
+
+    def _pids_by_machine(self) -> dict[str, dict[str, list[int]]]:
+        found: dict[str, dict[str, list[int]]] = {}
+        for one in self.status()["actors"].values():
+            if one.get("role") in ROLES:
+                found.setdefault(machine_of(one["address"]), {}).setdefault(one["role"], []).append(one["pid"])
+        return found
 
     def check_replicas(self) -> None:
         """Raise `Unavailable` if a store on Redis is no longer a replica, which invalidates the measurement."""
@@ -102,6 +133,11 @@ def is_local(actor: AnyActorStatus) -> bool:
     return isinstance(pid, int) and address.startswith(LOOPBACK) and psutil.pid_exists(pid)
 
 
+def pids_of(status: SystemStatus, role: str) -> list[int]:
+    """Return the PIDs of all actors with this role. The caller must know that they run on this machine."""
+    return [one["pid"] for one in status["actors"].values() if one.get("role") == role]
+
+
 def pids_by_role(status: SystemStatus) -> dict[str, list[int]]:
     """Return the PIDs of the local SessionActors and stores, by role."""
     actors = status["actors"].values()
@@ -109,33 +145,59 @@ def pids_by_role(status: SystemStatus) -> dict[str, list[int]]:
 
 
 @contextlib.contextmanager
+def own_environment(options: SystemOptions) -> Iterator[None]:
+    """Unset the environment variables that would lead the benchmark's processes to another system, or to another Ray."""
+    names = [*(SYSTEM_VARIABLES if options.address is None else ()), *(RAY_VARIABLES if options.ray_address is None else ())]
+    removed = {name: os.environ.pop(name) for name in names if name in os.environ}
+    try:
+        yield
+    finally:
+        os.environ.update(removed)
+
+
+@contextlib.contextmanager
 def running_system(options: SystemOptions, progress: Progress) -> Iterator[MeasuredSystem]:
     """Yield the system to measure. If it was started here, it is stopped and its files are removed on exit."""
-    with scratch_directory(options) as directory:
+    with scratch_directory(options) as directory, contextlib.ExitStack() as stack:
         if options.address is not None:
             yield _existing_system(options.address, directory)
             return
         from trilogue.cluster import launch
 
+        stack.enter_context(contextlib.redirect_stdout(io.StringIO()))  # Ray prints a long notice for each worker that dies
+        machines = None
+        if options.ray_address is not None:
+            progress.phase("joining the Ray cluster")
+            machines = stack.enter_context(cluster_machines(options.ray_address, directory))
+        is_spread = machines is not None and machines.are_several
         progress.phase("starting the system")
         data = directory / "data"
-        urls = _store_urls(options.stores, data)
-        with (
-            contextlib.redirect_stdout(io.StringIO()),  # Ray prints a long notice for each worker that starts or dies
-            _removed_from_redis(options.stores, data),
-            launch(partitions=options.partitions, copies=limits.COPIES, stores=urls, data=data) as cluster,
-        ):
-            fetch_status = cast(Callable[[], SystemStatus], cluster.status)
-            status = fetch_status()
-            yield MeasuredSystem(
-                target=LoadTarget(cluster.address, cluster.token, limits.COPIES, pids_by_role(status)),
-                partitions=options.partitions,
-                nodes=options.nodes,
-                scratch=directory,
-                status=fetch_status,
-                on_redis=tuple(one["name"] for one in status["stores"] if one["url"]),
-            )
-            progress.phase("stopping the system")
+        stack.enter_context(_removed_from_redis(options.stores, data))
+        cluster = launch(
+            partitions=options.partitions,
+            copies=limits.COPIES,
+            stores=_store_urls(options.stores, data),
+            data=data,
+            name=None if machines is None else machines.system_name,
+            listen=f"{ANY_HOST[0]}:0" if is_spread else None,
+            timeout_s=limits.UP_TIMEOUT_S,
+        )
+        stack.enter_context(cluster)
+        fetch_status = cast(Callable[[], SystemStatus], cluster.status)
+        status = fetch_status()
+        # A client can measure only the processes of its own machine. It reports no CPU time instead of a partial one.
+        pids = {role: [] if is_spread else pids_of(status, role) for role in ROLES}
+        yield MeasuredSystem(
+            target=LoadTarget(cluster.address, cluster.token, limits.COPIES, pids),
+            partitions=options.partitions,
+            nodes=options.nodes,
+            scratch=directory,
+            status=fetch_status,
+            on_redis=tuple(one["name"] for one in status["stores"] if one["url"]),
+            machines=machines,
+            hosts=frozenset(machine_of(address) for address in cluster.addresses),
+        )
+        progress.phase("stopping the system")
 
 
 def _store_urls(on_redis: Sequence[str], data: Path) -> list[str] | None:
@@ -184,45 +246,13 @@ def _existing_system(address: str, scratch: Path) -> MeasuredSystem:
 def scratch_directory(options: SystemOptions) -> Iterator[Path]:
     """Yield a temporary directory under `options.data`, or next to the default data directory.
 
-    Raises `DirectoryUnusable` if it cannot be created or is on an in-memory file system, where fdatasync has no effect.
+    Raises `DirectoryUnusable` if it cannot be created or is on an in-memory file system.
     """
     check_platform()
     base = absolute_data_path(options.data) if options.data is not None else data_home()
-    made = [path for path in (base, *base.parents) if not path.exists()]
     directory = base / f"bench-{secrets.token_hex(4)}"
-    try:
-        directory.mkdir(parents=True, mode=0o700)
-    except OSError as error:
-        raise DirectoryUnusable(f"{directory} cannot be made: {error.strerror}; give --data another directory") from None
-    lock = lock_directory(directory)
-    try:
-        (directory / SCRATCH_MARK).touch()
-        if (kind := filesystem_of(directory)) in MEMORY_FILE_SYSTEMS:
-            raise DirectoryUnusable(f"{base} is on {kind}, where fdatasync means nothing: give --data a directory on a disk")
-        _remove_leftovers(base)
+    with temporary_directory(directory):
         yield directory
-    finally:
-        shutil.rmtree(directory, ignore_errors=True)
-        lock.release()
-        for path in made:
-            with contextlib.suppress(OSError):
-                path.rmdir()
-
-
-def _remove_leftovers(base: Path) -> None:
-    """Remove the directories and leftover processes of killed benchmarks. A running benchmark's directory is locked."""
-    for directory in base.glob("bench-*"):
-        if not (directory / SCRATCH_MARK).exists():
-            continue  # the directory is still being created, or does not belong to a benchmark
-        try:
-            lock = lock_directory(directory)
-        except (DirectoryInUse, OSError):
-            continue
-        with contextlib.suppress(TrilogueError):
-            if (known := read_run_file(data_run_file(directory / "data"))) is not None:
-                clean(known)
-        shutil.rmtree(directory, ignore_errors=True)
-        lock.release()
 
 
 @contextlib.contextmanager

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -15,6 +14,7 @@ from rich.table import Table
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
 from trilogue.bench.harness.baseline import HardwareBaseline
+from trilogue.bench.harness.clients import Clients
 from trilogue.bench.harness.measure import MeasuredRun, show_progress
 from trilogue.bench.load import callers, counters
 from trilogue.bench.load.callers import CallerJob, CallerSample, Shape
@@ -22,8 +22,7 @@ from trilogue.bench.load.checker import Verdict
 from trilogue.bench.load.counters import CounterEndpoint
 from trilogue.bench.load.driver import Report
 from trilogue.bench.load.endpoint import Endpoint
-from trilogue.bench.load.machine import CpuMeter, machine_facts, us_each
-from trilogue.bench.load.subprocesses import BenchSubprocess
+from trilogue.bench.load.machine import machine_facts, us_each
 from trilogue.bench.load.workload import Ints
 from trilogue.bench.output.report import CPU_ROLES, Latency, Progress, figure, table_of, verdict_cell
 
@@ -88,45 +87,38 @@ class Trial:
         self,
         stack: ExitStack,
         endpoint: Endpoint | CounterEndpoint,
-        pids: Mapping[str, Sequence[int]],
+        clients: Clients,
         progress: Progress,
         *,
         seed: int,
         processes: int = 1,
         prefix: str = "",
-        launcher: Sequence[str] = (),
     ) -> None:
-        """`pids` are the PIDs of the measured system, by role. `prefix` is prepended to every session name.
-
-        `launcher` is the command through which the client processes are started.
-        """
-        self._pids = pids
+        """`prefix` is prepended to every session name."""
+        self._clients = clients
         self._progress = progress
         self._prefix = prefix
         self._measurements: dict[str, Measurement] = {}
         progress.phase("connecting")
         serve, own = (callers.serve, (seed,)) if isinstance(endpoint, Endpoint) else (counters.serve, ())
-        self._workers = [
-            stack.enter_context(BenchSubprocess(serve, endpoint, k, processes, *own, launcher=launcher))
-            for k in range(processes)
-        ]
+        self._workers = [clients.start(stack, serve, endpoint, k, processes, *own) for k in range(processes)]
         self._responses(limits.STUCK_S)
 
     def run(self, shape: Shape, seconds: float, victims: Sequence[int] = ()) -> Measurement:
         """Run a workload on new sessions. Raises `Unavailable` if a request fails or a client stops responding."""
         self._progress.phase(shape.title)
         prefix = f"{self._prefix}w{len(self._measurements)}-"
-        meter = CpuMeter(self._pids)
-        job = CallerJob(shape, prefix, time.monotonic_ns() + limits.START_NOTICE_NS, seconds, victims)
-        for worker in self._workers:
-            worker.send(job)
+        stop_meter = self._clients.start_meter()
+        starts_ns = self._clients.common_start_ns()
+        for worker, start_ns in zip(self._workers, starts_ns, strict=True):
+            worker.send(CallerJob(shape, prefix, start_ns, seconds, victims))
         samples: list[CallerSample] = self._responses(seconds + limits.STUCK_S)
-        cpu_s = meter.stop() | {"client": sum(sample.cpu_s for sample in samples)}
+        cpu_s = stop_meter() | {"client": sum(sample.cpu_s for sample in samples)}
         self._responses(limits.STUCK_S)  # each client reports that it is ready for the next job
         self._measurements[prefix] = Measurement(
             shape=shape,
             operations=sum(sample.operations for sample in samples),
-            seconds=(max(sample.ended_ns for sample in samples) - job.start_ns) / 1e9,
+            seconds=max(sample.ended_ns - start_ns for sample, start_ns in zip(samples, starts_ns, strict=True)) / 1e9,
             latencies_ns=np.concatenate([np.array(sample.latencies_ns, np.int64) for sample in samples]),
             delays_ns=np.concatenate([np.array(sample.delays_ns, np.int64) for sample in samples]),
             cpu_s=cpu_s,

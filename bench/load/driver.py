@@ -369,6 +369,30 @@ async def send_all(
         return load.report(Report)
 
 
+async def send_share(parent: Parent, target: LoadTarget, workload: Workload, warm_up: int, burst_messages: int) -> Report:
+    """Like `send_all`, for one of several clients that are measured together.
+
+    After the warm-up, it reports None and receives the start time. After its last ack, it reports None again, and waits for
+    permission to read back, which would slow down the clients that are still sending.
+    """
+    async with ClientLoad(parent, target, workload, burst_messages=burst_messages) as load:
+        parent.enter("warming up", warm_up)
+        await load.submit_all(warm_up)
+        load.collect_acks()
+        disable_gc()
+        parent.enter("")
+        parent.send(None)
+        start_ns = await parent.receive()
+        await asyncio.sleep(max(0.0, (start_ns - time.monotonic_ns()) / 1e9))
+        async with load.clock("sending", workload.messages - warm_up):
+            await load.submit_all(workload.messages)
+        parent.enter("")
+        parent.send(None)
+        await parent.receive()
+        await load.verify()
+        return load.report(Report)
+
+
 async def send_steadily(parent: Parent, target: LoadTarget, workload: Workload, per_s: int, in_flight_max: int) -> SteadyReport:
     """Send `per_s` messages per second until the parent requests a stop."""
     async with ClientLoad(parent, target, workload, timed_every=1) as load:

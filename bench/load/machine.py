@@ -5,6 +5,7 @@ A fact that cannot be determined is reported as unknown and never aborts a measu
 
 from __future__ import annotations
 
+import contextlib
 import os
 import platform
 import subprocess
@@ -16,6 +17,7 @@ from typing import Any, Final
 
 import psutil
 
+from trilogue.actors.protocol.limits import MIB
 from trilogue.actors.runtime.locks import filesystem_of
 
 SPAN_S_MIN: Final = 0.2  # shorter measurements are too coarse: the kernel counts other processes' CPU time in 10 ms ticks
@@ -56,6 +58,16 @@ def add_cpu_s(total: dict[str, float | None], more: Mapping[str, float | None]) 
     for role, used_s in more.items():
         before_s = total.get(role, 0.0)
         total[role] = None if used_s is None or before_s is None else before_s + used_s
+
+
+def largest_memory_mib(pids: Iterable[int]) -> float:
+    """Return the largest resident size among these processes, without shared pages. A process that has exited counts as 0."""
+    largest = 0
+    for pid in pids:
+        with contextlib.suppress(psutil.Error):
+            used = psutil.Process(pid).memory_info()
+            largest = max(largest, round((used.rss - used.shared) / MIB))
+    return largest
 
 
 def us_each(cpu_s: float | None, count: int, digits: int = 3) -> float | None:

@@ -271,7 +271,8 @@ def rate_by_partitions(rows: Sequence[BenchResult]) -> Panel:
         rates = [row.messages_per_s / 1000 for row in rows]
         axes.bar([str(row.own["partitions"]) for row in rows], rates, width=0.62, color=BLUE)
         _label_heights(axes, rates, "{:.0f}")
-        title = f"Rate, all on the same {rows[0].machine['cores']} cores"
+        machines = max(len(row.settings.get("machines", ())) for row in rows)
+        title = f"Rate on {machines} machines" if machines > 1 else f"Rate, all on the same {rows[0].machine['cores']} cores"
         axes.set(title=title, xlabel="partitions", ylabel="thousand messages/s")
 
     return draw

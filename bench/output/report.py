@@ -183,7 +183,8 @@ def show(outcome: BenchOutcome, console: Console) -> None:
     if not outcome.tables:
         console.print(_scale_table(result.rows) if result.rows else _single_run_table(outcome))
     names = (name.replace("_per_s", "/s").replace("_", " ") for name in result.settings)
-    settings = " · ".join(f"{name} {value}" for name, value in zip(names, result.settings.values(), strict=True))
+    values = (", ".join(value) if isinstance(value, list) else value for value in result.settings.values())
+    settings = " · ".join(f"{name} {value}" for name, value in zip(names, values, strict=True))
     machine = "{cpu} · {cores} cores · {memory_gib} GiB · {kernel} · Python {python} · {filesystem}".format_map(result.machine)
     for line in (settings, machine, f"commit {result.commit}"):
         console.print(Text(line, style="dim"), soft_wrap=True)

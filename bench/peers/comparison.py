@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Final
 
 from trilogue.actors.protocol.errors import LaunchError, Unavailable
+from trilogue.bench.harness.clients import LocalClients
 from trilogue.bench.harness.measure import Bench
 from trilogue.bench.harness.system import scratch_directory
 from trilogue.bench.harness.trial import CLOSED_LOOPS, WARM_UP, Trial, combined
@@ -78,7 +79,7 @@ def _measure(
     with ExitStack() as stack:
         directory = stack.enter_context(scratch_directory(bench.options))
         deployment = stack.enter_context(peer.deploy(directory, configuration, bench.progress))
-        trial = Trial(stack, deployment.endpoint, deployment.pids, bench.progress, seed=bench.seed)
+        trial = Trial(stack, deployment.endpoint, LocalClients(deployment.pids), bench.progress, seed=bench.seed)
         trial.run(WARM_UP, warm_up_s)
         for shape in shapes:
             if shape.name in peer.unsupported:

@@ -15,6 +15,7 @@ from rich.text import Text
 from trilogue.actors.protocol.errors import Unavailable, counted
 from trilogue.actors.release import RELEASE
 from trilogue.bench import limits
+from trilogue.bench.harness.clients import LocalClients
 from trilogue.bench.harness.measure import Bench
 from trilogue.bench.harness.system import MeasuredSystem, scratch_directory
 from trilogue.bench.harness.trial import Measurement, Trial, combined, measurement_table
@@ -98,7 +99,9 @@ class _Plan:
             return {}, Verdict()
         bench = self.bench
         with ExitStack() as stack:
-            trial = Trial(stack, endpoint, pids, bench.progress, seed=bench.seed, processes=self.processes, launcher=launcher)
+            trial = Trial(
+                stack, endpoint, LocalClients(pids, launcher), bench.progress, seed=bench.seed, processes=self.processes
+            )
             trial.run(WARM_UP, self.seconds / 3)
             return {shape: trial.run(shape, self.seconds) for shape in self.shapes}, trial.verify()
 

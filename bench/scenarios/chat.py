@@ -11,7 +11,7 @@ from rich.table import Table
 
 from trilogue.bench.harness.measure import Bench
 from trilogue.bench.harness.trial import CALLERS, CLOSED_LOOPS, LONE, WARM_UP, Measurement, Trial, combined, measurement_table
-from trilogue.bench.limits import BODY_BYTES
+from trilogue.bench.limits import BODY_BYTES, CALLER_PROCESSES_MAX
 from trilogue.bench.load.callers import Shape
 from trilogue.bench.load.endpoint import trilogue_endpoint
 from trilogue.bench.output import plots
@@ -22,7 +22,7 @@ LOAD_PERCENTS: Final = (10, 50, 80)
 
 
 def chat(
-    bench: Bench, *, workloads: Collection[str], seconds: int, processes: int, neighbours_seconds: int | None = None
+    bench: Bench, *, workloads: Collection[str], seconds: int, processes: int | None, neighbours_seconds: int | None = None
 ) -> BenchOutcome:
     """Run the named workloads. With `neighbours_seconds`, then run the neighbours on another system."""
     if neighbours_seconds is None:
@@ -41,14 +41,15 @@ def chat(
     return replace(first, result=result, tables=[*first.tables, *second.tables], examples=[*first.examples, *second.examples])
 
 
-def _callers(bench: Bench, workloads: Collection[str], seconds: int, processes: int) -> BenchOutcome:
+def _callers(bench: Bench, workloads: Collection[str], seconds: int, processes: int | None) -> BenchOutcome:
     """Run the named workloads. Choosing `open-loop` also runs `lone` and `callers`, because it needs their results."""
     is_open = "open-loop" in workloads
     shapes = [shape for shape in CLOSED_LOOPS if shape.name in workloads or (is_open and shape in (LONE, CALLERS))]
     with bench.system() as system, ExitStack() as stack:
         floor = bench.baseline(system.scratch)
-        endpoint, pids = trilogue_endpoint(system.target), system.target.pids
-        trial = Trial(stack, endpoint, pids, bench.progress, seed=bench.seed, processes=processes, prefix=system.prefix)
+        endpoint, clients = trilogue_endpoint(system.target), system.clients()
+        processes = processes or min(clients.machines, CALLER_PROCESSES_MAX)
+        trial = Trial(stack, endpoint, clients, bench.progress, seed=bench.seed, processes=processes, prefix=system.prefix)
         trial.run(WARM_UP, seconds / 3)
         closed = {shape: trial.run(shape, seconds) for shape in shapes}
         opened = {percent: trial.run(_open_loop(percent, closed[CALLERS]), seconds) for percent in LOAD_PERCENTS if is_open}

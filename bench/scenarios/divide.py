@@ -8,13 +8,11 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 import numpy as np
-import psutil
 
 from trilogue.actors.protocol.errors import TrilogueError, UsageError
-from trilogue.actors.protocol.limits import MIB
 from trilogue.bench import limits
 from trilogue.bench.harness.measure import Bench, show_progress
-from trilogue.bench.harness.system import MeasuredSystem, pids_by_role
+from trilogue.bench.harness.system import MeasuredSystem
 from trilogue.bench.load.subprocesses import BenchSubprocess
 from trilogue.bench.load.workload import evenly, over_partitions
 from trilogue.bench.output import plots
@@ -62,10 +60,9 @@ class _Division:
             next(worker.reports(left), None)
 
     def _note_memory(self) -> None:
-        with contextlib.suppress(TrilogueError, psutil.Error):  # The parents' SessionActors exit.
-            for role, pids in pids_by_role(self._system.status()).items():
-                used = (psutil.Process(pid).memory_info() for pid in pids)
-                self.memory_mib[role] = max([self.memory_mib[role], *(round((one.rss - one.shared) / MIB) for one in used)])
+        with contextlib.suppress(TrilogueError):  # The parents' SessionActors exit.
+            for role, used_mib in self._system.largest_memory_mib().items():
+                self.memory_mib[role] = max(self.memory_mib[role], used_mib)
 
 
 def divide(bench: Bench, *, messages: int, body_bytes: int, to: int) -> BenchOutcome:

@@ -2,14 +2,16 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from functools import partial
+from typing import Any, Final
 
 import numpy as np
 
 from trilogue.actors.protocol.errors import counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.bench.harness.measure import Bench, MeasuredRun, warm_up_count
-from trilogue.bench.harness.system import ray_nodes, running_system
+from trilogue.bench.harness.system import MeasuredSystem, ray_nodes, running_system
+from trilogue.bench.harness.together import divided, send_together
 from trilogue.bench.limits import BODY_BYTES
 from trilogue.bench.load.checker import Verdict
 from trilogue.bench.load.driver import Report, send_all
@@ -18,23 +20,21 @@ from trilogue.bench.load.workload import at_random
 from trilogue.bench.output import plots
 from trilogue.bench.output.report import BenchOutcome
 
+# Fill the outbox before yielding to the event loop, so that the batch size does not depend on the partition count. With small
+# bursts, more partitions would mean smaller batches, and the results would reflect the batch size instead.
+BURST_MESSAGES: Final = DEFAULT_LIMITS.outbox_messages_max
 
-def scale(bench: Bench, *, counts: Sequence[int], messages: int, sessions: int) -> BenchOutcome:
+
+def scale(bench: Bench, *, counts: Sequence[int], messages: int, sessions: int, processes: int | None) -> BenchOutcome:
     """Run the same load on a fresh system for each partition count."""
-    # Fill the outbox before yielding to the event loop, so that the batch size does not depend on the partition count. With
-    # small bursts, more partitions would mean smaller batches, and the results would reflect the batch size instead.
-    burst = DEFAULT_LIMITS.outbox_messages_max
-    settings = {"sessions": sessions, "body_bytes": BODY_BYTES, "outbox": "memory", "burst_messages": burst, "seed": bench.seed}
-    warm_up = warm_up_count(messages)
-    workload = at_random(warm_up + messages, sessions, BODY_BYTES, bench.seed)
     runs: list[MeasuredRun[Report]] = []
     with ray_nodes(bench.options, bench.progress):
         for count in counts:
             bench.progress.about = f"{counted(count, 'partition')}: "
             with running_system(replace(bench.options, partitions=count), bench.progress) as system:
-                runs.append(bench.measure(system, settings, send_all, workload, warm_up=warm_up, burst_messages=burst))
+                runs.append(_measure(bench, system, messages, sessions, processes))
     bench.progress.about = ""
-    rows = [run.result("scale", partitions=count, nodes=bench.options.nodes) for run, count in zip(runs, counts, strict=True)]
+    rows = [run.result("scale", partitions=count, nodes=run.settings["nodes"]) for run, count in zip(runs, counts, strict=True)]
     total = _merged(runs, {"partitions": ",".join(map(str, counts)), "messages_each": messages})
     result = replace(total.result("scale"), rows=rows)
     first, last = rows[0].cpu_us_per_message.total, rows[-1].cpu_us_per_message.total
@@ -45,6 +45,27 @@ def scale(bench: Bench, *, counts: Sequence[int], messages: int, sessions: int) 
     examples = [f"{n} partitions: {one}" for run, n in zip(runs, counts, strict=True) for one in run.report.verdict.examples]
     panels = [plots.cpu_by_partitions(rows), plots.rate_by_partitions(rows)]
     return total.outcome(result, summary, examples=examples, panels=panels)
+
+
+def _measure(bench: Bench, system: MeasuredSystem, messages: int, sessions: int, processes: int | None) -> MeasuredRun[Report]:
+    """Divide the messages and sessions among the client processes: by default, one for each machine."""
+    clients = system.clients()
+    processes = processes or min(clients.machines, messages, sessions)
+    settings = {
+        "sessions": sessions,
+        "body_bytes": BODY_BYTES,
+        "outbox": "memory",
+        "burst_messages": BURST_MESSAGES,
+        "seed": bench.seed,
+        "processes": processes,
+    }
+    if processes == clients.machines == 1:
+        warm_up = warm_up_count(messages)
+        workload = at_random(warm_up + messages, sessions, BODY_BYTES, bench.seed)
+        return bench.measure(system, settings, send_all, workload, warm_up=warm_up, burst_messages=BURST_MESSAGES)
+    shares = divided(messages, sessions, processes, bench.seed)
+    load = partial(send_together, clients, system.target, shares, BURST_MESSAGES, bench.progress)
+    return bench.between_baselines(system, settings, load)
 
 
 def _merged(runs: Sequence[MeasuredRun[Report]], settings: Mapping[str, Any]) -> MeasuredRun[Report]:
@@ -64,4 +85,5 @@ def _merged(runs: Sequence[MeasuredRun[Report]], settings: Mapping[str, Any]) ->
         submitted_ns=np.zeros_like(waits_ns),
         acked_ns=waits_ns,
     )
-    return MeasuredRun(report, floor, runs[0].machine, {**runs[0].settings, **settings})
+    widest = max(runs, key=lambda run: run.settings["nodes"])
+    return MeasuredRun(report, floor, runs[0].machine, {**widest.settings, **settings})

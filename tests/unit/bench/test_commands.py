@@ -19,9 +19,10 @@ from trilogue.actors.protocol.errors import DirectoryUnusable, Unavailable
 from trilogue.actors.runtime.locks import lock_directory
 from trilogue.bench import limits
 from trilogue.bench.cli import app
-from trilogue.bench.harness import system
+from trilogue.bench.harness import scratch, system
 from trilogue.bench.harness.measure import Bench
-from trilogue.bench.harness.system import SCRATCH_MARK, MeasuredSystem, SystemOptions, pids_by_role, scratch_directory
+from trilogue.bench.harness.scratch import SCRATCH_MARK
+from trilogue.bench.harness.system import MeasuredSystem, SystemOptions, pids_by_role, scratch_directory
 from trilogue.bench.load.checker import Verdict
 from trilogue.bench.load.driver import Report
 from trilogue.bench.load.machine import commit
@@ -49,6 +50,7 @@ from trilogue.cluster.files import PROGRAM, RayRun, RunFile
         ("scale --partitions 1,x", "like 1,2,4,8"),
         ("scale --partitions 1,0", "like 1,2,4,8"),
         ("scale --nodes 0", "--nodes"),
+        ("scale --processes 3 --sessions 2", "raise --sessions"),
         ("fanout --readers 3 --processes 4", "--processes 4"),
         ("catchup --rate 0", "--rate"),
         ("idle --seconds 0", "--seconds"),
@@ -128,7 +130,7 @@ def test_result_names_the_commit_of_a_checkout():
 
 
 def test_scratch_directory_on_tmpfs_is_refused_and_removed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(system, "filesystem_of", lambda _: "tmpfs")
+    monkeypatch.setattr(scratch, "filesystem_of", lambda _: "tmpfs")
     with (
         pytest.raises(DirectoryUnusable, match="fdatasync means nothing"),
         scratch_directory(SystemOptions(data=tmp_path / "deep")),
@@ -138,7 +140,7 @@ def test_scratch_directory_on_tmpfs_is_refused_and_removed(monkeypatch: pytest.M
 
 
 def test_scratch_directory_is_removed_with_the_parents_created_for_it(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(system, "filesystem_of", lambda _: "ext4")
+    monkeypatch.setattr(scratch, "filesystem_of", lambda _: "ext4")
     with scratch_directory(SystemOptions(data=tmp_path / "deep" / "down")) as directory:
         (directory / "data").mkdir()
         assert directory.parent == tmp_path / "deep" / "down"
@@ -146,7 +148,7 @@ def test_scratch_directory_is_removed_with_the_parents_created_for_it(monkeypatc
 
 
 def test_only_the_scratch_directories_of_killed_benchmarks_are_removed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(system, "filesystem_of", lambda _: "ext4")
+    monkeypatch.setattr(scratch, "filesystem_of", lambda _: "ext4")
     dead, living, foreign = (tmp_path / f"bench-{name}" for name in ("dead", "living", "foreign"))
     temp_dir = tmp_path / "trilogue-12345678"
     for directory in (dead / "data", living, foreign, temp_dir):

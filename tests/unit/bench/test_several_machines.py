@@ -1,0 +1,136 @@
+"""Clients on machines with different clocks are measured as one load, and RAY_ADDRESS applies only where it can work."""
+
+from __future__ import annotations
+
+import os
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from trilogue.actors.protocol.errors import DirectoryUnusable, Unavailable
+from trilogue.bench import limits
+from trilogue.bench.harness import scratch, system
+from trilogue.bench.harness.together import divided, send_together
+from trilogue.bench.harness.trial import CALLERS, Trial
+from trilogue.bench.load.callers import CallerSample
+from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.driver import Report
+from trilogue.bench.load.endpoint import Endpoint
+from trilogue.bench.load.subprocesses import ProgressUpdate
+from trilogue.bench.output.report import Progress
+from trilogue.cluster.commands.cli import run
+
+SECOND = 1_000_000_000
+STARTS_NS = [500 * SECOND, 90_000 * SECOND, 7 * SECOND]  # the same moment on three clocks
+
+
+class Scripted:
+    """A client process that gives these reports, and then this result."""
+
+    def __init__(self, reports, result=None):
+        self.result = result
+        self.received = []
+        self._reports = iter(reports)
+
+    def send(self, request):
+        self.received.append(request)
+
+    def reports(self, wait_s=None):
+        return self._reports
+
+
+class ScriptedClients:
+    machines = 3
+
+    def __init__(self, processes):
+        self._processes = iter(processes)
+
+    def start(self, *_):
+        return next(self._processes)
+
+    def common_start_ns(self):
+        return STARTS_NS
+
+    def start_meter(self):
+        return lambda: {"session": 4.0, "store": 5.0}
+
+
+def test_the_callers_time_counts_from_each_clients_own_start():
+    samples = [CallerSample(100, start_ns + seconds * SECOND) for start_ns, seconds in zip(STARTS_NS, (2, 1, 3), strict=True)]
+    processes = [Scripted([None, sample, None]) for sample in samples]
+    trial = Trial(ExitStack(), Endpoint(None), ScriptedClients(processes), Progress(), seed=1, processes=3)
+    measured = trial.run(CALLERS, 1)
+    assert [one.received[0].start_ns for one in processes] == STARTS_NS
+    assert (measured.seconds, measured.per_s) == (3, 100)
+
+
+def test_a_divided_load_lasts_until_the_last_ack_and_counts_every_clients_anomalies():
+    def client(start_ns, late_s, seconds, verdict):
+        report = Report(
+            messages=10, seconds=seconds, cpu_s={"client": 1.0}, verdict=verdict, began_ns=start_ns + late_s * SECOND
+        )
+        return Scripted([None, ProgressUpdate("sending", 1, 10, 0), None], report)
+
+    verdicts = (Verdict(), Verdict(lost=1), Verdict(reordered=2))
+    processes = [*map(client, STARTS_NS, (0, 0, 2), (3, 1, 2), verdicts)]
+    total = send_together(ScriptedClients(processes), None, divided(30, 3, 3, 1), 1, Progress())
+    assert [one.received for one in processes] == [[start_ns, None] for start_ns in STARTS_NS]
+    assert (total.messages, total.seconds, total.cpu_s) == (30, 4, {"client": 3.0, "session": 4.0, "store": 5.0})
+    assert (total.verdict.lost, total.verdict.reordered) == (1, 2)
+
+
+def test_a_divided_load_fails_if_no_client_makes_progress(monkeypatch):
+    monkeypatch.setattr(limits, "STUCK_S", -1.0)
+    stuck = Scripted(iter(lambda: ProgressUpdate("warming up", 1, 10, 0), None))
+    with pytest.raises(Unavailable, match="warming up: no client has made progress"):
+        send_together(ScriptedClients([Scripted([None]), stuck]), None, divided(20, 2, 2, 1), 1, Progress())
+
+
+@pytest.mark.parametrize(("messages", "sessions", "processes"), [(1000, 256, 3), (7, 7, 7), (5, 100, 2)])
+def test_shares_add_up_to_the_load_and_have_no_session_in_common(messages, sessions, processes):
+    shares = divided(messages, sessions, processes, seed=1)
+    assert sum(share.workload.messages - share.warm_up for share in shares) == messages
+    names = [name for share in shares for name in share.workload.names]
+    assert len(names) == len({*names}) == sessions
+
+
+@pytest.mark.parametrize(
+    ("arguments", "joins"),
+    [
+        *((name, True) for name in ("scale", "chat", "throughput", "calls", "divide")),
+        *((name, False) for name in ("failover", "handlers", "idle", "finding", "sessions", "scale --nodes 2")),
+        ("peers --peers trilogue", False),
+    ],
+)
+def test_only_benchmarks_that_leave_processes_alone_join_the_ray_cluster(arguments, joins, monkeypatch, capsys):
+    def refuse():
+        raise Unavailable(f"it sees {os.environ.get('RAY_ADDRESS')} and {os.environ.get('TRILOGUE_TLS_DIR')}")
+
+    monkeypatch.setattr(system, "check_platform", refuse)
+    monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
+    monkeypatch.setenv("TRILOGUE_TLS_DIR", "of-another-system")
+    assert run(["bench", *arguments.split()]) == 1
+    output = capsys.readouterr().err
+    assert f"it sees {'127.0.0.1:1' if joins else None} and None" in output
+    assert ("on this machine alone" not in output) == joins
+    assert os.environ["RAY_ADDRESS"] == "127.0.0.1:1"
+
+
+def test_a_directory_on_a_shared_file_system_is_left_to_its_creator(monkeypatch, tmp_path: Path):
+    monkeypatch.setattr(scratch, "filesystem_of", lambda _: "nfs")
+    directory = tmp_path / "deep" / "bench-1"
+    with scratch.temporary_directory(directory):
+        with scratch.temporary_directory(directory):
+            pass
+        assert directory.is_dir()
+    assert [*tmp_path.iterdir()] == []
+
+
+def test_a_file_in_the_place_of_the_directory_is_refused(tmp_path: Path):
+    (tmp_path / "deep").touch()
+    with (
+        pytest.raises(DirectoryUnusable, match="give --data another"),
+        scratch.temporary_directory(tmp_path / "deep" / "bench-1"),
+    ):
+        raise AssertionError("not reached")

@@ -33,14 +33,7 @@ NEIGHBOURS_SECONDS = 8
 CALL_WORKLOADS = ("lone", "callers", "read-only", "new-actors")
 GROWING_CHAT = "growing-chat"
 GROWING_CHAT_TURNS = 100_000
-ON_THIS_MACHINE = (
-    "failover",
-    "finding",
-    "handlers",
-    "idle",
-    "peers",
-    "sessions",
-)  # They signal or watch the actors' processes.
+ON_THIS_MACHINE = ("failover", "handlers", "idle", "peers", "sessions")  # They signal or watch the actors' processes.
 PEERS = ("trilogue", "nats", "kafka", "redis")
 PEER_CONFIGURATIONS = ("default", "syncing")
 PEER_WORKLOADS = ("lone", "callers", "new-sessions", "history", "pipelined", "failover")

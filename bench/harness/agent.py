@@ -22,7 +22,7 @@ import psutil
 from trilogue.bench import limits
 from trilogue.bench.harness.clients import ClientWork
 from trilogue.bench.harness.scratch import temporary_directory
-from trilogue.bench.load.machine import CpuMeter, largest_memory_mib
+from trilogue.bench.load.machine import CpuMeter, cpu_s_of, largest_memory_mib
 from trilogue.bench.load.subprocesses import BenchSubprocess
 from trilogue.client.connection.discovery import SUPERVISORS, namespace_of
 from trilogue.cluster.locate import wait_for
@@ -129,6 +129,10 @@ class Agent:
         """Return the CPU seconds since `start_meter` of each role in `pids`."""
         used = self._meter.stop()
         return {role: used[role] for role in pids}
+
+    def cpu_s(self, pids: Mapping[str, Sequence[int]]) -> float | None:
+        """Return the total CPU time of these processes, or None if one has exited."""
+        return cpu_s_of(pid for group in pids.values() for pid in group)
 
     def largest_memory_mib(self, pids: Mapping[str, Sequence[int]]) -> dict[str, float]:
         """Return the memory use of each role's largest process."""

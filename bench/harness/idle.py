@@ -56,15 +56,15 @@ def actor_pids(system: MeasuredSystem) -> dict[str, int]:
 
 def until_idle(system: MeasuredSystem, progress: Progress) -> float:
     """Wait until the actors have been idle for `QUIET_S`. Give up after `IDLE_TIMEOUT_S`. Return the seconds they were busy."""
-    pids = actor_pids(system).values()
+    actors, cpu_s = system.cpu_counter()
     quiet_since = began = time.monotonic()
-    used_s = cpu_s_of(pids)
+    used_s = cpu_s()
     while (now := time.monotonic()) - began < limits.IDLE_TIMEOUT_S and now - quiet_since < limits.QUIET_S:
         progress.phase("waiting until all are idle", int(now - began))
         time.sleep(1.0)
-        before_s, used_s = used_s, cpu_s_of(pids)
+        before_s, used_s = used_s, cpu_s()
         if used_s is None or before_s is None:  # an actor was replaced
-            pids = actor_pids(system).values()
-        if used_s is None or before_s is None or used_s - before_s > limits.QUIET_CORES * len(pids):
+            actors, cpu_s = system.cpu_counter()
+        if used_s is None or before_s is None or used_s - before_s > limits.QUIET_CORES * actors:
             quiet_since = time.monotonic()
     return quiet_since - began

@@ -32,7 +32,7 @@ from trilogue.bench.harness.clients import Clients, LocalClients
 from trilogue.bench.harness.cluster_machines import ClusterClients, ClusterMachines, cluster_machines
 from trilogue.bench.harness.scratch import temporary_directory
 from trilogue.bench.load.driver import LoadTarget
-from trilogue.bench.load.machine import largest_memory_mib
+from trilogue.bench.load.machine import cpu_s_of, largest_memory_mib
 from trilogue.bench.output.report import Progress
 from trilogue.client.connection.discovery import RAY_NAMESPACE
 from trilogue.client.paths import absolute_data_path
@@ -111,6 +111,19 @@ class MeasuredSystem:
             return {role: largest_memory_mib(pids_of(status, role)) for role in ROLES}
         found = self.machines.ask("largest_memory_mib", self._pids_by_machine()).values()
         return {role: max((one.get(role, 0) for one in found), default=0) for role in ROLES}
+
+    def cpu_counter(self) -> tuple[int, Callable[[], float | None]]:
+        """Return the number of SessionActors and stores, and a function that gives their CPU time, or None once one exits."""
+        by_machine, machines = self._pids_by_machine(), self.machines
+        pids = [pid for by_role in by_machine.values() for group in by_role.values() for pid in group]
+
+        def read() -> float | None:
+            if machines is None or not machines.are_several:
+                return cpu_s_of(pids)
+            used = machines.ask("cpu_s", by_machine).values()
+            return None if None in used else sum(used)
+
+        return len(pids), read
 
     def _pids_by_machine(self) -> dict[str, dict[str, list[int]]]:
         found: dict[str, dict[str, list[int]]] = {}

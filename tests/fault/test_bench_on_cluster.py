@@ -139,6 +139,11 @@ def test_a_benchmark_with_one_client_reports_the_nodes_of_its_system(cluster: Cl
     assert min(result["memory_mib"].values()) > 0
 
 
+def test_a_benchmark_sees_that_actors_on_other_machines_are_idle(cluster: Cluster) -> None:
+    """Otherwise it would wait for longer than `RUN_TIMEOUT_S`."""
+    assert cluster.bench("finding --sessions 1000")["settings"]["nodes"] == 3
+
+
 def test_a_job_that_kills_processes_uses_a_ray_of_its_own(cluster: Cluster) -> None:
     assert cluster.job("failover --kills 1")["settings"]["nodes"] == 1
 

@@ -98,8 +98,8 @@ def test_shares_add_up_to_the_load_and_have_no_session_in_common(messages, sessi
 @pytest.mark.parametrize(
     ("arguments", "joins"),
     [
-        *((name, True) for name in ("scale", "chat", "throughput", "calls", "divide")),
-        *((name, False) for name in ("failover", "handlers", "idle", "finding", "sessions", "scale --nodes 2")),
+        *((name, True) for name in ("scale", "chat", "throughput", "calls", "divide", "finding")),
+        *((name, False) for name in ("failover", "handlers", "idle", "sessions", "scale --nodes 2")),
         ("peers --peers trilogue", False),
     ],
 )

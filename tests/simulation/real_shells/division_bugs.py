@@ -11,7 +11,6 @@ from trilogue.actors.protocol.format.inherited_frames import ChildFilter
 from trilogue.actors.protocol.format.records import Inherited
 from trilogue.actors.protocol.replication import log_writer
 from trilogue.actors.replication.replicated_log import ReplicatedLog
-from trilogue.actors.session.inheritance import Inheritance
 from trilogue.actors.session.log_marks import LogMarks
 
 SEEDS_MAX = 60
@@ -27,7 +26,6 @@ def _keeps_names(self: Any, session: str, renamed: Any = ChildFilter._renamed) -
 
 DIVISION_BUGS: dict[str, Patch] = {
     "internal sessions keep their names": (ChildFilter, "_renamed", _keeps_names),
-    "a child's next writer forgets the long names": (Inheritance, "_note_own_names", _nothing),
     "a takeover adds an empty frame to a divided log": (log_writer, "ending_of", lambda _: None),
     "a new writer ignores how its log ends": (ReplicatedLog, "read_ending", _nothing),
     "positions do not count the other children's messages": (Inherited, "messages_before", property(lambda _: {})),

@@ -275,7 +275,8 @@ class SystemRun:
         self.system.processes[who].end()
         self._lost.append(self.system.disks[who])
         self.system.disks[who] = Disk()
-        shutil.rmtree(self.system.directory(who))
+        if (directory := self.system.directory(who)).exists():  # The store may not have restarted since the last wipe.
+            shutil.rmtree(directory)
 
 
 # ---------------------------------------------------------------------- one process per seeded run

@@ -140,8 +140,12 @@ class Divider:
         statuses = dict(zip(names, await asyncio.gather(*map(self._status_of, names)), strict=True))
         if silent := [name for name, status in statuses.items() if not status]:
             raise Unavailable(f"partitions are added only while all actors respond, and {', '.join(silent)} does not")
-        if not self._coordinator.register.voter_set.number:
-            raise Unavailable("the metadata quorum has not responded yet: try again shortly")
+        register, deadline = self._coordinator.register, state.clock() + state.limits.register_wait_ms / 1000
+        while not register.voter_set.number:  # In a new system, the first writer has only just created the register.
+            if state.clock() > deadline:
+                raise Unavailable("the metadata quorum has not responded yet: try again shortly")
+            register.poll_soon()
+            await asyncio.sleep(state.limits.wait_look_ms / 1000)
         stores = [one for one in statuses.values() if one["role"] == "store"]
         if problem := space_problem(stores, state.desired.record.copies, factor):  # type: ignore[arg-type]
             raise UsageError(problem)

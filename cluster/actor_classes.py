@@ -13,6 +13,7 @@ Every actor process imports this module at each start, so each class imports its
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import math
 import os
@@ -26,13 +27,13 @@ from trilogue.actors.net.addresses import join_address
 from trilogue.actors.protocol.errors import DataError, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.event_log import begin_logs
-from trilogue.actors.runtime.process import aligned_delay_s, defer_collections, settle_process, spawn
+from trilogue.actors.runtime.process import aligned_delay_s, defer_collections, end_process, settle_process, spawn
 from trilogue.client.connection.discovery import name_of_system
 from trilogue.cluster.config.ports import outward_address
 from trilogue.cluster.config.settings import ANY_HOST, LOOPBACK
 from trilogue.cluster.control.ray_deployment import RayDeployment
 from trilogue.cluster.files import NO_NAME, Desired
-from trilogue.cluster.machines import this_host
+from trilogue.cluster.machines import must_leave, this_host
 from trilogue.cluster.metrics.definitions import MetricSample, RayExport, samples_of, samples_of_group
 from trilogue.cluster.status_types import AnyActorStatus
 
@@ -168,6 +169,8 @@ class Worker:
             os.environ.pop(name, None)
         settle_process()
         self._thread = WorkerThread(group, Client(connect_timeout_s=math.inf), place, places)
+        self._is_moving = self._is_stopped = False
+        spawn(_leave_draining_node(self), "watch of the node")
         spawn(self._live(ray.get_runtime_context().current_actor), f"worker of {group.name}")
         if place == 0:
             spawn(_export_group(group.name, name_of_system(namespace)), "metrics")
@@ -187,11 +190,29 @@ class Worker:
 
     async def stop(self) -> None:
         """Ask the worker to finish its pending commits and then exit."""
+        self._is_moving, self._is_stopped = False, True
         self._thread.stop()
 
     async def ended(self) -> None:
         """Return once the worker has exited."""
         await asyncio.shield(asyncio.wrap_future(self._thread.ended))
+        if self._is_moving:
+            end_process("Ray is draining this node, and restarts the worker on another one")
+
+
+async def _leave_draining_node(worker: Worker) -> None:
+    """When the worker must leave its node, let it finish its running calls and then restart."""
+    import ray
+
+    context: Any = ray.get_runtime_context()
+    node, reserved = context.get_node_id(), context.get_assigned_resources()
+    while True:
+        await asyncio.sleep(aligned_delay_s(DEFAULT_LIMITS.machines_look_ms / 1000))
+        with contextlib.suppress(Exception):  # Ray raises various errors while its head restarts.
+            if await asyncio.to_thread(must_leave, node, reserved):
+                break
+    worker._is_moving = not worker._is_stopped
+    worker._thread.stop()
 
 
 async def _export_group(group: str, system: str) -> None:

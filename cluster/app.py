@@ -6,7 +6,7 @@ import math
 import signal
 import threading
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
@@ -136,7 +136,8 @@ class App:
     def start(self, workers: int = 0, **ray_options: Any) -> Workers:
         """Start the workers and return once they are running. They locate the system as a `Client` does.
 
-        Ray workers outlive this program, and Ray restarts them. They replace the group's previous Ray workers one by one, so
+        Ray workers run on the Ray that this program is connected to, or else on the system's. They outlive this program unless
+        their Ray ends with it, and Ray restarts them. They replace the group's previous Ray workers one by one, so
         calling `start` again deploys new code or changes the number of workers. A new worker thread stops this program's other
         threads of the same group if their code differs. That happens, for example, when you rerun a notebook cell.
 
@@ -145,9 +146,9 @@ class App:
             **ray_options: Ray options for the actors, such as `num_gpus`, `resources` or `runtime_env`.
 
         Raises:
-            UsageError: The app has no handler, or an argument is invalid.
+            UsageError: The app has no handler, an argument is invalid, or the code cannot be sent to the workers.
             Unavailable: No system responds. If it responds but cannot store messages, the call waits.
-            LaunchError: An actor cannot start, or a resource cannot be set up.
+            LaunchError: The actors do not fit or cannot start, or a resource cannot be set up. The previous workers remain.
         """
         return start_workers(self.group, None, workers, ray_options)
 
@@ -255,10 +256,17 @@ def _iterate_with(client: SyncClient, start: Callable[[Client], AsyncGenerator[I
 
 
 class Workers:
-    """The workers started by `App.start`. As a context manager, it stops them on exit."""
+    """The workers started by `App.start`. As a context manager, it stops them on exit.
 
-    def __init__(self, running: Sequence[WorkerThread | WorkerActor]) -> None:
+    If another Ray job is inside such a block for the same app, the last job to leave stops the workers.
+    """
+
+    def __init__(
+        self, running: Sequence[WorkerThread | WorkerActor], block: Callable[[], AbstractContextManager[object]] | None = None
+    ) -> None:
         self._running = running
+        self._block = block
+        self._exits = ExitStack()
 
     def stop(self) -> None:
         """Stop the workers and wait for them.
@@ -275,10 +283,14 @@ class Workers:
             one.wait()
 
     def __enter__(self) -> Workers:
+        if self._block is None:
+            self._exits.callback(self.stop)
+        else:
+            self._exits.enter_context(self._block())
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        self.stop()
+        self._exits.close()
 
 
 def start_workers(
@@ -292,12 +304,15 @@ def start_workers(
         raise UsageError(f'{group.name} has no handler: add one with @app.actor or @app.on("PATTERN")')
     group.prepare()
     if check_count("workers", workers, 0, WORKERS_MAX):
-        from trilogue.cluster.on_ray.launcher import join_system  # Slow to import, and only needed for Ray actors.
+        from trilogue.cluster.on_ray.worker_homes import find_home  # Slow to import, and only needed for Ray actors.
 
-        join_system(known)
-        from trilogue.cluster.on_ray.workers import start_actors  # This imports Ray, so it must come after joining the cluster.
+        home = find_home(known)
+        # These import Ray, so they must come after joining the cluster.
+        from trilogue.cluster.on_ray.deploys import deploy
+        from trilogue.cluster.on_ray.workers import holding
 
-        return Workers(start_actors(group, workers, ray_options))
+        actors = deploy(group, workers, ray_options, home)
+        return Workers(actors, partial(holding, home.namespace, group.name, actors))
     if ray_options:
         raise UsageError(f"{', '.join(ray_options)}: options are for Ray actors, so give workers=1 or more")
     options: dict[str, Any] = {"connect_timeout_s": math.inf} if waits else {}

@@ -54,6 +54,18 @@ DIVIDED_FORMAT: Final = 7
 RUN_FORMAT: Final = 1
 NO_NAME: Final = "default"
 PROGRAM: Final = "program"
+LAUNCHER: Final = "launcher"
+PRIVATE_FILES: Final = (
+    "/token",
+    "/ray_token",
+    "/.token.*",
+    "/run.json",
+    "/cluster.json",
+    "/apps.json",
+    "/store-[0-9]*/",
+    "/logs/",
+)
+"""What the data directory's ignore files list. They do not list everything, because the directory may be a project's own."""
 MEMORY_DEFAULT: Final = 1 << 20
 """Bytes that Ray reserves per actor. Without a reservation, Ray's autoscaler considers the node idle and terminates it."""
 
@@ -304,8 +316,18 @@ def fields_of(record: ClusterRecord) -> dict[str, Any]:
 
 def write_record(data: Path, record: ClusterRecord) -> None:
     """Write the record to the data directory. Raises `DirectoryUnusable`."""
+    _hide_from_uploads(data)
     version = DIVIDED_FORMAT if record.divisions else RECORD_FORMAT
     _write_json(data / "cluster.json", {"format": version, **fields_of(record), "written_by": RELEASE})
+
+
+def _hide_from_uploads(data: Path) -> None:
+    """Keep Ray from uploading the stores and tokens with a `working_dir` that contains them, and git from adding them."""
+    for path in (data / ".rayignore", data / ".gitignore"):
+        with contextlib.suppress(OSError, DirectoryUnusable):
+            lines = path.read_bytes().splitlines() if path.exists() else []
+            if missing := [pattern for pattern in map(str.encode, PRIVATE_FILES) if pattern not in lines]:
+                write_whole(path, b"\n".join([*lines, *missing, b""]))
 
 
 def data_home() -> Path:
@@ -324,7 +346,8 @@ class RayRun:
     """The Ray cluster that a system runs on.
 
     If `up` started the cluster, `session_id` is the cluster's POSIX session id. In all other cases it is 0. If `launch` started
-    the cluster, the cluster exits when the process `pids[PROGRAM]` does. Session and process ids are valid only until a reboot
+    the cluster, the cluster exits when the process `pids[PROGRAM]` does. On a shared Ray, `pids[LAUNCHER]` has called `launch`.
+    A system in one process has no `address`. Session and process ids are valid only until a reboot
     (see `boot_mark`).
     """
 
@@ -364,7 +387,7 @@ class RunFile:
 
         A Supervisor adds a field that says whether Ray's head responds.
         """
-        ray = RayStatus(address=self.ray.address, temp_dir=self.ray.temp_dir, answers=None)
+        ray = RayStatus(address=self.ray.address, temp_dir=self.ray.temp_dir, answers=None) if self.ray.address else None
         return {"data": self.data, "started_by": self.started_by, "ray": ray, "logs": self.logs}
 
     def write(self, path: Path) -> None:

@@ -1,7 +1,7 @@
 """Locates the running system and sends requests to its actors, for commands and `launch`. Works even when Ray is down.
 
 The location comes from the first of these that exists: `--address`, `--data`, `TRILOGUE_ADDRESS`, the run file of this user's
-last `up`, the run file in the default data directory.
+last `up`, the run file in the default data directory, the Ray cluster at `RAY_ADDRESS`.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import Client
 from trilogue.client.addresses import split_addresses
+from trilogue.client.connection.discovery import through_ray_address
 from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.files import RunFile, data_home, find_run_file
 from trilogue.cluster.status_types import RunFacts
@@ -63,7 +64,11 @@ class LocatedSystem(NamedTuple):
         if isinstance(why, NotAuthorized):
             return why
         if self.run is not None:
-            what = "the system is down" if self.run.ray.temp_dir else "the system is down, or this machine is cut off"
+            what = (
+                "the system is down"
+                if self.run.ray.temp_dir or not self.run.ray.address
+                else "the system is down, or this machine is cut off"
+            )
             return Unavailable(f"nothing answers: {what}; start it with `{restart_command(self.run.facts)}`")
         return Unavailable(f"no trilogue answers at {', '.join(self.addresses)}: {why}")
 
@@ -92,6 +97,10 @@ def locate(address: str | None, data: Path | None) -> LocatedSystem:
         others = run.addresses if run is not None else []
         return _with_credentials(list(dict.fromkeys([*addresses, *others])), run)
     run = find_run_file(data) or (find_run_file(data_home()) if data is None else None)
+    if run is None and data is None and (found := through_ray_address()) is not None:
+        token_file = os.environ.get("TRILOGUE_TOKEN_FILE", "")
+        token = read_token(token_file) if token_file else found.token
+        return LocatedSystem(found.addresses, token, None, token_file, os.environ.get("TRILOGUE_TLS_DIR") or found.tls)
     if run is None:
         where = f" on {absolute_data_path(data)}" if data is not None else ""
         option = ("--data", data) if data is not None else ()

@@ -1,6 +1,6 @@
 """Reads and writes the data directory on each machine of a Ray cluster, through a short Ray task per machine.
 
-1. A store runs where its directory is. Finding one store on two machines is an error: its disk was copied or is shared.
+1. A store runs where its directory is. Finding one store on two machines is an error, unless they share its disk.
 2. Each machine with stores also has a copy of the ClusterRecord, the token and the run file. Commands therefore work on any of
    these machines, and losing one machine loses none of these files.
 3. A machine that does not respond is treated as down.
@@ -11,8 +11,13 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
+import sys
+import tempfile
+import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -30,7 +35,7 @@ from trilogue.actors.protocol.errors import (
 )
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.text_files import read_text
-from trilogue.cluster.config.placement import RayNode, machine_name, own_directory
+from trilogue.cluster.config.placement import RayNode, homes_for, machine_name, own_directory
 from trilogue.cluster.files import (
     ClusterRecord,
     RunFile,
@@ -77,22 +82,41 @@ def living_nodes() -> list[RayNode]:
     ]
 
 
-def free_resources() -> dict[str, dict[str, float]]:
-    """Return each node's unreserved resources, by node id. Blocks."""
-    import ray
+def free_resources() -> dict[str, dict[str, float]] | None:
+    """Return each node's unreserved resources by node id, or None if this version of Ray does not tell. Blocks."""
+    # The public API only returns the sum over all nodes.
+    query = getattr(sys.modules.get("ray._private.state"), "available_resources_per_node", None)
+    return dict(query()) if query is not None else None
 
-    query: Any = ray._private.state.available_resources_per_node  # The public API only returns the sum over all nodes.
-    return dict(query())
+
+def draining_nodes() -> dict[str, int]:
+    """Return the nodes that Ray is draining, each with its deadline in ms since 1970, or 0 for none. Blocks.
+
+    The result is empty if this version of Ray does not tell.
+    """
+    # Ray has no public API for this. Ray Serve and Ray Train use the same private call.
+    query = getattr(getattr(sys.modules.get("ray._private.state"), "state", None), "get_draining_nodes", None)
+    return dict(query()) if query is not None else {}
 
 
 def draining_machines(nodes: Iterable[RayNode]) -> frozenset[str]:
     """Return the machines among `nodes` that Ray is draining, for its autoscaler or for an operator. Blocks."""
-    import ray
-
-    # Ray has no public API for this. Ray Serve and Ray Train use the same private call.
-    query: Any = ray._private.state.state.get_draining_nodes
-    draining = query()
+    draining = draining_nodes()
     return frozenset(node.host for node in nodes if node.node_id in draining)
+
+
+def must_leave(node: str, reserved: Mapping[str, float]) -> bool:
+    """Return whether a worker with these resources should leave its node now, because Ray is draining that node. Blocks.
+
+    The worker keeps serving while no other node has room for it, until only the time to finish its calls is left.
+    """
+    draining = draining_nodes()
+    if node not in draining:
+        return False
+    if draining[node] - 1000 * time.time() < 2 * DEFAULT_LIMITS.worker_end_ms or (free := free_resources()) is None:
+        return True
+    others = (has for other, has in free.items() if other not in draining)
+    return any(all(has.get(name, 0) >= amount for name, amount in reserved.items()) for has in others)
 
 
 def this_host() -> str:
@@ -200,18 +224,36 @@ def note(known: RunFile) -> None:
     known.write(data_run_file(Path(known.data)))
 
 
-def find_stores(record: ClusterRecord, data: Path, nodes: Iterable[RayNode]) -> dict[str, str]:
-    """Return {store: machine that has its directory}. Raises `LaunchError` if a store is on two machines."""
+def find_stores(record: ClusterRecord, data: Path, nodes: Sequence[RayNode]) -> dict[str, str]:
+    """Return {store: machine that has its directory}. Raises `LaunchError` if a store has two directories.
+
+    A store on a shared file system stays on its machine, or else goes to the one with the fewest stores.
+    """
+    results = stores_on(record, data, nodes)
+    before = record.places.hosts if record.places is not None else {}
+    shared_with = functools.cache(lambda directory: sharing(directory, nodes))
+    usable = {node.host for node in homes_for(record, nodes)}
     found: dict[str, str] = {}
-    for host, stores in stores_on(record, data, nodes).items():
-        for name in stores:
-            if name in found:
-                raise LaunchError(
-                    f"{name} is on {found[name]} and on {host}, in {own_directory(record, name, data)}: a disk was copied, or "
-                    "both machines see the same one; move the directory of the older copy away"
-                )
-            found[name] = host
+    for name in store_names(record):
+        hosts = [host for host, stores in results.items() if name in stores]
+        directory = Path(own_directory(record, name, data))
+        if len(hosts) > 1 and not shared_with(directory.parent).issuperset(hosts):
+            raise LaunchError(
+                f"{name} is on {hosts[0]} and on {hosts[1]}, in {directory}: if a disk was copied, move the directory of the "
+                "older copy away; if both machines see the same one, start the system on one of them"
+            )
+        if hosts:
+            count = Counter(found.values())
+            found[name] = min(hosts, key=lambda host: (host != before.get(name), host not in usable, count[host], host))
     return found
+
+
+def sharing(directory: Path, nodes: Iterable[RayNode]) -> set[str]:
+    """Return the machines that see this machine's `directory` at the same path, as on a network file system. Blocks."""
+    with contextlib.suppress(OSError), tempfile.TemporaryDirectory(prefix=".shared-", dir=directory) as probe:
+        Path(probe, "mark").touch()
+        return {host for host, seen in on_each(nodes, stores_in, {"probe": probe}, "").items() if seen}
+    return set()
 
 
 def stores_on(record: ClusterRecord, data: Path, nodes: Iterable[RayNode]) -> dict[str, list[str]]:

@@ -44,10 +44,17 @@ def enable_token() -> bool:
         return False
     if not ray_has_token():
         os.environ["RAY_AUTH_MODE"] = "token"
-        if "ray" in sys.modules:
-            with contextlib.suppress(ImportError, AttributeError):  # `check_token` reports the failure.
-                import_module("ray._raylet").Config.initialize("")  # No public call makes Ray read the environment again.
+        read_settings_again()
     return True
+
+
+def read_settings_again() -> None:
+    """If Ray has been imported, make it read its settings and its token from the environment again."""
+    if "ray" in sys.modules:
+        with contextlib.suppress(ImportError, AttributeError):  # `check_token` reports the failure.
+            core = import_module("ray._raylet")  # No public call does this.
+            core.Config.initialize("")
+            core.AuthenticationTokenLoader.instance().reset_cache()
 
 
 def check_token() -> None:

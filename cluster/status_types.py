@@ -213,6 +213,13 @@ class Margins(TypedDict):
     register: Margin
 
 
+class UnservedGroup(TypedDict):
+    """A group without a worker. `waiting` counts its calls and messages, and is None if that takes too long."""
+
+    group: str
+    waiting: int | None
+
+
 class SystemStatus(RunFacts):
     """The data of `trilogue status --json`."""
 
@@ -221,6 +228,7 @@ class SystemStatus(RunFacts):
     addresses: list[str]
     partitions: list[PartitionSummary]
     division: NotRequired[DivisionStatus]  # only while partitions are being added
+    unserved: NotRequired[list[UnservedGroup]]  # only in `trilogue status`, if there are any
     spare_sessions: list[str]
     failovers: int | None  # None if no Supervisor responds
     stores: list[StoreSummary]

@@ -17,10 +17,11 @@ from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout, Layouts
 from trilogue.actors.runtime.clocks import use_clock
+from trilogue.actors.runtime.loop_thread import LoopThread
 from trilogue.actors.runtime.process import embed
 from trilogue.actors.session.actor import SessionActor
 from trilogue.actors.store.actor import StoreActor
-from trilogue.testing.loops import ActorLoop, LoopThread
+from trilogue.testing.loops import ActorLoop
 from trilogue.testing.memory_medium import MemoryDisk, MemoryMedium
 
 STORE: Final = "store-1"

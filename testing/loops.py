@@ -3,90 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import selectors
 import sys
-import threading
-from collections.abc import Awaitable, Callable, Coroutine
-from concurrent.futures import Future
+from collections.abc import Callable
 from contextvars import Context, copy_context
 from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakSet
 
 from trilogue.actors.net.connection import Connection
+from trilogue.actors.runtime.loop_thread import run_inline
 
 T = TypeVar("T")
-END_S: Final = 2.0
-"""How long closing a loop waits for code that ignores its cancellation or blocks the loop."""
 TIMERS_UNPRUNED_MAX: Final = 1_024
 _HANDLER_MODULES: Final = "trilogue.client.handlers.steps.", "trilogue.client.handlers.method_runner"
-
-
-class LoopThread:
-    """Runs `loop` in a daemon thread, after calling `prepare` there."""
-
-    def __init__(self, name: str, loop: asyncio.AbstractEventLoop, prepare: Callable[[], object]) -> None:
-        self.loop = loop
-        self._is_over = False
-        self._thread = threading.Thread(target=self._run, args=(prepare,), name=name, daemon=True)
-        self._thread.start()
-
-    def submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
-        """Run `work` in the loop."""
-        return asyncio.run_coroutine_threadsafe(work, self.loop)
-
-    @property
-    def ident(self) -> int:
-        """The thread's identifier."""
-        return self._thread.ident or 0
-
-    def responds_within(self, timeout_s: float | None) -> bool:
-        """Return whether the loop runs a callback within this time."""
-        responded = threading.Event()
-        self.loop.call_soon_threadsafe(responded.set)
-        return responded.wait(timeout_s)
-
-    def close(self, last: Callable[[], Awaitable[None]] | None = None) -> None:
-        """Cancel all tasks, run `last` in the loop's final iteration, and end the thread."""
-        self.submit(self._end(last))
-        self._thread.join(2 * END_S)
-
-    async def _end(self, last: Callable[[], Awaitable[None]] | None) -> None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(END_S):
-                while others := asyncio.all_tasks() - {asyncio.current_task()}:
-                    for task in others:
-                        task.cancel()
-                    await asyncio.wait(others)
-        if last is not None:
-            await last()
-        self._is_over = True
-        self.loop.stop()
-
-    def _run(self, prepare: Callable[[], object]) -> None:
-        prepare()
-        with contextlib.closing(self.loop):
-            while not self._is_over:
-                # Keep the loop running if a task raises these exceptions. The task's waiters still receive them.
-                with contextlib.suppress(SystemExit, KeyboardInterrupt):
-                    self.loop.run_forever()
 
 
 class ActorLoop(asyncio.SelectorEventLoop):
     """A loop that runs executor jobs inline instead of in threads. With in-memory storage, no such job blocks."""
 
     def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
-        future: asyncio.Future[T] = self.create_future()
-
-        def run() -> None:
-            if not future.cancelled():
-                try:
-                    future.set_result(func(*args))
-                except Exception as error:
-                    future.set_exception(error)
-
-        self.call_soon(run)
-        return future
+        return run_inline(self, func, *args)
 
 
 class _Selector(selectors.DefaultSelector):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import shutil
 import tempfile
 import uuid
@@ -10,7 +9,7 @@ from pathlib import Path
 
 import ray
 
-from trilogue.cluster.on_ray.head import start_private
+from trilogue.cluster.on_ray.head import start_private_until_exit
 from trilogue.cluster.on_ray.launcher import launch
 
 START_S = 180
@@ -21,7 +20,7 @@ class RayBackend:
 
     def __init__(self, partitions: int) -> None:
         if not ray.is_initialized():
-            atexit.register(_end_ray, start_private().temp_dir)
+            start_private_until_exit()
         self._directory = Path(tempfile.mkdtemp(prefix="trilogue-test-"))
         try:
             self._cluster = launch(
@@ -42,8 +41,3 @@ class RayBackend:
         """Stop the system, and delete its data."""
         self._cluster.shutdown()
         shutil.rmtree(self._directory, ignore_errors=True)
-
-
-def _end_ray(temp_dir: str) -> None:
-    ray.shutdown()
-    shutil.rmtree(temp_dir, ignore_errors=True)

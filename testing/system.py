@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from trilogue.actors.protocol.errors import InvalidRange, UsageError
 from trilogue.actors.runtime.clocks import use_clock
+from trilogue.actors.runtime.loop_thread import LoopThread
 from trilogue.client import Client, SyncClient
 from trilogue.client.connection import discovery
 from trilogue.client.connection.queries import check_count
@@ -27,7 +28,7 @@ from trilogue.cluster.app import App
 from trilogue.testing.crashes import CrashPlan, CrashPoint, Moment, Order
 from trilogue.testing.failures import Failure, HandlerFailed, NotSettled
 from trilogue.testing.in_process import MemoryBackend
-from trilogue.testing.loops import LoopThread, WorkerLoop
+from trilogue.testing.loops import WorkerLoop
 from trilogue.testing.workers import VirtualClock, Workers
 
 if TYPE_CHECKING:

@@ -86,6 +86,7 @@ class Connection(asyncio.Protocol):
     """One framed connection, created by `connect` or `Server`. It must be used from a single event loop."""
 
     __slots__ = (
+        "__weakref__",
         "_acceptor",
         "_authentication",
         "_counts",
@@ -438,6 +439,11 @@ class Connection(asyncio.Protocol):
                 self._writer.flush()
             transport.close()
         self._end(reason or "closed here")
+
+    def abort(self) -> None:
+        """Drop the connection as a dying process would: nothing more is sent."""
+        if (transport := self._stream.transport) is not None:
+            transport.abort()
 
     def _end(self, reason: str) -> None:
         if self.closed:

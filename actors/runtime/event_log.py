@@ -48,10 +48,13 @@ class EventLog(RotatingFileHandler):
             return
         text = original_message(record)[:LOG_TEXT_MAX] + suffix
         time = datetime.fromtimestamp(record.created, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
-        event = {"time": time, "level": record.levelname, **about, "text": text}
+        event = {"time": time, "level": record.levelname, **self._fields_of(record), "text": text}
         if self._stderr_bytes <= STDERR_BYTES_MAX:
             self._copy_to_stderr(event)
         super().emit(logging.makeLogRecord({"msg": json.dumps(event)}))
+
+    def _fields_of(self, record: logging.LogRecord) -> Event:
+        return about
 
     def _copy_to_stderr(self, event: Event) -> None:
         line = line_of(event)
@@ -88,7 +91,8 @@ def line_of(event: Mapping[str, Any]) -> str:
 
 def read_own_logs(after: str, level: int, last: int) -> list[Event]:
     """Call `read_logs` on this process's log directory. It holds the logs of all actors that have run on this machine."""
-    logs = [one for one in logging.getLogger("trilogue").handlers if isinstance(one, EventLog)]
+    handlers = (one for name in ("trilogue", "trilogue.actors") for one in logging.getLogger(name).handlers)
+    logs = [one for one in handlers if isinstance(one, EventLog)]
     return read_logs(logs[0].directory, after, level, last) if logs else []
 
 

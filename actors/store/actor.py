@@ -66,6 +66,7 @@ from trilogue.actors.protocol.storage.store_state import (
 from trilogue.actors.protocol.timing.failure_detector import FailureDetector
 from trilogue.actors.protocol.timing.log_clock import SteadyClock
 from trilogue.actors.runtime.clocks import boot_us, wall_us
+from trilogue.actors.runtime.locks import DirectoryLock
 from trilogue.actors.runtime.process import aligned_delay_s, end_process, guarded, settle_process, spawn
 from trilogue.actors.status import StoreStatus
 from trilogue.actors.store.acceptor import VOTES, Acceptor, set_aside
@@ -103,6 +104,7 @@ class StoreActor:
         self._layouts = Layouts.of(config.layouts, config.partitions)
         self._logs = frozenset(self._layouts.logs)
         self._held = StoreContents(config.log_id, config.limits)
+        self._lock: DirectoryLock | None = None
         self._journal: Journal | None = None
         self._acceptor: Acceptor | None = None
         self._acceptor_problem: DataError | None = None
@@ -139,6 +141,14 @@ class StoreActor:
         if self._problem is not None and not isinstance(self._problem, ServerUnusable):
             raise self._problem
         return self._server.address
+
+    def close(self) -> None:
+        """Close the files and unlock the directory, as the end of a process would. The store's tasks must have ended."""
+        for part in (self._reader, self._indexes, self._acceptor, self._journal):
+            if part is not None:
+                part.close()
+        if self._lock is not None:
+            self._lock.release()
 
     async def status(self) -> StoreStatus:
         """Return the store's state for `trilogue status`."""

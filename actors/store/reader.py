@@ -131,6 +131,10 @@ class StoreReader:
         self._pages = asyncio.Semaphore(limits.records_pages_at_once_max)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="trilogue-read")
 
+    def close(self) -> None:
+        """Wait for the running job, and end the reader thread."""
+        self._thread.shutdown(cancel_futures=True)
+
     async def answer(self, read: Callable[[], Any], asker: Connection | None = None) -> Any:
         """Run `read` in the reader thread. If `asker` is given, first wait until that connection's send buffer has drained.
 

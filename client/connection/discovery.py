@@ -1,6 +1,7 @@
-"""Finds the system, trying in order: an argument, the environment, this process's Ray cluster, and `trilogue up`'s run file.
+"""Finds the system, trying in order: an argument, the environment, the system that this process belongs to, this process's Ray
+cluster, `trilogue up`'s run file, and the Ray cluster at RAY_ADDRESS.
 
-Explicit settings always take precedence over discovered ones. Ray is used only if the program has imported it.
+Explicit settings always take precedence over discovered ones. Ray is used in this process only if the program has imported it.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from trilogue.actors.protocol.limits import RAY_ANSWER_S, RAY_HEDGE_S
 from trilogue.actors.text_files import read_text
 from trilogue.client import ownership
 from trilogue.client.addresses import split_addresses
+from trilogue.client.connection.ray_lookup import ask_supervisors
 from trilogue.client.paths import users_directory
 
 RAY_NAMESPACE = "trilogue"
@@ -40,10 +42,25 @@ class DiscoveredSystem(NamedTuple):
         return Trust(self.token, tls=self.tls)
 
 
+class OwnSystem(NamedTuple):
+    """A system that cannot be found through Ray. `token_file` is set if it runs on this machine, and follows a rotation."""
+
+    addresses: list[str]
+    token: str
+    token_file: str
+    tls: str
+
+    def discovered(self) -> DiscoveredSystem:
+        token = read_token(self.token_file) if self.token_file else self.token
+        return DiscoveredSystem(self.addresses, token, "this program", self.tls)
+
+
 _known: dict[str, DiscoveredSystem] = {}
 """The systems that this process has found or launched, by namespace. The latest one is the default, even after a fork."""
 test_systems: list[DiscoveredSystem] = []
 """The open systems of `trilogue.testing`. The latest one is used instead of discovery, so tests cannot reach a real system."""
+own_systems: list[OwnSystem] = []
+"""The systems that run in this process, or that this Ray worker was started for. The latest one is the default."""
 
 
 def namespace_of(name: str) -> str:
@@ -95,7 +112,10 @@ async def find(address: str | None, token: str | os.PathLike[str] | None, tls: s
         if not token:
             raise NotAuthorized(f"{source} names the system, but there is no token: pass token= or set TRILOGUE_TOKEN_FILE")
         return DiscoveredSystem(addresses, token, source, tls)
-    if (found := await _from_ray()) is not None:
+    found = own_systems[-1].discovered() if own_systems else await from_ray()
+    if found is None and run is None:
+        found = await asyncio.to_thread(through_ray_address) if "RAY_ADDRESS" in os.environ else None
+    if found is not None:
         return DiscoveredSystem(found.addresses, token or found.token, found.source, tls or found.tls)
     if run is not None:
         token = token or read_token(run["token_file"])
@@ -105,6 +125,18 @@ async def find(address: str | None, token: str | os.PathLike[str] | None, tls: s
         "no trilogue system was named or found: start one with `trilogue up` (or trilogue.cluster.launch), "
         'or give address="HOST:PORT" and token=, or set TRILOGUE_ADDRESS and TRILOGUE_TOKEN_FILE'
     )
+
+
+def through_ray_address() -> DiscoveredSystem | None:
+    """Ask the Ray cluster at RAY_ADDRESS for its system, or return None if that variable is not set. Blocks.
+
+    Raises `Unavailable` if that Ray has no system, or does not respond.
+    """
+    ray = sys.modules.get("ray")
+    if not (address := os.environ.get("RAY_ADDRESS")) or (ray is not None and ray.is_initialized()):
+        return None
+    where = ask_supervisors(address, own_namespace(), SUPERVISORS)
+    return DiscoveredSystem(where["addresses"], where["token"], "RAY_ADDRESS", where.get("tls", ""))
 
 
 def _read_run_file() -> dict[str, Any] | None:
@@ -131,7 +163,7 @@ def forget(namespace: str) -> None:
     _known.pop(namespace, None)
 
 
-async def _from_ray() -> DiscoveredSystem | None:
+async def from_ray() -> DiscoveredSystem | None:
     """Query the Supervisors for the system's addresses, if this process is connected to their Ray cluster."""
     if ownership.ray_is_inherited:
         return next(reversed(_known.values()), None)

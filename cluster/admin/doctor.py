@@ -24,6 +24,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.platforms import platform_problem
 from trilogue.cluster.admin.problems import niceness_in_words, problems_in_words, saturation_in_words
+from trilogue.cluster.admin.unserved import unserved_groups, unserved_in_words
 from trilogue.cluster.changes import copies_in_words, division_in_words
 from trilogue.cluster.config.descriptions import grace_in_words, one_copy_in_words
 from trilogue.cluster.config.ports import PORT_TRIES, PORTS, is_free
@@ -68,6 +69,7 @@ async def examine_system(system: LocatedSystem) -> list[Finding]:
         findings.append(Finding("system", "", "every partition takes messages, and has all its copies"))
     if copies := copies_in_words(status):
         findings.append(Finding("copies", "", copies))
+    findings += (Finding("workers", "", *unserved_in_words(status, one)) for one in await unserved_groups(system, status))
     if division := division_in_words(status):
         findings.append(Finding("partitions", "", division))
     if saturation := saturation_in_words(status):
@@ -187,7 +189,7 @@ def of_actors(actors: Mapping[str, AnyActorStatus]) -> Iterator[Finding]:
     yield Finding("Ray", "", niceness or "the actors run at niceness 0", advice)
     addresses = {name: split_address(one["address"]) for name, one in actors.items()}
     is_open, leader = any(host not in LOOPBACK for host, _ in addresses.values()), leading(actors)
-    if leader is not None and leader.get("ray_has_token") is False:
+    if leader is not None and leader.get("ray_has_token") is False and (leader.get("run") or {"ray": True})["ray"]:
         advice = "anyone who can reach Ray can read trilogue's token: start Ray 2.52 or newer with RAY_AUTH_MODE=token"
         yield Finding("Ray", "", "it runs without a token", advice)
     wanted = leader["record"]["places"]["ports"] if leader is not None else {}

@@ -20,6 +20,11 @@ if TYPE_CHECKING:
     from trilogue.cluster.gateway.standalone import GatewayOptions
 
 
+def is_installed() -> bool:
+    """Return whether the packages of the extra `http` are installed."""
+    return all(map(find_spec, ("uvicorn", "httptools", "jwt")))
+
+
 def parse_gateway_options(
     listen: str,
     keys: list[Path] | None,
@@ -31,7 +36,7 @@ def parse_gateway_options(
     certificate_key: Path | None = None,
 ) -> GatewayOptions:
     """Validate and return a gateway's options. `listen` is PORT or HOST:PORT. Raises `UsageError`."""
-    if not all(map(find_spec, ("uvicorn", "httptools", "jwt"))):
+    if not is_installed():
         raise UsageError(f"the gateway needs more packages: {install_advice('http')}")
     from trilogue.cluster.gateway.authentication import TokenPolicy
     from trilogue.cluster.gateway.https import Certificate
@@ -84,6 +89,8 @@ def replace_gateway_actor(run: RunFile, options: GatewayOptions | None) -> str:
     """
     from trilogue.cluster.on_ray.head import head_environment, join
 
+    if not run.ray.address:
+        raise LaunchError("--http needs Ray, and this system runs inside a program: start `trilogue gateway` instead")
     if "ray" not in sys.modules or not sys.modules["ray"].is_initialized():  # Nothing may import Ray before `join`.
         join(run.ray.address, head_environment(Path(run.ray.token_file)) if run.ray.token_file else None)
     import ray

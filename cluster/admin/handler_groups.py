@@ -17,7 +17,7 @@ from trilogue.client.management import group_status, listing, operator_commands,
 from trilogue.client.management.rebuilding import RebuildReport
 from trilogue.cluster.app import App
 from trilogue.cluster.locate import LocatedSystem, client_of, stop_workers
-from trilogue.cluster.on_ray.launcher import join_system
+from trilogue.cluster.on_ray.worker_homes import join_system
 from trilogue.cluster.terminal import run
 
 
@@ -74,11 +74,11 @@ def stop(system: LocatedSystem, group: str) -> list[str]:
     with contextlib.suppress(Unavailable):
         stopped.update(run(stop_workers(system, group)))
     with contextlib.suppress(LaunchError):  # Also kill actors that are hung or are being restarted by Ray.
-        join_system(system)
-        from trilogue.cluster.on_ray.workers import actors_of
+        if join_system(system):
+            from trilogue.cluster.on_ray.workers import actors_of
 
-        for actor in actors_of(own_namespace(), group):
-            actor.kill()
+            for actor in actors_of(own_namespace(), group):
+                actor.kill()
     return sorted({*stopped, *run(stop_workers(system, group))})
 
 

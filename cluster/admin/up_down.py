@@ -23,6 +23,7 @@ from trilogue.cluster.config.placement import machine_of
 from trilogue.cluster.config.settings import Settings, changes, check_running, settings_of
 from trilogue.cluster.config.settings import changed as changed_record
 from trilogue.cluster.files import (
+    LAUNCHER,
     RayRun,
     RunFile,
     actor_names,
@@ -36,7 +37,18 @@ from trilogue.cluster.files import (
 )
 from trilogue.cluster.locate import LocatedSystem, locate, run_file_behind, wait_for
 from trilogue.cluster.machines import adopt, living_nodes, note, on_each
-from trilogue.cluster.on_ray.head import AUTO, check_reachable, end_head, head_environment, join, prepare_join, start_head
+from trilogue.cluster.on_ray.head import (
+    AUTO,
+    alive,
+    boot_mark,
+    check_reachable,
+    end_head,
+    head_environment,
+    is_connected,
+    join,
+    prepare_join,
+    start_head,
+)
 from trilogue.cluster.on_ray.launcher import find_running
 from trilogue.cluster.on_ray.startup import (
     NeedsRescue,
@@ -134,7 +146,7 @@ def _has_other_head(run_file: RunFile, ray_address: str | None) -> bool:
 
     After such a move, the new head restarts the system automatically, provided that Ray keeps its own state in Redis.
     """
-    if ray_address in (None, run_file.ray.address) or run_file.ray.temp_dir:
+    if ray_address in (None, run_file.ray.address) or run_file.ray.temp_dir or not run_file.ray.address:
         return False
     try:
         check_reachable(run_file.ray.address)
@@ -271,9 +283,8 @@ def check_same(settings: Settings, run_file: RunFile, ray_address: str | None) -
     """Raise `SettingsDiffer` if the settings differ from the running system's in a way that needs a restart."""
     stop_first = f"`{shell_command_line('down', '--data', settings.data)}` first"
     if ray_address not in (None, AUTO, run_file.ray.address):
-        raise SettingsDiffer(
-            f"the system is already running on the Ray at {run_file.ray.address}: omit --ray-address, or {stop_first}"
-        )
+        where = f"on the Ray at {run_file.ray.address}" if run_file.ray.address else "inside a program"
+        raise SettingsDiffer(f"the system is already running {where}: omit --ray-address, or {stop_first}")
     record = read_record(settings.data)
     if record is not None:
         address = next(iter(run_file.addresses), "")
@@ -292,19 +303,20 @@ def _other_system(data: Path) -> str:
 
 
 def down(address: str | None, data: Path | None, progress: Progress) -> RunFile | None:
-    """Stop the system that `up` started, and keep its data. Return its run file, or None if it was not running.
+    """Stop a system that `up` started or a program left behind. Return its run file, or None if it was not running.
 
-    Raises `LaunchError` if the running system was launched by a program, or was not started on this machine.
+    Raises `LaunchError` if the program that launched the system still runs, or if the system was started on another machine.
     """
     run_file = _find_run_file_to_stop(address, data)
     if run_file is None:
         return None
     if run_file.started_by == "launch":
-        if find_alive(Path(run_file.data)) is not None:
+        if find_alive(Path(run_file.data)) is None:
+            return None
+        if _has_program(run_file):
             raise LaunchError(
                 f"a program launched the system of {run_file.data}: stop that program, or call its cluster.shutdown()"
             )
-        return None
     if run_file.ray.session_id:
         progress("stopping the actors and Ray")
         end_workers(run_file)
@@ -314,6 +326,19 @@ def down(address: str | None, data: Path | None, progress: Progress) -> RunFile 
         ended = _stop_on_joined_ray(run_file)
     remove_run_files(run_file)
     return run_file if ended else None
+
+
+def _has_program(run_file: RunFile) -> bool:
+    """Return whether the program that launched this system still runs, or any job is inside its `with launch()` block."""
+    ray_run, record = run_file.ray, read_record(Path(run_file.data))
+    if ray_run.temp_dir or not ray_run.address or record is None:
+        return True  # Such a system would have ended with its program.
+    if LAUNCHER in ray_run.pids and ray_run.boot == boot_mark() and alive(ray_run.pids[LAUNCHER]):
+        return True
+    join(ray_run.address)
+    from trilogue.cluster.on_ray.holds import is_held
+
+    return not wait_for(lambda: not is_held(record.namespace), DEFAULT_LIMITS.ray_restart_ms)
 
 
 def _find_run_file_to_stop(address: str | None, data: Path | None) -> RunFile | None:
@@ -338,7 +363,8 @@ def _find_run_file_to_stop(address: str | None, data: Path | None) -> RunFile | 
 def _stop_on_joined_ray(run_file: RunFile) -> bool:
     """Stop the actors of a system that joined an existing Ray cluster. Return false if it had no actors there."""
     try:
-        join(run_file.ray.address)
+        if not is_connected():
+            join(run_file.ray.address)
     except LaunchError as error:
         if is_responding(run_file):
             raise LaunchError(

@@ -19,7 +19,7 @@ from trilogue.cluster.commands.options import Address, Data, Json, named_by
 from trilogue.cluster.commands.output import PROBLEMS_SHOWN, end_with
 from trilogue.cluster.console import OutputConsole
 from trilogue.cluster.locate import check_system_responds, locate
-from trilogue.cluster.on_ray.launcher import join_system
+from trilogue.cluster.on_ray.worker_homes import join_system
 from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, write_lines
 
 app = typer.Typer(help="Run a group of handlers, show its status, and manage its sessions.", no_args_is_help=True)

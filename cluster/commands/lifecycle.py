@@ -1,4 +1,4 @@
-"""`trilogue up`, `gateway` and `down`."""
+"""`trilogue up`, `dev`, `gateway` and `down`."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import typer
 
 from trilogue.actors.log_records import escape_record
 from trilogue.actors.protocol.errors import UsageError, counted
+from trilogue.actors.protocol.limits import WORKERS_MAX
 from trilogue.cluster.commands.options import Address, Data, Json, flag, named_path, option, seconds_option, warn_deprecated
 from trilogue.cluster.commands.output import end_with, print_lines, step_progress
 from trilogue.cluster.config.quantities import SettingsWarning, warn
@@ -92,6 +93,11 @@ Mutual = Annotated[bool | None, flag("Require client certificates (mutual TLS)."
 HttpAddress = Annotated[
     str | None, option("[HOST:]PORT", "Serve HTTP and the chat page on this machine, until `down` or `--http off`.")
 ]
+Apps = Annotated[
+    list[str] | None,
+    option("MODULE:APP", "Run this App's workers, also after every restart; repeatable. `none` forgets the apps.", "--app"),
+]
+AppWorkers = Annotated[int | None, option("N", "Number of workers of each --app. Default: 1.", min=1, max=WORKERS_MAX)]
 AllowTmpfs = Annotated[bool, flag("Allow a data directory in RAM, which a power cut erases.", "--allow-tmpfs")]
 StartTimeout = Annotated[float, seconds_option("How long to wait for the start, such as 90 (seconds) or 5m.", least=1)]
 
@@ -151,14 +157,17 @@ def up(
     allow_tmpfs: AllowTmpfs = False,
     timeout: StartTimeout = 90.0,
     json: Json = False,
+    targets: Apps = None,
+    workers: AppWorkers = None,
 ) -> None:
     from trilogue.cluster.admin import gateway_launcher as gateway
-    from trilogue.cluster.admin import up_down
+    from trilogue.cluster.admin import remembered_apps, up_down
 
     if spread is not None:
         warn_deprecated("--spread" if spread else "--no-spread", spread_advice(spread))
     if store and stores not in (None, len(store)):
         raise UsageError(f"--stores {stores} and {counted(len(store), '--store option')} disagree: omit --stores")
+    apps = remembered_apps.parse_apps(targets, workers)
     options = gateway.parse_up_http_options(
         http, http_key, http_origin, http_audience, http_issuer, http_leeway, http_certificate, http_certificate_key
     )
@@ -196,12 +205,13 @@ def up(
         result = up_down.up(settings, ray_address, timeout, progress)
         if http:
             result = result._replace(http=gateway.replace_gateway_actor(result.run, options))
+        started = remembered_apps.start_apps(result.run, apps, progress, was_running=result.was_running)
     if result.warning:
         warn(result.warning, SettingsWarning)
-    end_with(result.report, json, lambda _: _print_started(result))
+    end_with(result.report | ({"apps": started} if started else {}), json, lambda _: _print_started(result, started))
 
 
-def _print_started(result: UpResult) -> None:
+def _print_started(result: UpResult, apps: list[str]) -> None:
     system = result.run
     data = ("--data", result.run.data)
     changes = result.changed.items()
@@ -211,6 +221,8 @@ def _print_started(result: UpResult) -> None:
         optional.append(f"  TLS      {system.tls}")
     if result.http:
         optional.append(f"  HTTP     {result.http}   (open this URL for the chat page)")
+    if apps:
+        optional.append(f"  apps     {', '.join(apps)}")
     print_lines(
         f"trilogue {'is already running' if result.was_running else 'is up'}: "
         f"{counted(stores, 'store')}, {counted(sessions, 'SessionActor')}",
@@ -227,6 +239,21 @@ def _print_started(result: UpResult) -> None:
     )
     if other := result.overshadowed:
         print_lines(f"the system in {other} is still running: see `{shell_command_line('status', '--data', other)}`")
+
+
+@app.command(help="Run an App without Ray until Ctrl-C, and reload it when a file changes. New data gets one copy.")
+def dev(
+    target: Annotated[str, typer.Argument(metavar="MODULE:APP", help="bank:app is the App named `app` in bank.py.")],
+    data: Data = None,
+    http: Annotated[str | None, option("[HOST:]PORT", "Serve HTTP here, or `off`. Default: 4437, if installed.")] = None,
+) -> None:
+    from trilogue.cluster.admin.development import develop
+    from trilogue.cluster.admin.gateway_launcher import is_installed, parse_gateway_options
+
+    wants_http = is_installed() if http is None else http != "off"
+    options = parse_gateway_options(http or "4437", None, None) if wants_http else None
+    with contextlib.suppress(KeyboardInterrupt):
+        develop(target, data, options, write_lines)
 
 
 @app.command(help="Serve sessions over HTTP (Durable Streams) and the chat page until Ctrl-C. Any number of gateways can run.")

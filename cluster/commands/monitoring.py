@@ -17,6 +17,7 @@ from trilogue.actors.protocol.retention_policy import RetentionPolicy, Retention
 from trilogue.actors.runtime.event_log import LEVELS, line_of
 from trilogue.cluster.admin.merged_logs import recent_events
 from trilogue.cluster.admin.problems import margins_in_words, register_in_words, warnings_in_words
+from trilogue.cluster.admin.unserved import unserved_groups, unserved_in_words
 from trilogue.cluster.commands.options import Address, Data, Json, flag, named_by, named_path, option, seconds_option
 from trilogue.cluster.commands.output import console, end_with, print_lines, print_table
 from trilogue.cluster.config.descriptions import describe_policy
@@ -32,7 +33,10 @@ app = typer.Typer()
 @app.command(help="Show the state of every partition and store. Exit code 1 unless all are open and every actor responds.")
 def status(address: Address = None, data: Data = None, json: Json = False) -> None:
     with reporting_interruption("querying the actors' status"):
-        found = run(gather(locate(address, data)))
+        system = locate(address, data)
+        found = run(gather(system))
+        if unserved := run(unserved_groups(system, found)):
+            found["unserved"] = unserved
     end_with(found, json, lambda _: _print_status(found, named_by(address, data)), healthy(found))
 
 
@@ -74,7 +78,8 @@ def _print_status(found: SystemStatus, named: Sequence[object]) -> None:
             map(_gateway_row, gateways),
         )
     print_lines("", f"spare SessionActors: {', '.join(found['spare_sessions']) or 'none'}")
-    for text in warnings_in_words(found):
+    unserved = (": ".join(unserved_in_words(found, one)) for one in found.get("unserved", ()))
+    for text in (*warnings_in_words(found), *unserved):
         console().print("\n" + printable_text(text), style="yellow")
 
 

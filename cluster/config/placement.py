@@ -7,11 +7,13 @@ import ipaddress
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import InvalidSettings, UsageError, counted
 from trilogue.cluster.config.settings import FILE
 from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, store_names
+
+SPOT: Final = "ray.io/market-type=spot"
 
 
 class RayNode(NamedTuple):
@@ -26,10 +28,34 @@ class RayNode(NamedTuple):
     has: frozenset[str] = frozenset()
     cpus: float = 0
 
+    def is_avoided(self, record: ClusterRecord) -> bool:
+        """Return whether this is a spot node, which its cloud may reclaim, and `record.on` does not ask for such nodes."""
+        return SPOT in self.has and SPOT not in record.on
+
 
 def fitting(record: ClusterRecord, nodes: Iterable[RayNode]) -> list[RayNode]:
     """Return the nodes that have all the labels and resources in `record.on`."""
     return [node for node in nodes if node.has.issuperset(record.on)]
+
+
+def homes_for(record: ClusterRecord, nodes: Iterable[RayNode]) -> list[RayNode]:
+    """Return the nodes that may get new stores. Spot nodes are among them only if the others cannot separate the copies."""
+    fit = [node for node in fitting(record, nodes) if node.host not in record.drained]
+    lasting = [node for node in fit if not node.is_avoided(record)]
+    return lasting if len({node.host for node in lasting}) >= record.copies else fit
+
+
+def spot_warning(record: ClusterRecord, hosts: Mapping[str, str], nodes: Iterable[RayNode]) -> str:
+    """Return a warning if stores are on spot nodes, and an empty string otherwise."""
+    spot = {node.host for node in nodes if node.is_avoided(record)}
+    exposed = [name for name, host in hosts.items() if host in spot]
+    if not exposed:
+        return ""
+    lost = ", and with them all copies of a message" if len(exposed) >= record.copies else ""
+    return (
+        f"spot nodes hold {', '.join(exposed)}, and may all be reclaimed at once{lost}: add other nodes, or keep stores off "
+        "spot nodes with `--on ray.io/market-type=on-demand`"
+    )
 
 
 def plan(record: ClusterRecord, nodes: Sequence[RayNode], here: RayNode, found: Mapping[str, str]) -> dict[str, str]:
@@ -43,7 +69,7 @@ def plan(record: ClusterRecord, nodes: Sequence[RayNode], here: RayNode, found: 
     # maps a machine's old address to its current one
     now_at = {before[name]: host for name, host in found.items() if name in before}
     hosts = {name: now_at.get(host, host) for name, host in before.items()} | dict(found)
-    fit = {node.host for node in fitting(record, nodes)} - {*record.drained}
+    fit = {node.host for node in homes_for(record, nodes)}
     machines = sorted(fit, key=lambda host: (host != here.host, host)) or [here.host]  # this machine first
     if not found and len(set(before.values())) == 1:
         hosts = dict.fromkeys(before, machines[0])  # all stores were on one machine, and their directories are gone

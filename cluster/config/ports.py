@@ -16,10 +16,14 @@ PORTS: Final = range(20_000, 32_000)
 PORT_TRIES: Final = 200
 
 
-def listening(listen: str | None, machines: int) -> tuple[str, int]:
-    """Return the (host, first port) for the actors to listen on. With several machines the host must be a wildcard. Raises
-    `LaunchError` if stores on several machines would share an address."""
-    host, port = split_listen(listen or (f"{LOOPBACK[0]}:0" if machines == 1 else f"{ANY_HOST[0]}:0"))
+def listening(listen: str | None, machines: int, ray_host: str = LOOPBACK[0]) -> tuple[str, int]:
+    """Return the (host, first port) for the actors to listen on. Raises `LaunchError` if stores on several machines would share
+    an address.
+
+    By default, the actors can be reached from wherever Ray can, whose node on this machine has the address `ray_host`.
+    """
+    is_private = machines == 1 and ray_host in LOOPBACK
+    host, port = split_listen(listen or f"{LOOPBACK[0] if is_private else ANY_HOST[0]}:0")
     if machines > 1 and host not in ANY_HOST:
         raise LaunchError(
             f"the stores are on {machines} machines and cannot share the address {host}: leave --listen out, or write "

@@ -11,13 +11,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from trilogue.actors.config import NOBODY, AddressBook, SessionConfig, StoreConfig
-from trilogue.actors.net.addresses import join_address
+from trilogue.actors.config import AddressBook
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.cluster import files, machines
 from trilogue.cluster.config import placement
 from trilogue.cluster.config.placement import RayNode, fitting
 from trilogue.cluster.config.ports import choose_ports
+from trilogue.cluster.control.actor_configs import session_config, store_config
 from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, Desired, Places, session_names, store_names
 from trilogue.cluster.machines import System, living_nodes, on_each
 
@@ -57,8 +57,13 @@ class RayDeployment:
         self._leaving: frozenset[str] = frozenset()  # machines to evacuate although no operator has drained them
 
     def machines(self) -> dict[str, bool]:
-        """Map each live machine to whether it must be evacuated: Ray is draining it, or it does not match `--on`."""
-        nodes = living_nodes()
+        """Map each live machine to whether it must be evacuated: Ray is draining it, or it does not match `--on`.
+
+        Spot machines without stores are left out, so that the system does not grow onto them.
+        """
+        nodes = [
+            node for node in living_nodes() if node.host in self._hosts.values() or not node.is_avoided(self._desired.record)
+        ]
         hosts, fit = {node.host for node in nodes}, {node.host for node in fitting(self._desired.record, nodes)}
         self._leaving = machines.draining_machines(nodes) | hosts - fit
         return {host: host in self._leaving for host in hosts}
@@ -80,14 +85,16 @@ class RayDeployment:
             return create_actor(supervisor, (self._desired, self._here, name), node, soft=True, **options)
         # Use hard affinity, because Ray may ignore soft affinity and put several actors on one node. If the actor's node is
         # lost, Ray reports the actor as dead, and the Supervisor recreates it on a live node.
-        cls, arguments = (store, [self._store(name)]) if name in self._hosts else (session, (self._session(name), self._book))
-        return create_actor(cls, arguments, node, num_cpus=record.cpus, memory=record.memory, **options)
+        options |= {"num_cpus": record.cpus, "memory": record.memory}
+        if name in self._hosts:
+            return create_actor(store, [store_config(self._desired, name)], node, **options)
+        return create_actor(session, (session_config(self._desired, name), self._book), node, **options)
 
     def lacking(self) -> str:
         """Return a one-line description of a node that lacks resources for its actors, or "" if there is no such node."""
         record, nodes = self._desired.record, living_nodes()
         actors = Counter(self._node_for(name, nodes) for name in (*store_names(record), *session_names(record)))
-        return placement.lacking(record, actors, nodes, machines.free_resources())
+        return placement.lacking(record, actors, nodes, machines.free_resources() or {})
 
     def _node_for(self, name: str, nodes: list[RayNode], others: Sequence[str] = (), *, is_needed: bool = False) -> str | None:
         """Return the id of the node that should run the actor, or None if no node is suitable."""
@@ -185,43 +192,3 @@ class RayDeployment:
         # directories are found elsewhere.
         self._hosts |= {store: host for store, host in self._found.items() if host in live and self._hosts[store] not in live}
         self._searched &= live
-
-    def _store(self, name: str) -> StoreConfig:
-        desired, record = self._desired, self._desired.record
-        server = record.server_of(name)
-        return StoreConfig(
-            directory=placement.own_directory(record, name, Path(desired.data)),
-            allow_tmpfs=desired.allow_tmpfs,
-            url=server,
-            credentials=desired.credentials if server else NOBODY,
-            **self._shared_config(name),
-        )
-
-    def _session(self, name: str) -> SessionConfig:
-        record, stores = self._desired.record, store_names(self._desired.record)
-        return SessionConfig(
-            stores=stores,
-            copies=record.copies,
-            min_copies=record.min_copies,
-            first_stores=stores[: record.first_stores],
-            keep_s=record.keep_s,
-            keep_bytes=record.keep_bytes,
-            keep_rules=tuple((pattern, keep_s, last) for pattern, keep_s, last in record.keep_rules),
-            **self._shared_config(name),
-        )
-
-    def _shared_config(self, name: str) -> dict[str, Any]:
-        desired, record = self._desired, self._desired.record
-        return {
-            "name": name,
-            "cluster_id": record.cluster,
-            "log_id": record.log_id,
-            "partitions": record.partitions,
-            "layouts": record.divisions,
-            "token": desired.token,
-            "listen": join_address(desired.host, desired.places.ports.get(name, 0)),
-            "data": desired.data,
-            "system": record.label,
-            "tls": record.tls,
-            "mutual": record.mutual,
-        }

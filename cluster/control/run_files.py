@@ -12,7 +12,7 @@ from trilogue.actors.runtime.process import aligned_delay_s
 from trilogue.cluster.control.leadership import Leadership
 from trilogue.cluster.control.state import SupervisorState
 from trilogue.cluster.files import actor_names, find_run_file, read_run_file
-from trilogue.cluster.status_types import RayStatus, RunFacts
+from trilogue.cluster.status_types import RunFacts
 
 
 class RunFileUpdater:
@@ -32,9 +32,10 @@ class RunFileUpdater:
             with contextlib.suppress(TrilogueError):
                 run = await asyncio.to_thread(find_run_file, Path(self._state.desired.data))
                 if run is not None and run.cluster == self._state.desired.record.cluster:
-                    answers = await self._is_listening(run.ray.address)
-                    ray = RayStatus(address=run.ray.address, temp_dir=run.ray.temp_dir, answers=answers)
-                    self.facts = {**run.facts, "ray": ray}
+                    facts = run.facts
+                    if (ray := facts["ray"]) is not None:
+                        ray["answers"] = await self._is_listening(ray["address"])
+                    self.facts = facts
             await asyncio.sleep(aligned_delay_s(self._state.limits.machines_look_ms / 1000))
 
     async def _is_listening(self, address: str) -> bool:

@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import logging
 import os
@@ -31,19 +32,20 @@ import psutil
 
 from trilogue.actors.protocol.errors import LaunchError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.client import ownership
 from trilogue.client.connection.discovery import RAY_NAMESPACE
-from trilogue.cluster.config.ports import free_port
+from trilogue.cluster.config.ports import check_host, free_port
+from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.files import PROGRAM, RayRun, make_directory, write_whole
 from trilogue.cluster.locate import wait_for
-from trilogue.cluster.on_ray.ray_start import without_unused_processes
-from trilogue.cluster.ray_auth import check_ray_version, check_token, enable_token
+from trilogue.cluster.on_ray.ray_start import with_own_switches, without_unused_processes
+from trilogue.cluster.ray_auth import check_ray_version, check_token, enable_token, read_settings_again
 from trilogue.cluster.terminal import one_line
 
 HEAD_PORTS: Final = range(6400, 8200)
 """Ports for our Ray head. They avoid 8265 (which Ray always reserves), Ray's worker ports 10002-19999, and ephemeral ports."""
-HEAD_CPUS: Final = 2
-STARTING_WORKERS_MAX: Final = 8
-OBJECT_STORE_BYTES: Final = 78_643_200  # Ray's minimum; messages never pass through the object store.
+PRESTARTED_WORKERS_MAX: Final = 8
+OBJECT_STORE_BYTES: Final = 78_643_200  # Ray's minimum, for nodes that run nothing but trilogue.
 TEMP_DIR_BYTES_MAX: Final = 43
 """Socket paths are limited to 107 bytes. Ray's longest is
 TEMP_DIR/session_2026-12-17_18-41-19_123456_1234567/sockets/plasma_store."""
@@ -66,6 +68,8 @@ OWN_RAY_ENVIRONMENT: Final = {
     # memory.
     "RAY_memory_monitor_refresh_ms": "0",
     "RAY_worker_oom_score_adjustment": "0",
+    # Under `uv run`, Ray would upload the project and run the actors in that copy. Our only node needs no copy.
+    "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0",
 }
 DRIVER_OPTIONS: Final[dict[str, Any]] = {"namespace": RAY_NAMESPACE, "log_to_driver": False, "logging_level": logging.ERROR}
 AUTO: Final = "auto"
@@ -165,8 +169,6 @@ def start_head(
         "--node-ip-address=127.0.0.1",
         f"--port={port}",
         f"--temp-dir={temp_dir}",
-        f"--num-cpus={HEAD_CPUS}",
-        f"--object-store-memory={OBJECT_STORE_BYTES}",
         "--include-dashboard=false",
         "--include-log-monitor=false",
         "--disable-usage-stats",
@@ -174,9 +176,9 @@ def start_head(
     ]
     # The head must read the token from its file, not from RAY_AUTH_TOKEN.
     environment = {key: value for key, value in os.environ.items() if key not in (*NOT_FOR_RAY, "RAY_AUTH_TOKEN")}
-    # Let Ray start more workers at a time. Its default is HEAD_CPUS, however many cores the machine has.
-    at_a_time = max(HEAD_CPUS, min(len(os.sched_getaffinity(0)), STARTING_WORKERS_MAX))
-    environment.setdefault("RAY_worker_maximum_startup_concurrency", str(at_a_time))
+    if (os.cpu_count() or 1) > PRESTARTED_WORKERS_MAX:  # Ray would start an idle process for each core.
+        environment.setdefault("RAY_enable_worker_prestart", "0")
+        environment.setdefault("RAY_prestart_worker_first_driver", "0")
     with output.open("wb") as sink:
         process = subprocess.Popen(
             [*WAIT_THEN_EXEC, *command],
@@ -229,8 +231,8 @@ def start_private() -> RayRun:
         import ray
 
         try:
-            with without_unused_processes():
-                context: Any = ray.init(include_dashboard=False, object_store_memory=OBJECT_STORE_BYTES, **options)
+            with without_unused_processes(), with_own_switches():
+                context: Any = ray.init(include_dashboard=False, **options)
             if needs_token:
                 check_token()
         except BaseException as error:
@@ -240,6 +242,18 @@ def start_private() -> RayRun:
                 raise LaunchError(f"Ray did not start: {one_line(error)}") from None
             raise
     return RayRun(str(context.address_info["gcs_address"]), str(temp_dir), boot=boot_mark(), pids={PROGRAM: os.getpid()})
+
+
+def start_private_until_exit() -> None:
+    """Like `start_private`, but also remove Ray's files when this process exits."""
+    temp_dir, pid = start_private().temp_dir, os.getpid()
+
+    def end() -> None:
+        if os.getpid() == pid:
+            import_module("ray").shutdown()
+            shutil.rmtree(temp_dir, ignore_errors=True)
+
+    atexit.register(end)
 
 
 def _has_place_for_token() -> bool:
@@ -266,29 +280,73 @@ def join(address: str, environment: dict[str, str] | None = None) -> None:
     head. Raises `LaunchError` quickly if Ray does not respond or requires a token that we lack."""
     if address != AUTO:
         check_reachable(address)
+    options = DRIVER_OPTIONS
     if environment:
         os.environ.update(environment)
+        read_settings_again()
+        options = {**options, "_node_ip_address": "127.0.0.1"}
     else:
         check_ray_accepts_token(address)
     import ray
 
     try:
-        with keep_sigterm_handler():
-            ray.init(address=address, configure_logging=False, **DRIVER_OPTIONS)
+        with keep_sigterm_handler(), with_own_switches() if environment else contextlib.nullcontext():
+            ray.init(address=address, configure_logging=False, **options)
     except Exception as error:
         raise LaunchError(f"cannot join Ray at {address}: {one_line(error)}") from None
     if environment:
         check_token()
 
 
+def is_connected() -> bool:
+    """Return whether this process is connected to Ray, without importing Ray.
+
+    Raises `LaunchError` in a forked child, and if the connection goes through Ray Client.
+    """
+    if ownership.ray_is_inherited:
+        raise LaunchError(
+            "this process was forked from one that uses Ray, which does not work after a fork: call launch() in the parent, "
+            'and open clients here; or start this process with multiprocessing.get_context("spawn")'
+        )
+    ray, client = sys.modules.get("ray"), sys.modules.get("ray.util.client")
+    if client is not None and client.ray.is_connected():
+        raise _from_outside("ray://")
+    return bool(ray is not None and ray.is_initialized())
+
+
+def _from_outside(address: str) -> LaunchError:
+    return LaunchError(
+        f"{address} connects to a Ray cluster from outside, from where the actors are unreachable: run the program on the "
+        "cluster instead, with `ray job submit --address http://HEAD:8265 -- python PROGRAM`"
+    )
+
+
+def is_same_address(first: str, second: str) -> bool:
+    """Return whether two addresses (HOST:PORT) name the same port of the same machine."""
+    (host, _, port), (other_host, _, other_port) = first.rpartition(":"), second.rpartition(":")
+    hosts, others = _resolved(host), _resolved(other_host)
+    is_loopback = not (hosts | others).isdisjoint(LOOPBACK)
+    return port == other_port and bool(hosts & others or (is_loopback and all(map(_is_own, (host, other_host)))))
+
+
+def _resolved(host: str) -> set[str]:
+    with contextlib.suppress(OSError, UnicodeError):
+        return {str(address) for *_, (address, *_) in socket.getaddrinfo(host.strip("[]"), None)}
+    return {host}
+
+
+def _is_own(host: str) -> bool:
+    with contextlib.suppress(LaunchError):
+        check_host(host.strip("[]"))
+        return True
+    return False
+
+
 def check_reachable(address: str) -> None:
     """Raise `LaunchError` unless `address` accepts connections. Ray itself would retry for 80 seconds."""
     host, _, port = address.rpartition(":")
     if "://" in address:
-        raise LaunchError(
-            f"{address} connects to a Ray cluster from outside, from where the actors are unreachable: run the program on the "
-            "cluster instead, with `ray job submit --address http://HEAD:8265 -- python PROGRAM`"
-        )
+        raise _from_outside(address)
     if not host or not port.isdecimal():
         raise LaunchError(f"--ray-address {address!r} is not an address: write HOST:PORT of the head's GCS, or {AUTO}")
     try:

@@ -1,4 +1,4 @@
-"""`launch` starts a system on Ray, or finds the running one, and returns a `Cluster`.
+"""`launch` starts a system on Ray or in this process, or finds the running one, and returns a `Cluster`.
 
 `Cluster` stops Ray only if `launch` started it. Leaving the `with` block does not stop a system that was already running, and a
 forked child process never stops its parent's system.
@@ -9,21 +9,28 @@ from __future__ import annotations
 import atexit
 import contextlib
 import os
-import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from trilogue.actors.net.addresses import join_address
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.deprecation import warn_deprecated
-from trilogue.actors.protocol.errors import LaunchError, SettingsDiffer, TrilogueError
+from trilogue.actors.protocol.errors import InvalidSettings, LaunchError, SettingsDiffer, TrilogueError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.client import ownership
-from trilogue.client.connection.discovery import SUPERVISORS, DiscoveredSystem, forget, namespace_of, remember
+from trilogue.client.connection.discovery import (
+    SUPERVISORS,
+    DiscoveredSystem,
+    OwnSystem,
+    forget,
+    namespace_of,
+    own_systems,
+    remember,
+)
 from trilogue.cluster import files
 from trilogue.cluster.changes import add_copies, grow
 from trilogue.cluster.config.descriptions import grace_in_words
@@ -40,26 +47,45 @@ from trilogue.cluster.config.settings import (
     system_name,
 )
 from trilogue.cluster.config.spread import spread_advice
-from trilogue.cluster.files import Desired, RayRun, RunFile
-from trilogue.cluster.locate import LocatedSystem, locate, wait_for
+from trilogue.cluster.files import LAUNCHER, PROGRAM, Desired, RayRun, RunFile
+from trilogue.cluster.locate import LocatedSystem, wait_for
 from trilogue.cluster.machines import adopt, living_nodes
-from trilogue.cluster.on_ray.head import head_environment, join, keep_logs, start_private
-from trilogue.cluster.on_ray.startup import call_actor, check_free, end_actors, sized_for_cluster, start_lock, start_system
+from trilogue.cluster.on_ray.head import AUTO, boot_mark, is_connected, is_same_address, join, keep_logs, start_private
+from trilogue.cluster.on_ray.startup import (
+    call_actor,
+    check_free,
+    end_actors,
+    end_workers,
+    sized_for_cluster,
+    start_lock,
+    start_system,
+)
 from trilogue.cluster.status import gather, record_in
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import run, shell_command_line
 
+if TYPE_CHECKING:
+    from trilogue.cluster.on_ray.holds import Hold
+
 
 class Cluster:
-    """A running system. As a context manager, it shuts the system down on exit, but only if `launch` started it."""
+    """A running system. As a context manager, it shuts the system down on exit, but only if `launch` started it.
 
-    def __init__(self, desired: Desired, known: RunFile, *, created: bool, owns_ray: bool) -> None:
+    If another Ray job is inside such a block for the same system, the last job to leave shuts it down.
+    """
+
+    def __init__(
+        self, desired: Desired, known: RunFile, *, created: bool, owns_ray: bool, in_process: contextlib.ExitStack | None = None
+    ) -> None:
+        self._in_process = in_process  # Closing it stops a system that runs in this process.
+        self._holds: list[Hold] = []
         self._desired, self._known = desired, known
         self._created = created
         self._owns_ray = owns_ray
         self._ended = False
         self._pid = ownership.pid
-        remember(DiscoveredSystem(self.addresses, self.token, "launch()", known.tls), desired.record.namespace)
+        if in_process is None:
+            remember(DiscoveredSystem(self.addresses, self.token, "launch()", known.tls), desired.record.namespace)
 
     @property
     def address(self) -> str:
@@ -119,8 +145,11 @@ class Cluster:
         if self._ended or self._pid != ownership.pid:
             return
         self._ended = True
-        forget(self._desired.record.namespace)
         atexit.unregister(self.shutdown)
+        if self._in_process is not None:
+            self._in_process.close()
+            return
+        forget(self._desired.record.namespace)
         import ray
 
         if ray.is_initialized():
@@ -132,15 +161,23 @@ class Cluster:
         files.remove_run_files(self._known)
 
     def __enter__(self) -> Cluster:
+        if self._in_process is None and not self._owns_ray and not self._ended and is_connected():
+            from trilogue.cluster.on_ray.holds import SYSTEM, Hold
+
+            self._holds.append(Hold(self._desired.record.namespace, SYSTEM))
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        if self._created:
+        own = ["all"] if self._created else []
+        if self._pid == ownership.pid and (self._holds.pop().release(own) if self._holds else own):
             self.shutdown()
 
     def __repr__(self) -> str:
         record = self._desired.record
         return f"<Cluster {record.cluster[:8]} at {self.address}, {record.partitions} partitions, data {self._desired.data}>"
+
+
+_in_this_process: dict[tuple[int, Path], Cluster] = {}  # By process id, because of forks, and by data directory.
 
 
 def launch(
@@ -166,6 +203,7 @@ def launch(
     timeout_s: float = 60,
     keep: Keep | None = None,
     confirm_keep: bool = False,
+    in_process: bool = False,
 ) -> Cluster:
     """Start a system on Ray and wait until every partition accepts messages.
 
@@ -196,7 +234,7 @@ def launch(
             "50GiB" or "500MB". "all" removes the limit.
         data: The data directory on each machine. Default: `$XDG_DATA_HOME/trilogue`.
         listen: The "HOST:PORT" where the actors listen, on consecutive ports from PORT (0 picks free ports). Default:
-            loopback, or each machine's own address on a cluster.
+            each machine's address on Ray, which is loopback for a private Ray.
         ray_address: The Ray to join, or "auto" for the one on this machine. Default: `RAY_ADDRESS`, as set in a Ray job.
         spread: Deprecated. True refuses to start on fewer Ray nodes than copies; False keeps the stores on one machine.
         allow_tmpfs: Accept a data directory on a file system in memory, where a reboot loses all messages.
@@ -212,6 +250,8 @@ def launch(
             first matching rule overrides `keep_for` and `keep_bytes`. The rules replace all earlier ones; `{}` clears them.
             If messages depend on an omitted rule, `launch` warns, and that rule lasts another day.
         confirm_keep: Whether to end omitted rules at once, which deletes their messages.
+        in_process: Run the system in threads of this process, without Ray. New data then gets one partition and one synced
+            copy. The system stops with this process, and its data can later start on Ray.
 
     Raises:
         InvalidSettings: An argument is invalid.
@@ -243,7 +283,12 @@ def launch(
     if spread is not None:
         warn_deprecated(f"launch(spread={spread})", spread_advice(spread))
     check_platform()
-    cluster = _find_or_start(settings, ray_address, timeout_s, data_is_given=data is not None)
+    if in_process and ray_address is not None:
+        raise InvalidSettings("ray_address= applies to Ray, which in_process=True does not use: leave one of them out")
+    if in_process:
+        cluster = _find_or_start_in_process(settings, timeout_s)
+    else:
+        cluster = _find_or_start(settings, ray_address, timeout_s, data_is_given=data is not None)
     with contextlib.ExitStack() as stack:  # A warning filter may turn the warning into an exception.
         stack.push(cluster)
         cluster._grow(settings, timeout_s)
@@ -254,7 +299,7 @@ def launch(
 
 
 def _find_or_start(settings: Settings, ray_address: str | None, timeout_s: float, *, data_is_given: bool) -> Cluster:
-    connected = _is_connected()
+    connected = is_connected()
     if connected:
         _check_same_ray(ray_address)
     elif (address := ray_address or os.environ.get("RAY_ADDRESS")) is not None:
@@ -272,6 +317,28 @@ def _find_or_start(settings: Settings, ray_address: str | None, timeout_s: float
         return _start(settings, timeout_s, owns_ray=not connected)
 
 
+def _find_or_start_in_process(settings: Settings, timeout_s: float) -> Cluster:
+    from trilogue.cluster.in_process.startup import sized_for_process, start
+
+    files.make_directory(settings.data)
+    with start_lock(settings.data), contextlib.ExitStack() as stack:
+        if (running := _in_this_process.get((ownership.pid, settings.data))) is not None and running._in_process is not None:
+            desired = replace(running._desired, record=files.read_record(settings.data) or running._desired.record)
+            _check_settings(settings, desired)
+            return Cluster(desired, running._known, created=False, owns_ray=False, in_process=running._in_process)
+        settings = sized_for_process(settings)
+        check_free(settings)
+        desired, known = start(settings, RayRun("", boot=boot_mark(), pids={PROGRAM: os.getpid()}), timeout_s, stack)
+        stack.callback(end_workers, known)
+        own_systems.append(own := OwnSystem(known.addresses, desired.token, known.token_file, known.tls))
+        stack.callback(own_systems.remove, own)
+        stack.callback(_in_this_process.pop, (ownership.pid, settings.data))
+        cluster = Cluster(desired, known, created=True, owns_ray=False, in_process=stack.pop_all())
+        _in_this_process[ownership.pid, settings.data] = cluster
+    atexit.register(cluster.shutdown)
+    return cluster
+
+
 def start_isolated(settings: Settings, timeout_s: float) -> Cluster:
     """Start a system from existing data on a private Ray, ignoring `RAY_ADDRESS`. Raises the same errors as `launch`."""
     with start_lock(settings.data):
@@ -280,7 +347,7 @@ def start_isolated(settings: Settings, timeout_s: float) -> Cluster:
 
 def _start(settings: Settings, timeout_s: float, *, owns_ray: bool) -> Cluster:
     check_free(settings)
-    ray_run = start_private() if owns_ray else RayRun("")
+    ray_run = start_private() if owns_ray else RayRun("", boot=boot_mark(), pids={LAUNCHER: os.getpid()})
     try:
         desired, known = start_system(settings, ray_run, "launch", timeout_s=timeout_s)
     except BaseException:
@@ -332,6 +399,17 @@ def find_running(settings: Settings, *, data_is_given: bool) -> Cluster | None:
             f"this Ray already runs the system of {desired.data}: use that, end it first, "
             f"or launch {settings.data} on another Ray"
         )
+    _check_settings(settings, desired)
+    known = _run_file_of(desired)
+    if known is None:
+        ray_run, token_file = RayRun(str(ray.get_runtime_context().gcs_address)), str(Path(desired.data) / "token")
+        record, actors = desired.record, dict(where["actors"])
+        known = RunFile(record.cluster, desired.data, token_file, desired.started_by, ray_run, actors=actors, tls=record.tls)
+    return Cluster(desired, replace(known, actors=known.actors | where["actors"]), created=False, owns_ray=False)
+
+
+def _check_settings(settings: Settings, desired: Desired) -> None:
+    """Raise `SettingsDiffer` unless the running system has these settings."""
     address = join_address(desired.host, desired.places.ports.get(files.store_name(1), 0))
     check_running(settings, desired.record, address)
     asked = desired.record._replace(keep_rules=desired.record.asked_rules)
@@ -343,35 +421,6 @@ def find_running(settings: Settings, *, data_is_given: bool) -> Cluster | None:
         raise SettingsDiffer(
             f"the system runs with other settings: `{shell_command_line('up', '--data', desired.data)} {options}` changes them"
         )
-    known = _run_file_of(desired)
-    if known is None:
-        ray_run, token_file = RayRun(str(ray.get_runtime_context().gcs_address)), str(Path(desired.data) / "token")
-        record, actors = desired.record, dict(where["actors"])
-        known = RunFile(record.cluster, desired.data, token_file, desired.started_by, ray_run, actors=actors, tls=record.tls)
-    return Cluster(desired, replace(known, actors=known.actors | where["actors"]), created=False, owns_ray=False)
-
-
-def join_system(known: LocatedSystem | None) -> None:
-    """Join the Ray cluster of the system `known`, unless this process is already connected to Ray.
-
-    If `known` is None, use the system of the last `up`. Raises `LaunchError`.
-    """
-    if _is_connected():
-        return
-    known = known or locate(None, None)
-    record = files.read_record(Path(known.run.data)) if known.run is not None else None
-    if known.run is None or record is None:
-        raise LaunchError("workers on Ray must be started from a machine of the system: run this there, or give workers=0")
-    ray_run = known.run.ray
-    if ray_run.temp_dir and not ray_run.session_id:
-        raise LaunchError("this system runs on another program's private Ray cluster: pass workers=0")
-    if ray_run.session_id and "ray" in sys.modules:  # Ray reads its connection settings on import.
-        raise LaunchError(
-            "this program has imported Ray, so it cannot join the Ray of `trilogue up`: import it inside the handlers, or "
-            "start them with `trilogue handlers run MODULE:APP --workers N`"
-        )
-    join(ray_run.address, head_environment(Path(ray_run.token_file)) if ray_run.session_id else None)
-    remember(DiscoveredSystem(known.addresses, known.token, "the run file", known.tls), record.namespace)
 
 
 def _run_file_of(desired: Desired) -> RunFile | None:
@@ -382,24 +431,11 @@ def _run_file_of(desired: Desired) -> RunFile | None:
     return None
 
 
-def _is_connected() -> bool:
-    """Return whether this process is connected to Ray, without importing Ray. Raises `LaunchError` in a forked child."""
-    if ownership.ray_is_inherited:
-        raise LaunchError(
-            "this process was forked from one that uses Ray, which does not work after a fork: call launch() in the parent, "
-            'and open clients here; or start this process with multiprocessing.get_context("spawn")'
-        )
-    ray = sys.modules.get("ray")
-    return bool(ray is not None and ray.is_initialized())
-
-
 def _check_same_ray(ray_address: str | None) -> None:
     import ray
 
-    if ray_address is None:
-        return
     current = str(ray.get_runtime_context().gcs_address)
-    if current.rpartition(":")[2] != ray_address.rpartition(":")[2]:
+    if ray_address is not None and ray_address != AUTO and not is_same_address(current, ray_address):
         raise LaunchError(
             f"this process is connected to the Ray at {current} already, not to {ray_address}: leave ray_address out"
         )

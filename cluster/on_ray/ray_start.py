@@ -23,6 +23,7 @@ from importlib import import_module
 from typing import Any, Final
 
 UNUSED_STARTS: Final = ("start_api_server", "start_monitor", "start_log_monitor", "start_ray_client_server")
+SWITCHED_OFF: Final = ("ENABLE_RAY_CLUSTER", "RAY_ENABLE_UV_RUN_RUNTIME_ENV")
 UNUSED_COMMANDS: Final = ("ray.serve", "ray.dashboard.modules.job.cli", "ray.util.state.state_cli")
 """Modules that Ray's command line needs only for commands other than `start`. Ray tolerates a failure to import them."""
 
@@ -40,6 +41,21 @@ def without_unused_processes() -> Iterator[None]:
     finally:
         for name, method in methods.items():
             setattr(node_class, name, method)
+
+
+@contextlib.contextmanager
+def with_own_switches() -> Iterator[None]:
+    """Keep `ray.init` on loopback, and from uploading the project under `uv run`, even if Ray was imported too early."""
+    # The public switches are environment variables, which Ray reads only on import.
+    constants = sys.modules.get("ray._private.ray_constants")
+    before = {name: getattr(constants, name) for name in SWITCHED_OFF if hasattr(constants, name)}
+    for name in before:
+        setattr(constants, name, False)
+    try:
+        yield
+    finally:
+        for name, value in before.items():
+            setattr(constants, name, value)
 
 
 def main() -> None:

@@ -34,12 +34,13 @@ from trilogue.actors.runtime.platforms import check_platform
 from trilogue.actors.status import StoreStatus
 from trilogue.cluster import files
 from trilogue.cluster.config.partitions import partitions_for
-from trilogue.cluster.config.placement import check_on, fitting, own_directory, plan
+from trilogue.cluster.config.placement import RayNode, check_on, homes_for, own_directory, plan, spot_warning
 from trilogue.cluster.config.ports import check_host, choose_ports, listening
+from trilogue.cluster.config.quantities import SettingsWarning, warn
 from trilogue.cluster.config.settings import Settings, open_data, redis_credentials, split_listen
 from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, Desired, RayRun, RunFile, store_names
 from trilogue.cluster.locate import LocatedSystem, first_responding_address, stop_workers, wait_for
-from trilogue.cluster.machines import System, check_tls, find_stores, keep, living_nodes, note, on_each, others
+from trilogue.cluster.machines import System, check_tls, find_stores, keep, living_nodes, note, on_each, others, sharing
 from trilogue.cluster.on_ray.head import AUTO, alive, boot_mark, end_head, keep_logs, members, name_of, wait_for_actors
 from trilogue.cluster.status_types import RegisterStatus, SupervisorStatus
 from trilogue.cluster.terminal import Progress, one_line, run, shell_command_line, write_lines
@@ -114,7 +115,8 @@ def _recovers_on_own_head(known: RunFile, progress: Progress) -> bool:
 def _is_alive_on_other_ray(known: RunFile, progress: Progress) -> bool:
     """For a system on a Ray cluster that `up` did not start, return whether it responds and will keep running.
 
-    A cluster that `launch` started exits soon after the launching program is killed. In that case, wait for the system to stop.
+    This includes a system without Ray. A cluster that `launch` started exits soon after the launching program is killed. In
+    that case, wait for the system to stop.
     """
     program = known.ray.pids.get(files.PROGRAM, 0)
     is_dying = program > 0 and known.ray.boot == boot_mark() and not alive(program)
@@ -251,13 +253,15 @@ def start_system(
     import ray
 
     from trilogue.cluster.actor_classes import deployment_of
+    from trilogue.cluster.on_ray.holds import forget_unfinished_stops
 
     deadline = time.monotonic() + timeout_s
     paths = [path for path in (files.data_run_file(settings.data), users) if path is not None]
     desired = _desired(settings, tuple(map(str, paths)), started_by)
     context = ray.get_runtime_context()
     here = context.get_node_id()
-    ray_run = ray_run if ray_run.address not in ("", AUTO) else RayRun(str(context.gcs_address))
+    ray_run = ray_run if ray_run.address not in ("", AUTO) else replace(ray_run, address=str(context.gcs_address))
+    forget_unfinished_stops(desired.record.namespace)
     known = note_start(settings, ray_run, started_by)
     try:
         stores, sessions = len(store_names(desired.record)), len(files.session_names(desired.record))
@@ -311,10 +315,11 @@ def _desired(settings: Settings, run_files: tuple[str, ...], started_by: str) ->
     here_id = ray.get_runtime_context().get_node_id()
     here = next((node for node in nodes if node.node_id == here_id), nodes[0])
     record, _ = open_data(settings)
-    record, token = open_data(settings, len(fitting(record, nodes)))
+    record, token = open_data(settings, len(homes_for(record, nodes)))
     hosts = plan(record, nodes, here, find_stores(record, settings.data, nodes))
     check_on(record, hosts, nodes)
-    host, first = listening(settings.listen, len({here.host, *hosts.values()}))
+    _warn_of_shared_fates(record, settings.data, hosts, nodes)
+    host, first = listening(settings.listen, len({here.host, *hosts.values()}), here.host)
     before = record.places.ports if record.places is not None else {}
     record = record._replace(places=files.Places(hosts, before), changes=record.changes + 1)
     record = record._replace(places=files.Places(hosts, choose_ports(files.actor_names(record), host, first, before)))
@@ -325,6 +330,16 @@ def _desired(settings: Settings, run_files: tuple[str, ...], started_by: str) ->
     on_servers = any(map(record.server_of, store_names(record)))
     credentials = redis_credentials() if on_servers else NOBODY
     return Desired(record, str(settings.data), token, host, run_files, started_by, settings.allow_tmpfs, credentials)
+
+
+def _warn_of_shared_fates(record: ClusterRecord, data: Path, hosts: dict[str, str], nodes: list[RayNode]) -> None:
+    """Warn if copies on different machines would still be lost together."""
+    if warning := spot_warning(record, hosts, nodes):
+        warn(warning, SettingsWarning)
+    homes = [node for node in nodes if node.host in hosts.values()]
+    if len(set(hosts.values())) > 1 and not record.urls and len(shared := sharing(data, homes)) > 1:
+        advice = "for independent copies, give --data a directory on each machine's own disk"
+        warn(f"{', '.join(sorted(shared))} share {data}, so their copies are on one file system: {advice}", SettingsWarning)
 
 
 def _wait_for_places(handles: dict[str, Any], deadline: float, progress: Progress) -> dict[str, Any]:

@@ -1,45 +1,90 @@
-"""Starts, replaces and stops the Ray actors that run a group's workers. Rules:
+"""The Ray actors that run a group's workers.
 
-1. An actor is named `worker/GROUP/SLOT/ID`, in the system's namespace. SLOT is the worker's index in its group. There is no
-   coordinator: Ray restarts a failed worker, and meanwhile the SessionActors give its shares to the other workers.
-2. Old actors are replaced one by one. The new actor starts first, so the old actor keeps running if the new code cannot start.
-   But if the new actor needs a resource that is fully in use, such as a GPU, the old actor stops first.
-3. An actor that does not stop when requested is killed.
+An actor is named `worker/GROUP/SLOT/ID`. SLOT is the worker's index in its group. There is no coordinator: Ray restarts a
+failed worker, and meanwhile the SessionActors give its shares to the other workers. An actor that does not stop when asked is
+killed.
 """
 
 from __future__ import annotations
 
 import contextlib
-import copyreg
-import dataclasses
 import logging
 import math
-import pkgutil
 import secrets
 import time
-from collections.abc import Iterable, Mapping
-from typing import Any, Final
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
 
 import ray
+from ray import cloudpickle
 
-from trilogue.actors.protocol.errors import LaunchError, UsageError
+from trilogue.actors.protocol.errors import LaunchError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.client.connection.discovery import SUPERVISORS, own_namespace
-from trilogue.client.handlers.group import Group
-from trilogue.cluster.actor_classes import Worker
+from trilogue.client.connection import discovery
+from trilogue.client.connection.discovery import OwnSystem
+from trilogue.cluster import actor_classes
 from trilogue.cluster.control.ray_deployment import ACTOR_OPTIONS
 from trilogue.cluster.files import GATEWAYS
-from trilogue.cluster.machines import free_resources
+from trilogue.cluster.on_ray.holds import Hold
 
 logger = logging.getLogger(__name__)
 
 PREFIX: Final = "worker/"
 WORKER_OPTIONS: Final = ACTOR_OPTIONS | {"get_if_exists": False, "scheduling_strategy": "SPREAD"}  # Defaults for `ray_options`.
-FIXED_OPTIONS: Final = {"name", "namespace", "max_concurrency", "max_task_retries", "get_if_exists"}
 
-# Pickle `dataclasses.MISSING`, which marks a field without a default, by name. Otherwise a dataclass from `__main__`, which is
-# pickled by value, would get a copy of the marker, and treat that copy as a default value.
-copyreg.pickle(type(dataclasses.MISSING), lambda _: (pkgutil.resolve_name, ("dataclasses:MISSING",)))
+
+class Blueprint(NamedTuple):
+    """What a group's workers are made from: the packed `code`, Ray's `options`, and the `system` if it is not on this Ray."""
+
+    group: str
+    namespace: str
+    code: bytes
+    options: dict[str, Any]
+    system: OwnSystem | None
+
+    def create(self, place: int, places: int) -> WorkerActor:
+        """Create a worker, without waiting for it."""
+        name = f"{PREFIX}{self.group}/{place}/{secrets.token_hex(4)}"
+        options = WORKER_OPTIONS | self.options | {"name": name, "namespace": self.namespace}
+        return WorkerActor(_remote_class(self).options(**options).remote(self.namespace, place, places), name, self.namespace)
+
+
+def _remote_class(blueprint: Blueprint) -> Any:
+    """Return an actor class that contains the code.
+
+    Ray keeps a class for as long as its actors exist. It would put a large argument into the object store, where it is lost
+    with the deploying program, so that the actor could not restart. A node of an earlier release can run this class too.
+    """
+    code, options, system = blueprint.code, blueprint.options, blueprint.system
+
+    class Worker(actor_classes.Worker):
+        def __init__(self, namespace: str, place: int, places: int) -> None:
+            self._slot = place, places
+            if system is not None:
+                discovery.own_systems.append(system)
+            super().__init__(cloudpickle.loads(code), namespace, place, places)
+
+        async def origin(self) -> dict[str, Any]:
+            context = ray.get_runtime_context()
+            own = {**options, "runtime_env": dict(context.runtime_env)}
+            return {"code": code, "options": own, "system": system, "slot": self._slot, "node": context.get_node_id()}
+
+    return ray.remote(num_cpus=0)(Worker)
+
+
+class Origin(NamedTuple):
+    """How a running worker was made, and on which node it runs."""
+
+    blueprint: Blueprint
+    slot: tuple[int, int]
+    node: str
+
+
+def start_error(name: str, error: Exception) -> LaunchError:
+    """Return the error for a worker whose code has raised `error`."""
+    why = str(error).strip().splitlines()[-1]
+    advice = "; each node needs its modules, or a runtime_env with them" if "ModuleNotFoundError" in why else ""
+    return LaunchError(f"{name} cannot start: {why}{advice}")
 
 
 class WorkerActor:
@@ -47,20 +92,34 @@ class WorkerActor:
 
     def __init__(self, handle: Any, name: str, namespace: str) -> None:
         self._handle = handle
-        self._name = name
+        self.name = name
         self._namespace = namespace
         self._kill_at_s = math.inf
 
+    def is_placed_within(self, timeout_s: float) -> bool:
+        """Return whether Ray has run the actor's constructor by then, successfully or not."""
+        return bool(ray.wait([self._handle.__ray_ready__.remote()], timeout=timeout_s)[0])
+
     def until_ready(self) -> None:
-        """Wait until the worker is running, however long Ray takes to schedule it. Raises `LaunchError`."""
-        name, ready = self._name, self._handle.ready.remote()
+        """Wait until the worker is running, however long its resources take to set up. Raises `LaunchError`."""
+        ready = self._handle.ready.remote()
         while not ray.wait([ready], timeout=DEFAULT_LIMITS.machine_answer_ms / 1000)[0]:
-            logger.warning("%s has not started yet: `ray status` shows whether Ray has the resources it needs", name)
+            logger.warning("%s is still setting up its resources, or waits for the system", self.name)
         try:
             ray.get(ready)
         except ray.exceptions.RayError as error:
-            why = str(error).strip().splitlines()[-1]
-            raise LaunchError(f"{name} cannot start: {why}; each node needs its modules, or a runtime_env with them") from error
+            raise start_error(self.name, error) from error
+
+    def origin(self) -> Origin | None:
+        """Return how the worker was made, or None if it does not respond or an earlier release made it."""
+        try:
+            found = ray.get(self._handle.origin.remote(), timeout=DEFAULT_LIMITS.ray_answer_ms / 1000)
+        except (AttributeError, ray.exceptions.RayError):
+            return None
+        group = self.name.removeprefix(PREFIX).rsplit("/", 2)[0]
+        return Origin(
+            Blueprint(group, self._namespace, found["code"], found["options"], found["system"]), found["slot"], found["node"]
+        )
 
     def stop(self) -> None:
         """Ask the worker to finish its pending commits and then exit."""
@@ -79,7 +138,7 @@ class WorkerActor:
             except ray.exceptions.GetTimeoutError:
                 continue
             except ray.exceptions.RayError:
-                if not _exists(self._name, self._namespace):
+                if not exists(self.name, self._namespace):
                     return
                 ended = None
                 time.sleep(poll_s)
@@ -89,35 +148,6 @@ class WorkerActor:
         """Kill the actor at once, without a restart."""
         if ray.is_initialized():
             ray.kill(self._handle, no_restart=True)
-
-
-def start_actors(group: Group, count: int, options: dict[str, Any]) -> list[WorkerActor]:
-    """Start `count` workers on the connected Ray, replacing the group's previous workers."""
-    if fixed := FIXED_OPTIONS & options.keys():
-        raise UsageError(f"{', '.join(sorted(fixed))}: trilogue sets this option itself, so leave it out")
-    namespace = own_namespace()
-    if not any(_exists(name, namespace) for name in SUPERVISORS):
-        raise LaunchError("no trilogue system runs on this program's Ray: call launch() first, or give workers=0")
-    former, started = actors_of(namespace, group.name), list[WorkerActor]()
-    remote: Any = ray.remote(num_cpus=0)(Worker)
-    listed: Any = ray.nodes
-    fits_at_all = _fits(options, [node["Resources"] for node in listed() if node["Alive"]])
-    try:
-        for place in range(count):
-            name, leaving = f"{PREFIX}{group.name}/{place}/{secrets.token_hex(4)}", former[place : place + 1]
-            create = remote.options(**WORKER_OPTIONS | options, name=name, namespace=namespace).remote
-            fits_now = _fits(options, free_resources().values())
-            started.append(WorkerActor(create(group, namespace, place, count), name, namespace))
-            if not fits_now and fits_at_all:
-                _stop_all(leaving)
-            started[-1].until_ready()
-            _stop_all(leaving)
-    except BaseException:
-        for one in started[min(place, len(former)) :]:  # Keep the new workers that have already replaced old workers.
-            one.kill()
-        raise
-    _stop_all(former[count:])
-    return started
 
 
 def actors_of(namespace: str, group: str = "") -> list[WorkerActor]:
@@ -131,21 +161,26 @@ def actors_of(namespace: str, group: str = "") -> list[WorkerActor]:
     return found
 
 
-def _stop_all(actors: list[WorkerActor]) -> None:
+@contextlib.contextmanager
+def holding(namespace: str, group: str, started: list[WorkerActor]) -> Iterator[None]:
+    """Keep other jobs from stopping the group's workers during the block. Then stop `started`, as ``holds`` directs."""
+    hold = Hold(namespace, PREFIX + group)
+    try:
+        yield
+    finally:
+        names = hold.release(one.name for one in started)
+        stop_all([one for one in actors_of(namespace, group) if one.name in names] if ray.is_initialized() else [])
+
+
+def stop_all(actors: list[WorkerActor]) -> None:
+    """Stop the workers after their pending commits, and wait for them."""
     for one in actors:
         one.stop()
     for one in actors:
         one.wait()
 
 
-def _exists(name: str, namespace: str) -> bool:
+def exists(name: str, namespace: str) -> bool:
     with contextlib.suppress(ValueError):
         return ray.get_actor(name, namespace) is not None
     return False
-
-
-def _fits(options: dict[str, Any], nodes: Iterable[Mapping[str, float]]) -> bool:
-    """Return whether any of the nodes has the resources that `options` reserve."""
-    wanted = {"CPU": options.get("num_cpus"), "GPU": options.get("num_gpus"), "memory": options.get("memory")}
-    wanted |= options.get("resources") or {}
-    return any(all(free.get(resource, 0) >= (amount or 0) for resource, amount in wanted.items()) for free in nodes)

@@ -28,7 +28,9 @@ test $# -gt 0 || set -- lowest lowest-extras newest-python
 for name; do
     case $name in
         # Extras raise the minimums of shared packages such as pydantic, so the first environment has none.
-        lowest) check "$name" "${OLDEST_PYTHON:-python3.11}" lowest-direct "" -m "not long" ;;
+        lowest) check "$name" "${OLDEST_PYTHON:-python3.11}" lowest-direct "" -m "not long" \
+            tests/integration/test_handlers_on_ray.py tests/integration/test_launch.py tests/integration/test_ray_jobs.py \
+            tests/integration/test_in_process.py ;;
         lowest-extras) check "$name" "${OLDEST_PYTHON:-python3.11}" lowest-direct "[http,agents,data]" \
             tests/unit/cluster/gateway/test_gateway.py tests/integration/test_agents.py ;;
         newest-python) check "$name" "${NEWEST_PYTHON:-python3.13}" highest "[http,agents,data]" \

@@ -41,6 +41,7 @@ WITH_A_SYSTEM = {
     "the gateway and its page": ("e2e/test_page.py::test_messages_written_offline_are_sent_later",),
     "failover": ("fault/test_batches_under_kills.py", "fault/test_following_under_kills.py"),
     "workers on Ray": ("integration/test_handlers_on_ray.py",),
+    "one process, and its reloads": ("integration/test_in_process.py", "e2e/test_dev.py::test_code_is_reloaded"),
     "idempotency keys": ("integration/test_keys.py",),
     "listings": ("integration/test_finding.py",),
     "headers": ("integration/test_headers_under_kills.py",),

@@ -29,7 +29,7 @@ CROSSES_RAY = {
     """,
     "actors.config": "made_of(kind,fields) StoreConfig SessionConfig Credentials",
     "actors.protocol.limits": "Limits",
-    "cluster.files": "_record_of(fields) remove_run_files(run) Desired RunFile RayRun",
+    "cluster.files": "_record_of(fields) remove_run_files(run) write_whole(path,content) Desired RunFile RayRun",
     # The tasks that run on each machine, and those of `read_sessions`.
     "cluster.machines": """
         system_in(data) keep(data,system) renew(data,system) check_tls(record) note(known) stores_in(directories,cluster) System
@@ -39,11 +39,12 @@ CROSSES_RAY = {
     # The tasks of `write_sessions`.
     "cluster.importing.datasets": "write_in_task(table,found,fields) with_buckets(table,fields)",
     "cluster.importing.block_writer": "Fields(key,order,sender) Written",
-    "client.connection.discovery": "DiscoveredSystem(addresses,token,source,tls)",
+    "client.connection.discovery": "DiscoveredSystem(addresses,token,source,tls) OwnSystem(addresses,token,token_file,tls)",
     # A worker's group, and what its handlers refer to. The functions of a main program are pickled with their globals.
     "client.handlers.calls": "Group Handler(pattern,state,function,is_async) Event Context",
     "client.handlers.retries": "RetryPolicy DeadLetter",
     "cluster.app": "App",
+    "cluster.on_ray.shipping": "cached new_type",
     "client.client": "Client",
     "client.sync": "SyncClient",
     "actors.protocol.messages": "Message Ack Edit",
@@ -66,7 +67,7 @@ STORE = StoreConfig("store-1", "/data/store-1", "c", 7, 2, "secret", "127.0.0.1:
 def test_classes_and_functions_pickled_through_ray_keep_their_module_and_arguments(module: str) -> None:
     for entry in CROSSES_RAY[module].split():
         name, _, arguments = entry.removesuffix(")").partition("(")
-        if module == "cluster.export.datasource":  # It imports Ray, which unit tests cannot, so only its source is read.
+        if module in ("cluster.export.datasource", "cluster.on_ray.shipping"):  # They import Ray, which unit tests cannot.
             source = importlib.util.find_spec(f"trilogue.{module}").loader.get_source(f"trilogue.{module}")
             assert name in [getattr(node, "name", "") for node in ast.parse(source).body]
             continue

@@ -1,0 +1,159 @@
+"""Replaces a group's workers on Ray with new ones. Rules:
+
+1. Old workers are replaced one by one. The new worker starts first, so the old one keeps running if the new code cannot start.
+2. Old workers stop first only if the new ones need their resources, such as a GPU, and will then all fit. Before that, the new
+   code is loaded once without those resources. If a new worker still fails, the stopped workers are started again.
+3. Workers that the cluster's nodes cannot hold are refused at once, unless an autoscaler may add nodes. No wait for resources
+   is unlimited.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Mapping
+from typing import Any, Final
+
+import ray
+from ray import cloudpickle
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from trilogue.actors.protocol.errors import LaunchError, UsageError, counted
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.client.handlers.group import Group
+from trilogue.cluster.locate import wait_for
+from trilogue.cluster.machines import draining_nodes, free_resources
+from trilogue.cluster.on_ray.room import Resources, count_fitting, in_words, wanted_by, with_released
+from trilogue.cluster.on_ray.shipping import pack
+from trilogue.cluster.on_ray.worker_homes import WorkerHome
+from trilogue.cluster.on_ray.workers import Blueprint, Origin, WorkerActor, actors_of, start_error, stop_all
+
+logger = logging.getLogger("trilogue.cluster.on_ray.workers")  # Programs configure this logger by name.
+
+FIXED_OPTIONS: Final = {"name", "namespace", "max_concurrency", "max_task_retries", "get_if_exists"}
+AUTOSCALER_LABEL: Final = "ray.io/node-group"
+PLACEMENT_S_MAX: Final = 900.0
+"""How long a worker may wait for a new node and for its runtime environment."""
+BUSY_S_MAX: Final = 60.0
+"""How long a worker may wait for resources that other work uses, if no autoscaler can add any."""
+RELEASE_MS: Final = 3_000
+"""How long Ray may take to report the resources of a stopped worker as free."""
+
+
+def deploy(group: Group, count: int, options: dict[str, Any], home: WorkerHome) -> list[WorkerActor]:
+    """Start `count` workers on the connected Ray, replacing the group's previous ones. Raises `UsageError` or `LaunchError`."""
+    if fixed := FIXED_OPTIONS & options.keys():
+        raise UsageError(f"{', '.join(sorted(fixed))}: trilogue sets this option itself, so leave it out")
+    if home.only_on:
+        options = {**options, "resources": {f"node:{home.only_on}": 0.001, **(options.get("resources") or {})}}
+    return _Deploy(Blueprint(group.name, home.namespace, pack(group), options, home.system), count).run()
+
+
+class _Deploy:
+    def __init__(self, blueprint: Blueprint, count: int) -> None:
+        self._blueprint, self._count = blueprint, count
+        self._wanted = wanted_by(blueprint.options)
+        self._old = actors_of(blueprint.namespace, blueprint.group)
+        self._displaced: list[Origin | None] = []  # The old workers that were stopped for the worker that is starting.
+        self._is_tried = False
+        listed: Any = ray.nodes
+        nodes = [node for node in listed() if node["Alive"]]
+        self._totals: dict[str, Resources] = {node["NodeID"]: node["Resources"] for node in nodes}
+        self._may_grow = any(node["Labels"].get(AUTOSCALER_LABEL) for node in nodes)
+
+    def run(self) -> list[WorkerActor]:
+        if (most := count_fitting(self._wanted, self._totals.values())) < self._count and not self._may_grow:
+            raise LaunchError(f"{self._demand()}, and the nodes of this Ray can hold {most}: ask for less, or add nodes")
+        started: list[WorkerActor] = []
+        replacing = 0  # The first new workers have replaced old ones, and stay even if a later one fails.
+        try:
+            for place in range(self._count):
+                has_room = self._make_room(self._count - place)
+                started.append(self._blueprint.create(place, self._count))
+                self._wait_until_placed(started[-1], has_room)
+                started[-1].until_ready()
+                if self._displaced or self._old:
+                    replacing = len(started)
+                    stop_all([] if self._displaced else [self._old.pop(0)])
+                    self._displaced = []
+        except BaseException as error:
+            for one in started[replacing:]:
+                one.kill()
+            self._restore(error)
+            raise
+        stop_all(self._old)
+        return started
+
+    def _demand(self) -> str:
+        return f"{self._blueprint.group} needs {counted(self._count, 'worker')} with {in_words(self._wanted)} each"
+
+    def _free(self) -> Mapping[str, Resources]:
+        if (free := free_resources()) is None:
+            total: Any = ray.available_resources
+            return {"": total()}
+        draining = draining_nodes()
+        return {node: has for node, has in free.items() if node not in draining}
+
+    def _has_room(self) -> bool:
+        return count_fitting(self._wanted, self._free().values()) > 0
+
+    def _make_room(self, missing: int) -> bool:
+        """Stop old workers until the next new one fits, if all `missing` ones then do (rule 2). Return whether it fits."""
+        while not self._has_room():
+            origins = [one.origin() for one in self._old]
+            if not origins or count_fitting(self._wanted, self._free_without(origins)) < missing:
+                return False
+            self._try_code()
+            self._displaced.append(origins[0])
+            stop_all([self._old.pop(0)])
+            wait_for(self._has_room, RELEASE_MS)
+        return True
+
+    def _free_without(self, origins: list[Origin | None]) -> list[Resources]:
+        """Return the free resources of each node once these workers have stopped. An unknown worker may hold anything."""
+        known = [one for one in origins if one is not None]
+        if len(known) < len(origins) or "" in (free := self._free()):
+            return [*self._totals.values()]
+        return with_released(free, [(one.node, wanted_by(one.blueprint.options)) for one in known])
+
+    def _try_code(self) -> None:
+        """Load the code on a node that could run the workers. Raises `LaunchError`."""
+        if self._is_tried:
+            return
+        self._is_tried = True
+
+        def load(code: bytes) -> None:
+            cloudpickle.loads(code).prepare()
+
+        blueprint = self._blueprint
+        node = next(node for node, has in self._totals.items() if count_fitting(self._wanted, [has]))
+        task: Any = ray.remote(num_cpus=0, max_retries=0, max_calls=1)(load)
+        task = task.options(
+            runtime_env=blueprint.options.get("runtime_env"),
+            scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=True),
+        )
+        try:
+            ray.get(task.remote(blueprint.code), timeout=PLACEMENT_S_MAX)
+        except ray.exceptions.RayError as error:
+            raise start_error(blueprint.group, error) from error
+
+    def _wait_until_placed(self, worker: WorkerActor, has_room: bool) -> None:
+        limit_s = PLACEMENT_S_MAX if has_room or self._may_grow else BUSY_S_MAX
+        why = "`ray status` shows what it waits for" if has_room else f"{self._demand()}, and Ray has too few of them free"
+        deadline = time.monotonic() + limit_s
+        while not worker.is_placed_within(min(DEFAULT_LIMITS.machine_answer_ms / 1000, max(0.0, deadline - time.monotonic()))):
+            if time.monotonic() >= deadline:
+                raise LaunchError(f"{worker.name} has not started within {limit_s:g} s: {why}")
+            logger.warning("%s has not started yet: %s", worker.name, why)
+
+    def _restore(self, error: BaseException) -> None:
+        """Start the workers again that were stopped in vain (rule 2), and add the outcome to `error`."""
+        try:
+            for origin in self._displaced:
+                if origin is None:
+                    raise LaunchError("an earlier release started them, or they did not respond")
+                worker = origin.blueprint.create(*origin.slot)
+                self._wait_until_placed(worker, has_room=False)
+                worker.until_ready()
+        except LaunchError as second:
+            raise LaunchError(f"{error}. The former workers were stopped, and do not start again: {second}") from error

@@ -1,0 +1,118 @@
+"""Packs a group's code for workers on Ray. Code of the main script travels by value, and that of modules by name."""
+
+from __future__ import annotations
+
+import contextlib
+import copyreg
+import dataclasses
+import functools
+import io
+import pkgutil
+import sys
+from collections.abc import Callable, Iterator
+from types import CodeType, FunctionType, ModuleType
+from typing import Any, Final, NewType
+
+from ray import cloudpickle
+
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.limits import MIB
+from trilogue.client.handlers.group import Group
+
+SHIPPED_BYTES_MAX: Final = 90 * MIB  # Ray refuses a class of over 95 MiB.
+_ADVICE: Final = "create it in an @app.resource function, or move it to a module that each node has"
+_Base: Any = cloudpickle.CloudPickler  # It has no type annotations.
+_CACHED: Final = type(functools.cache(id))
+
+# Pickle `dataclasses.MISSING`, which marks a field without a default, by name. Otherwise a dataclass from `__main__`, which is
+# pickled by value, would get a copy of the marker, and treat that copy as a default value.
+copyreg.pickle(type(dataclasses.MISSING), lambda _: (pkgutil.resolve_name, ("dataclasses:MISSING",)))
+
+
+class _Pickler(_Base):  # type: ignore[misc]
+    """Also handles the objects that pickle themselves by their name in the main script, which the workers do not have."""
+
+    def __init__(self, file: io.BytesIO) -> None:
+        super().__init__(file)
+        self.functions: list[FunctionType] = []
+        self._in_main = {*map(id, vars(sys.modules["__main__"]).values())}
+
+    def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, FunctionType):
+            self.functions.append(value)
+        elif type(value) is _CACHED and (value.__module__ == "__main__" or "<locals>" in getattr(value, "__qualname__", "")):
+            parameters = value.cache_parameters()
+            return cached, (value.__wrapped__, parameters["maxsize"], parameters["typed"])
+        elif type(value) is NewType and value.__module__ == "__main__":
+            return new_type, (value.__name__, value.__supertype__)
+        reduced = super().reducer_override(value)
+        if reduced is NotImplemented and id(value) in self._in_main and _is_pickled_by_name_in_main(value):
+            raise TypeError(f"a {type(value).__name__} is pickled only by its name")
+        return reduced
+
+
+def cached(function: Callable[..., Any], maxsize: int | None, typed: bool) -> Any:
+    """Rebuild a function with an empty cache. Pickles name this function: do not rename it."""
+    return functools.lru_cache(maxsize, typed)(function)
+
+
+def new_type(name: str, supertype: Any) -> Any:
+    """Rebuild a `NewType`. Pickles name this function: do not rename it."""
+    create: Any = NewType
+    return create(name, supertype)
+
+
+def _is_pickled_by_name_in_main(value: Any) -> bool:
+    if isinstance(value, type | FunctionType | ModuleType) or type(value) in _Pickler.dispatch_table:
+        return False
+    return getattr(value, "__module__", None) == "__main__" and isinstance(value.__reduce_ex__(5), str)
+
+
+def pack(group: Group) -> bytes:
+    """Return the pickled group. Raises `UsageError`, which names the variable that cannot be shipped."""
+    file = io.BytesIO()
+    pickler = _Pickler(file)
+    try:
+        pickler.dump(group)
+    except Exception as error:
+        names = (f"`{name}`, which {user} uses," for user, name, value in _variables(pickler) if _size_of(value) is None)
+        raise UsageError(f"{next(names, group.name)} cannot be sent to the workers ({error}): {_ADVICE}") from error
+    if file.tell() > SHIPPED_BYTES_MAX:
+        sizes = {name: _size_of(value) or 0 for _, name, value in _variables(pickler)}
+        largest = max(sizes, key=sizes.__getitem__, default=group.name)
+        limit = f"{file.tell() // MIB} MiB, and Ray takes {SHIPPED_BYTES_MAX // MIB} MiB"
+        raise UsageError(f"with `{largest}`, the code of {group.name} has {limit}: {_ADVICE}")
+    return file.getvalue()
+
+
+def _variables(pickler: _Pickler) -> Iterator[tuple[str, str, Any]]:
+    """Yield (function, name, value) for the outer variables of the shipped functions, beginning with the last function."""
+    for function in reversed(pickler.functions):
+        if function.__module__ == "__main__" or "<locals>" in function.__qualname__:
+            code, variables = function.__code__, dict[str, Any]()
+            for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+                with contextlib.suppress(ValueError):  # The variable has no value yet.
+                    variables[name] = cell.cell_contents
+            variables |= {name: function.__globals__[name] for name in _names_in(code) if name in function.__globals__}
+            for name, value in variables.items():
+                if not isinstance(value, type | FunctionType | ModuleType) and not isinstance(
+                    getattr(value, "group", None), Group
+                ):
+                    yield function.__qualname__, name, value
+
+
+def _names_in(code: CodeType) -> Iterator[str]:
+    yield from code.co_names
+    for inner in code.co_consts:
+        if isinstance(inner, CodeType):
+            yield from _names_in(inner)
+
+
+def _size_of(value: Any) -> int | None:
+    """Return the size of the pickled value in bytes, or None if it cannot be pickled."""
+    file = io.BytesIO()
+    try:
+        _Pickler(file).dump(value)
+    except Exception:
+        return None
+    return file.tell()

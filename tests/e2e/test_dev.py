@@ -1,0 +1,97 @@
+"""`trilogue dev` as a developer uses it: edit, save, call."""
+
+import json
+import re
+import shutil
+import signal
+import urllib.request
+from contextlib import closing
+
+import psutil
+import pytest
+
+from local_system.scripts import DEADLINE_S, Scripts
+from local_system.system import directory_on_disk
+from local_system.waiting import eventually
+from trilogue.cluster.on_ray.head import alive
+
+BANK = """
+from dataclasses import dataclass
+from trilogue.cluster import App
+import rates
+
+app = App("bank")
+
+@app.actor
+@dataclass
+class Account:
+    balance: int = 0
+
+    def deposit(self) -> int:
+        self.balance += rates.AMOUNT
+        return self.balance
+"""
+
+
+@pytest.fixture
+def scripts():
+    folder = directory_on_disk("trilogue-dev-")
+    (folder / "bank.py").write_text(BANK)
+    (folder / "rates.py").write_text("AMOUNT = 1")
+    with closing(Scripts(folder)) as scripts:
+        yield scripts
+    shutil.rmtree(folder)
+
+
+def test_code_is_reloaded_and_states_survive_edits_mistakes_and_restarts(scripts):
+    def deposit():
+        return int(scripts.command("call", "Account", "ann", "deposit").finish())
+
+    dev = scripts.command("dev", "bank:app", "--http", "0").until("bank:app runs")
+    assert deposit() == 1
+    (scripts.folder / "rates.py").write_text("AMOUNT = 5")
+    dev.until("bank:app is reloaded\n")
+    assert deposit() == 6
+    (scripts.folder / "rates.py").write_text("AMOUNT = = 7")
+    assert "SyntaxError" in dev.until("its previous code keeps running").output
+    url = re.search(r"http://\S+", dev.output)[0].rstrip("/")
+    request = urllib.request.Request(f"{url}/v1/actor/Account/ann/deposit", b"{}", {"content-type": "application/json"})
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=DEADLINE_S) as response:
+        assert json.load(response) == 11
+    dev.process.send_signal(signal.SIGINT)
+    dev.finish()
+
+    dev = scripts.command("dev", "bank:app", "--http", "off").until("does not start: fix it")
+    (scripts.folder / "rates.py").write_text("AMOUNT = 9")
+    dev.until("bank:app runs")
+    assert deposit() == 20
+    workers = psutil.Process(dev.process.pid).children()
+    dev.kill()
+    eventually(lambda: not any(alive(one.pid) for one in workers), DEADLINE_S, "the worker ends with the command")
+
+
+def test_a_misspelled_module_is_refused_before_anything_starts(scripts):
+    assert "there is no module 'bnak'" in scripts.command("dev", "bnak:app").finish(2)
+    assert not (scripts.folder / "share").exists()
+
+
+@pytest.mark.long
+def test_up_remembers_an_app_and_programs_start_workers_on_any_ray(scripts):
+    call = "from trilogue.client import SyncClient; from bank import Account, app"
+    deposit = 'with SyncClient() as client: print("balance", client.actor(Account, "ann").deposit())'
+    small = "--copies", 1, "--stores", 1, "--spare-sessions", 0, "--timeout", DEADLINE_S
+    try:
+        assert "apps     bank:app" in scripts.command("up", *small, "--app", "bank:app").finish()
+        scripts.command("down").finish()
+        (elsewhere := scripts.folder / "elsewhere").mkdir()
+        with closing(Scripts(elsewhere)) as other:
+            other.environment = scripts.environment
+            other.command("up", "--timeout", DEADLINE_S).finish()
+        assert "balance 1" in scripts.start(call, deposit).finish()
+        assert "no_such cannot be imported" in scripts.command("up", "--app", "no_such").finish(1)
+        scripts.command("handlers", "stop", "bank").finish()
+        own_ray = 'import ray; ray.init("local", include_dashboard=False, _node_ip_address="127.0.0.1")'
+        for balance, first in ((2, own_ray), (3, "import ray")):
+            assert f"balance {balance}" in scripts.start(first, call, "app.start(workers=1)", deposit).finish()
+    finally:
+        scripts.command("down").finish()

@@ -100,6 +100,21 @@ def test_the_ray_head_points_to_its_redis_server() -> None:
     assert service["spec"]["selector"] == named("StatefulSet")[name]["spec"]["template"]["metadata"]["labels"]
 
 
+def test_the_manual_gives_clients_the_ports_of_a_name_that_resolves_to_every_pod() -> None:
+    service = named("Service")["trilogue"]["spec"]
+    assert service["clusterIP"] == "None"
+    assert "ray.io/node-type" not in service["selector"]
+    address = ",".join(f"trilogue:{one['port']}" for one in service["ports"])
+    assert f"`TRILOGUE_ADDRESS={address}`" in (ROOT / "docs/operations.md").read_text()
+
+
+def test_the_manual_deletes_redis_only_after_the_ray_cluster() -> None:
+    """One `kubectl delete` would remove all its files' objects at once."""
+    commands = re.findall(r"kubectl delete ([^`#\n]+)", (ROOT / "docs/operations.md").read_text())
+    files = [names for command in commands if (names := re.findall(r"kuberay/(\S*)", command))]
+    assert files == [["cluster.yaml"], ["redis.yaml"]]
+
+
 def test_the_service_restarts_after_a_clean_exit_of_the_raylet():
     unit = (Path(__file__).parents[2] / "deploy/trilogue.service").read_text()
     assert [line for line in unit.splitlines() if line.startswith("Restart=")] == ["Restart=always"]

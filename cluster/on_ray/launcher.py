@@ -161,7 +161,8 @@ class Cluster:
         files.remove_run_files(self._known)
 
     def __enter__(self) -> Cluster:
-        if self._in_process is None and not self._owns_ray and not self._ended and is_connected():
+        is_shared = self._in_process is None and not self._owns_ray
+        if is_shared and self._pid == ownership.pid and not self._ended and is_connected():
             from trilogue.cluster.on_ray.holds import SYSTEM, Hold
 
             self._holds.append(Hold(self._desired.record.namespace, SYSTEM))

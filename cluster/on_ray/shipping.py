@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import copyreg
 import dataclasses
+import enum
 import functools
+import inspect
 import io
 import pkgutil
 import sys
@@ -13,15 +15,18 @@ from collections.abc import Callable, Iterator
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final, NewType
 
+import pydantic
 from ray import cloudpickle
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import MIB
 from trilogue.client.handlers.group import Group
+from trilogue.client.values.hints import annotations_of
 
 SHIPPED_BYTES_MAX: Final = 90 * MIB  # Ray refuses a class of over 95 MiB.
 _ADVICE: Final = "create it in an @app.resource function, or move it to a module that each node has"
 _Base: Any = cloudpickle.CloudPickler  # It has no type annotations.
+_VALUE_BASES: Final = (pydantic.BaseModel, enum.Enum, tuple, Exception)
 _CACHED: Final = type(functools.cache(id))
 
 # Pickle `dataclasses.MISSING`, which marks a field without a default, by name. Otherwise a dataclass from `__main__`, which is
@@ -35,20 +40,33 @@ class _Pickler(_Base):  # type: ignore[misc]
     def __init__(self, file: io.BytesIO) -> None:
         super().__init__(file)
         self.functions: list[FunctionType] = []
+        self.classes: set[type] = set()
         self._in_main = {*map(id, vars(sys.modules["__main__"]).values())}
 
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, FunctionType):
             self.functions.append(value)
+        elif isinstance(value, type):
+            self.classes.add(value)
         elif type(value) is _CACHED and (value.__module__ == "__main__" or "<locals>" in getattr(value, "__qualname__", "")):
             parameters = value.cache_parameters()
             return cached, (value.__wrapped__, parameters["maxsize"], parameters["typed"])
         elif type(value) is NewType and value.__module__ == "__main__":
             return new_type, (value.__name__, value.__supertype__)
         reduced = super().reducer_override(value)
+        if isinstance(value, type) and value.__module__ == "__main__" and reduced is not NotImplemented:
+            _resolve_hints(value, reduced)
         if reduced is NotImplemented and id(value) in self._in_main and _is_pickled_by_name_in_main(value):
             raise TypeError(f"a {type(value).__name__} is pickled only by its name")
         return reduced
+
+
+def _resolve_hints(cls: type, reduced: tuple[Any, ...]) -> None:
+    """Put resolved type hints into a class's pickled state. A worker could not look up the main script's names in them."""
+    match reduced:
+        case _, _, (dict(attributes), *_), *_ if own := inspect.get_annotations(cls):
+            hints = annotations_of(cls)
+            attributes["__annotations__"] = {name: hints[name] for name in own}
 
 
 def cached(function: Callable[..., Any], maxsize: int | None, typed: bool) -> Any:
@@ -69,7 +87,10 @@ def _is_pickled_by_name_in_main(value: Any) -> bool:
 
 
 def pack(group: Group) -> bytes:
-    """Return the pickled group. Raises `UsageError`, which names the variable that cannot be shipped."""
+    """Return the pickled group, followed by the classes that its calls may pass. One unpickler must load them in turn.
+
+    Raises `UsageError`, which names the variable that cannot be shipped.
+    """
     file = io.BytesIO()
     pickler = _Pickler(file)
     try:
@@ -82,7 +103,20 @@ def pack(group: Group) -> bytes:
         largest = max(sizes, key=sizes.__getitem__, default=group.name)
         limit = f"{file.tell() // MIB} MiB, and Ray takes {SHIPPED_BYTES_MAX // MIB} MiB"
         raise UsageError(f"with `{largest}`, the code of {group.name} has {limit}: {_ADVICE}")
+    for cls in _value_classes(pickler.classes):
+        if (size := _size_of(cls)) is not None and file.tell() + size <= SHIPPED_BYTES_MAX:
+            pickler.dump(cls)
     return file.getvalue()
+
+
+def _value_classes(shipped: set[type]) -> list[type]:
+    """Return the main script's classes that the code does not name, but whose instances it may get: subclasses come first."""
+    defined = [one for one in vars(sys.modules["__main__"]).values() if isinstance(one, type) and one.__module__ == "__main__"]
+    bases = tuple(cls for cls in shipped if cls.__module__.partition(".")[0] not in sys.stdlib_module_names)
+    others = [cls for cls in defined if cls not in shipped]
+    subclasses = [cls for cls in others if not {*cls.__mro__}.isdisjoint(bases)]
+    values = [cls for cls in others if dataclasses.is_dataclass(cls) or issubclass(cls, _VALUE_BASES)]
+    return [*dict.fromkeys([*subclasses, *values])]
 
 
 def _variables(pickler: _Pickler) -> Iterator[tuple[str, str, Any]]:

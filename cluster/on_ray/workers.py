@@ -8,15 +8,16 @@ killed.
 from __future__ import annotations
 
 import contextlib
+import io
 import logging
 import math
+import pickle  # noqa: TID251  # Ray pickles the workers' code in any case.
 import secrets
 import time
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
 import ray
-from ray import cloudpickle
 
 from trilogue.actors.protocol.errors import LaunchError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
@@ -62,7 +63,12 @@ def _remote_class(blueprint: Blueprint) -> Any:
             self._slot = place, places
             if system is not None:
                 discovery.own_systems.append(system)
-            super().__init__(cloudpickle.loads(code), namespace, place, places)
+            unpickler = pickle.Unpickler(io.BytesIO(code))  # noqa: S301
+            group, self._classes = unpickler.load(), []
+            with contextlib.suppress(Exception):  # The end, or a class that needs a module which this node lacks.
+                while True:
+                    self._classes.append(unpickler.load())
+            super().__init__(group, namespace, place, places)
 
         async def origin(self) -> dict[str, Any]:
             context = ray.get_runtime_context()

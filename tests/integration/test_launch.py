@@ -19,6 +19,7 @@ from trilogue.actors.protocol.errors import (
 from trilogue.client import Client, SyncClient
 from trilogue.cluster import launch
 from trilogue.cluster.config.settings import open_data, settings_of
+from trilogue.cluster.ray_auth import ray_has_token
 from trilogue.cluster.status import healthy
 
 from .conftest import PARTITIONS, run
@@ -194,6 +195,8 @@ def test_joining_a_ray_cluster_without_its_token_fails_fast_with_advice(system: 
     import subprocess
     import sys
 
+    if not ray_has_token():
+        pytest.skip("this Ray starts without a token unless RAY_AUTH_MODE=token is set")
     program = (
         "import sys\nfrom trilogue.cluster.on_ray.head import check_ray_accepts_token\ncheck_ray_accepts_token(sys.argv[1])"
     )

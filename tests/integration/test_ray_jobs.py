@@ -109,6 +109,45 @@ def test_a_variable_that_cannot_be_shipped_is_named(system, scripts):
     assert "UsageError: `POOL`, which <lambda> uses, cannot be sent" in scripts.start(JOB, program).finish(1)
 
 
+def test_classes_of_the_main_script_that_only_callers_name_are_shipped(system, scripts):
+    program = """
+        import dataclasses, enum
+        app, LOCK = App("tills"), threading.Lock()
+
+        @dataclass
+        class Payment:
+            def describe(self):
+                return "cash"
+
+        @dataclass
+        class Unshippable:
+            def lock(self):
+                return LOCK
+
+        class Network(enum.Enum):
+            DEBIT = 1
+
+        @dataclass
+        class Card(Payment):
+            network: "Network"
+            issued: "typing.ClassVar[int]" = 0
+            earlier: "list[Card]" = dataclasses.field(default_factory=list)
+
+            def describe(self):
+                return f"a {self.network.name} card"
+
+        @app.actor
+        @dataclass
+        class Till:
+            def pay(self, payment: "Payment") -> str:
+                return payment.describe()
+
+        with app.start(workers=1), SyncClient() as client:
+            print(client.actor(Till, "a").pay(Card(Network.DEBIT)))
+    """
+    assert "a DEBIT card" in scripts.start(JOB, program).finish()
+
+
 def model(version, fault=None):
     """Return an app that cannot be imported on the nodes, or whose resource fails, if `fault` says so."""
     app = App("model")

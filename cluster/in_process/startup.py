@@ -33,11 +33,11 @@ def sized_for_process(settings: Settings) -> Settings:
     if given := [name for name in ONLY_FOR_RAY if getattr(settings, name) is not None]:
         raise InvalidSettings(f"{given[0]}= applies to Ray, which in_process=True does not use: leave one of them out")
     record = files.read_record(settings.data)
-    if record is None or record.places is None:
+    if record is None:
         if settings.copies is None and settings.stores is None:
             settings = replace(settings, copies=1, stores=1)
         return replace(settings, partitions=settings.partitions or 1, spare_sessions=settings.spare_sessions or 0)
-    hosts = set(record.places.hosts.values())
+    hosts = set(record.places.hosts.values() if record.places is not None else ())  # A backup has no places.
     here = stores_in({name: own_directory(record, name, settings.data) for name in store_names(record)}, record.cluster)
     if len(hosts) > 1 or not (here or hosts <= {*LOOPBACK}):
         raise SettingsDiffer(f"the stores of {settings.data} are on {', '.join(sorted(hosts))}: start that system on Ray")

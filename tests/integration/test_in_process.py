@@ -100,6 +100,14 @@ def test_shutdown_leaves_no_thread_or_file_open_and_the_data_opens_again(tmp_pat
         assert traces() == before
 
 
+def test_a_backup_of_three_copies_is_restored_in_one_process(scripts, tmp_path):
+    with start(tmp_path, copies=3), SyncClient("ann") as client:
+        client.send("room", b"kept")
+        scripts.command("backup", "--data", "data", "--to", "backup").finish()
+    with launch(data=tmp_path / "backup", in_process=True, allow_tmpfs=True), SyncClient() as client:
+        assert [one.body for one in client.history("room")] == [b"kept"]
+
+
 def test_partitions_are_added_while_the_program_runs(tmp_path):
     rooms = [f"room-{k}" for k in range(8)]
     with start(tmp_path), SyncClient("ann") as client:

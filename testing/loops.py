@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakSet
 
 from trilogue.actors.net.connection import Connection
-from trilogue.actors.runtime.loop_thread import run_inline
+from trilogue.actors.runtime.loop_thread import LoopThread, run_inline
 
 T = TypeVar("T")
 TIMERS_UNPRUNED_MAX: Final = 1_024
@@ -140,5 +140,5 @@ def _belongs_to_handler(module: str, callback: Callable[..., object]) -> bool:
     """Whether a timer that `module` sets belongs to a handler, to a step, or to the timeout of an attempt."""
     if module.startswith(_HANDLER_MODULES) or getattr(callback, "__name__", "") == "_time_out":
         return True
-    # `module` is this module if a task's coroutine is `asyncio.sleep` itself. Such a timer counts as a handler's.
-    return module == __name__ or not module.startswith("trilogue.")
+    # `module` is that of the loop's thread if a task's coroutine is `asyncio.sleep` itself. Such a timer counts as a handler's.
+    return module == LoopThread.__module__ or not module.startswith("trilogue.")

@@ -18,7 +18,7 @@ LOOK_S_MAX: Final = 3.0
 
 async def unserved_groups(system: LocatedSystem, status: SystemStatus) -> list[UnservedGroup]:
     """Return the groups that have waiting work and no worker. A group whose backlog cannot be counted in time is included."""
-    if any(one["state"] != "open" for one in status["partitions"]):
+    if {one["state"] for one in status["partitions"]} != {"open"}:
         return []
     writers = session_actors_in(status["actors"]).values()
     served = {group for one in writers for group, workers in one.get("workers", {}).items() if workers}

@@ -44,6 +44,7 @@ EXPECTED_OUTPUT = {
     "batch-data": ["3 of 5 could take 30\n[100, -30, -1, -30, -1, -30, -1]\n"],
     "news-data": ["the first available article is 4\n4 article 4\n5 article 5\n"],
     "table-data": ["ann said 2", "bob said 2", "3 pairs, such as", "'reply': 'no, thanks'", "me, please\\nwith milk?"],
+    "diary-data": ["stored as number 1, copies: "],
     "agent-data": ["I remember 0 messages\nI remember 2 messages\n"],
 }
 WITHOUT_LAUNCH = "import contextlib, trilogue.cluster; trilogue.cluster.launch = lambda **_: contextlib.nullcontext()\n"

@@ -29,7 +29,7 @@ CHANGES = (
     ("cluster/files.py", "    later: Mapping[str, Any] =", f"{FIELD}    later: Mapping[str, Any] ="),
     ("actors/store/actor.py", '"version": VERSION,', SHOWN),
     ("actors/session/actor.py", '"version": VERSION,', SHOWN),
-    ("cluster/control/ray_deployment.py", "            url=server,\n", "            url=server,\n            phase='new',\n"),
+    ("cluster/control/actor_configs.py", "        url=server,\n", "        url=server,\n        phase='new',\n"),
     # A new message type from a SessionActor to a client.
     ("actors/protocol/format/wire_messages.py", "    ENDED = 16\n", "    ENDED = 16\n    PHASE = 17\n"),
     (

@@ -59,24 +59,29 @@ plugins:
 nav:
   - Overview: index.md
   - Installation: install.md
+  - Guarantees: guarantees.md
   - Comparison: comparison.md
-  - Programming:
+  - Durable actors:
+      - Classes and calls: actors.md
+      - Examples: examples.md
+      - State and steps: state.md
+      - Testing: testing.md
+      - From Ray actors: from-ray.md
+      - Workers and handlers: handlers.md
+      - Listing, rebuilding and forgetting: lifecycle.md
+      - Agents: agents.md
+  - Messages:
       - Python client: guide.md
       - Following a pattern: following.md
       - Atomic batches: batches.md
-      - Durable actors: actors.md
-      - From Ray actors: from-ray.md
-      - Examples: examples.md
-      - Handlers: handlers.md
-      - State and steps: state.md
-      - Testing: testing.md
-      - Listing, rebuilding and forgetting: lifecycle.md
-      - Agents: agents.md
+      - Retention: retention.md
       - Ray Data: ray-data.md
+  - Without Python:
       - HTTP gateway: http.md
-      - Guarantees: guarantees.md
+      - Command line: command-line.md
   - Operating:
       - Operations: operations.md
+      - Upgrading: upgrading.md
       - Sizing: sizing.md
       - Exports: exports.md
       - Importing: importing.md

@@ -21,7 +21,7 @@ from trilogue.bench.harness.redis_process import find_server
 
 ROOT = Path(__file__).parents[2]
 DEADLINE_S = 900.0
-PAGES = ("README.md", "docs/examples.md", "docs/guide.md", "docs/handlers.md", "docs/batches.md")
+PAGES = ("README.md", "docs/examples.md", "docs/guide.md", "docs/retention.md", "docs/handlers.md", "docs/batches.md")
 TEXT = "".join((ROOT / name).read_text() for name in PAGES)
 BLOCKS = re.findall(r"^```(sh|python)\n(.*?)^```", TEXT, re.MULTILINE | re.DOTALL)
 [BANK_TEST] = [text for _, text in BLOCKS if "from bank import" in text]
@@ -43,7 +43,6 @@ EXPECTED_OUTPUT = {
     "write-data": ["['refused', 'stored']\n"],
     "batch-data": ["3 of 5 could take 30\n[100, -30, -1, -30, -1, -30, -1]\n"],
     "news-data": ["the first available article is 4\n4 article 4\n5 article 5\n"],
-    "table-data": ["ann said 2", "bob said 2", "3 pairs, such as", "'reply': 'no, thanks'", "me, please\\nwith milk?"],
     "diary-data": ["stored as number 1, copies: "],
     "agent-data": ["I remember 0 messages\nI remember 2 messages\n"],
 }

@@ -85,6 +85,7 @@ class SessionActorStatus(ProcessStatus):
     readers_lag: int
     subscriptions: int
     workers: dict[str, dict[str, bool]]  # {group: {worker: whether it owns the partition}}
+    outdated_groups: NotRequired[list[str]]  # those with a worker of an earlier release
     waiting_bytes: int
     floor: int
     retention_waits_for: NotRequired[list[str]]  # the stores that must be upgraded first

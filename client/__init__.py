@@ -63,6 +63,7 @@ from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule
 from trilogue.actors.protocol.rights import Rights
 from trilogue.client.calls.methods import ActorMethod, CallHandle, SyncActorMethod, SyncCallHandle
+from trilogue.client.calls.pending_schedules import ScheduledCall
 from trilogue.client.calls.references import ActorRef, SyncActorRef
 from trilogue.client.client import Client
 from trilogue.client.connection.state import ClientState
@@ -99,6 +100,7 @@ __all__ = [
     "SyncActorMethod",
     "CallHandle",
     "SyncCallHandle",
+    "ScheduledCall",
     "DurableList",
     "DurableDict",
     "CallFailed",

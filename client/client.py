@@ -32,6 +32,7 @@ from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client import ownership, tracing
 from trilogue.client.calls.call_messages import ActorId
 from trilogue.client.calls.references import ActorRef
+from trilogue.client.durable.stored_calls import CommittedCalls
 from trilogue.client.connection.discovery import find
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import SEQ_MAX, START, Since, check_count
@@ -657,6 +658,7 @@ class Client:
         self._outbox.rights = lambda: routes.trust.rights
         links = Links(routes, self._outbox, self._tasks, self._tracker)
         self._parts = ClientParts(links, self._outbox, self._file, sender, self._tasks, self._owner)
+        self._parts.caller.stored = CommittedCalls(self._parts)
         await self._reach(routes)
         links.begin()
 

@@ -155,6 +155,7 @@ class SessionActor:
             "readers_lag": services.readers.lag() if services else 0,
             "subscriptions": services.readers.count if services else 0,
             "workers": services.partition.feeds.workers if services else {},
+            "outdated_groups": services.partition.feeds.outdated_groups if services else [],
             "waiting_bytes": services.partition.sequencer.waiting_bytes if services else 0,
             "floor": services.retention.floor if services else 0,
             "retention_waits_for": services.retention.waits_for if services else [],

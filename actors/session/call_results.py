@@ -16,6 +16,7 @@ from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.delivery.result_waiters import ResultLookup, ResultWaiters, Returned
 from trilogue.actors.protocol.errors import InvalidSession, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.handler_sessions import (
+    CANCELLED_OUTCOME,
     COMMITS,
     RESULTS,
     Results,
@@ -117,7 +118,10 @@ class CallResults:
                 await self._partition.log.confirm_epoch()
                 await self._partition.load([session], lambda heads: self._answer_absent(lookup, heads[0]))
             commit = await self._newest_commit(commits)
-            cursor, newest, forgets = results_in_commit(commit)
+            cursor, newest, forgets, cancelled = results_in_commit(commit)
+            if cancelled := [*{*seqs}.intersection(cancelled)]:
+                self.waiters.found(lookup, cancelled)
+                _send(connection, [(session, seq, CANCELLED_OUTCOME) for seq in cancelled])
             if forgets and await self._partition.load([session], lambda _: self._holds(lookup, cursor, newest)):
                 return
             identity = archive_identity_in(commit)

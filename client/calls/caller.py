@@ -14,7 +14,7 @@ import math
 from collections.abc import Awaitable
 from functools import partial
 from time import time_ns
-from typing import Any, Final, cast
+from typing import Any, Final, Protocol, cast
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import CallTimeout, ClientClosed, ConflictingKey, Forbidden, NoResult, Unavailable
@@ -27,6 +27,7 @@ from trilogue.actors.runtime.tasks import Timer
 from trilogue.client import tracing
 from trilogue.client.calls.call_messages import unpack_call
 from trilogue.client.calls.interface import MethodInterface
+from trilogue.client.calls.pending_schedules import PendingSchedule
 from trilogue.client.calls.repeats import original_body
 from trilogue.client.connection.links import Links, PartitionLink
 from trilogue.client.connection.queries import History
@@ -42,6 +43,19 @@ AWAIT_CALLS_MAX: Final = 2_000
 QUERY_MS_MAX: Final = 86_400_000
 ADVICE: Final = "is a worker running, or is the actor blocked? See `trilogue handlers status`"
 _CALLS_SINCE: Final = SINCE[MessageType.QUERY]
+
+
+class StoredCalls(Protocol):
+    """What a reference needs from an actor's commits. ``durable.stored_calls`` implements it."""
+
+    async def is_done(self, group: str, session: str, seq: int) -> bool:
+        """Implement `CallHandle.done`."""
+
+    async def cancel(self, group: str, session: str, seq: int) -> bool:
+        """Implement `CallHandle.cancel`."""
+
+    async def schedules(self, group: str, session: str, method: str, timeout_s: float | None) -> list[PendingSchedule]:
+        """Implement `ActorMethod.schedules`."""
 
 
 class _Wait:
@@ -83,6 +97,8 @@ class Caller:
     an idempotency key with different bytes, its arguments are compared with the original's (see ``repeats``). The `method`
     argument lets the client compare them itself, instead of asking a worker.
     """
+
+    stored: StoredCalls  # Set by the client.
 
     def __init__(self, links: Links, outbox: Outbox, sender: str | None) -> None:
         self.loop = asyncio.get_running_loop()

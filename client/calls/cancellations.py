@@ -6,6 +6,7 @@ from enum import IntEnum
 from typing import Final
 
 from trilogue.actors.protocol.errors import CallFailed, CallTimeout
+from trilogue.actors.protocol.format import handler_sessions
 from trilogue.client.calls.outcomes import Failure
 
 
@@ -13,13 +14,20 @@ class Cancellation(IntEnum):
     """The reasons, as a commit stores them."""
 
     TIMED_OUT = 1
+    REQUESTED = handler_sessions.REQUESTED
 
 
-_FAILURES: Final[dict[int, Failure]] = {
-    Cancellation.TIMED_OUT: Failure(CallTimeout.__name__, "the call had not begun when its caller's timeout ended")
+_OUTCOMES: Final[dict[int, bytes]] = {
+    Cancellation.TIMED_OUT: Failure(CallTimeout.__name__, "the call had not begun when its caller's timeout ended").to_outcome(),
+    Cancellation.REQUESTED: handler_sessions.CANCELLED_OUTCOME,
 }
 
 
 def cancelled_outcome(why: int) -> bytes:
     """Return the outcome of a call that was cancelled for this reason."""
-    return _FAILURES.get(why, Failure(CallFailed.__name__, "the call was cancelled")).to_outcome()
+    return _OUTCOMES.get(why) or Failure(CallFailed.__name__, "the call was cancelled").to_outcome()
+
+
+def is_cancellation(outcome: bytes) -> bool:
+    """Return whether this is the outcome of a call that was cancelled, and not of a method that awaited such a call."""
+    return outcome in _OUTCOMES.values()

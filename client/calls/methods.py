@@ -13,6 +13,7 @@ from trilogue.actors.protocol.messages import Ack
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, pack_call
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.interface import MethodInterface
+from trilogue.client.calls.pending_schedules import ScheduledCall
 from trilogue.client.calls.schedules import Duration, check_schedule_name, new_schedule
 from trilogue.client.calls.unfinished import ClientExpression, Expression, Scheduler
 from trilogue.client.connection.queries import SEQ_MAX, check_count
@@ -91,11 +92,18 @@ class ActorMethod(Generic[P, R]):
         A result is kept for at least 24 hours. Raises `CallFailed`, `CallTimeout`, or `NoResult`. `NoResult` is also raised
         if that call was to another method, which can be checked until retention deletes the call.
         """
+        return await self._result((await self.handle(seq)).seq)
+
+    async def handle(self, seq: int) -> CallHandle[R]:
+        """Return a handle for the stored call with this seq, even if it is one-way or another process has made it.
+
+        Raises `NoResult` if that call was to another method.
+        """
         self._use()
         await self._caller().check_method(
             self._session, check_count("seq", seq, 1, SEQ_MAX), self._method.name, self._timeout_s
         )
-        return await self._result(seq)
+        return CallHandle(self, seq)
 
     def send(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, Ack]:
         """Store a one-way call, which has no result. If the method raises, its retry policy or its class's policy applies."""
@@ -137,6 +145,16 @@ class ActorMethod(Generic[P, R]):
         name = None if name is None else check_schedule_name(name)
         return self._store(pack_call(UNSCHEDULE, self._method.name, {}, False, name))
 
+    async def schedules(self) -> list[ScheduledCall]:
+        """Return this method's schedules, the next one first.
+
+        If a recent `schedule` or `unschedule` still waits for an actor that is not failing or paused, this waits for it, and can
+        raise `CallTimeout`. Raises `Forbidden` if the token may not read the actor's commits.
+        """
+        self._use()
+        found = await self._caller().stored.schedules(self._group, self._session, self._method.name, self._timeout_s)
+        return [one.public(self._method.decode(one.call.arguments, one.call.is_json)) for one in found]
+
     def __repr__(self) -> str:
         return f"<method {self._method.name} of actor {self._session!r}>"
 
@@ -177,7 +195,8 @@ class ActorMethod(Generic[P, R]):
 
 
 class CallHandle(Generic[R]):
-    """A call that is stored. Another process can fetch its result with ``actor.method.result(seq)``."""
+    """A call that is stored. Another process can fetch its result with ``actor.method.result(seq)``, or get a handle
+    with ``actor.method.handle(seq)``."""
 
     def __init__(self, method: ActorMethod[..., R], seq: int) -> None:
         self._method = method
@@ -187,6 +206,24 @@ class CallHandle(Generic[R]):
     async def result(self, timeout_s: float | None = _UNCHANGED) -> R:
         """Wait for the result, like `ActorMethod.result`. By default, the timeout with which the call was started applies."""
         return await self._method.options(timeout_s=timeout_s)._result(self.seq)
+
+    async def done(self) -> bool:
+        """Return whether the call has ended or is cancelled, without waiting for it. A token with rights waits for up to 1 s.
+
+        Raises `UsageError` if there is no such call, and `Unavailable`.
+        """
+        method = self._method
+        return await method._caller().stored.is_done(method._group, method._session, self.seq)
+
+    async def cancel(self) -> bool:
+        """Cancel the call unless it has begun, and return whether it is cancelled. No worker is needed.
+
+        A cancelled call never takes effect. Its callers at once get a `CallFailed` that is a `TerminalError`, and whose
+        `type_name` is "CallCancelled". Raises `Forbidden` for a token with rights, `UsageError` if there is no such call, and
+        `VersionMismatch` while a worker or the SessionActor runs an earlier release. After `Unavailable`, repeat this call.
+        """
+        method = self._method
+        return await method._caller().stored.cancel(method._group, method._session, self.seq)
 
     def __repr__(self) -> str:
         return f"<call {self.seq} to actor {self._method._session!r}>"
@@ -216,6 +253,10 @@ class SyncActorMethod(Generic[P, R]):
         """Wait for the result of the call with this seq, like `ActorMethod.result`."""
         return self._run(lambda: self._async.result(seq))
 
+    def handle(self, seq: int) -> SyncCallHandle[R]:
+        """Return a handle for the stored call with this seq, like `ActorMethod.handle`."""
+        return SyncCallHandle(self._run, self._run(lambda: self._async.handle(seq)))
+
     def send(self, /, *args: P.args, **kwargs: P.kwargs) -> Ack:
         """Store a one-way call, like `ActorMethod.send`."""
         return self._run(lambda: self._async.send(*args, **kwargs))
@@ -238,12 +279,16 @@ class SyncActorMethod(Generic[P, R]):
         """Cancel schedules of this method, like `ActorMethod.unschedule`."""
         return self._run(lambda: self._async.unschedule(name))
 
+    def schedules(self) -> list[ScheduledCall]:
+        """Return this method's schedules, like `ActorMethod.schedules`."""
+        return self._run(self._async.schedules)
+
     def __repr__(self) -> str:
         return repr(self._async)
 
 
 class SyncCallHandle(Generic[R]):
-    """A `CallHandle` whose `result` blocks."""
+    """A `CallHandle` whose methods block."""
 
     def __init__(self, run: RunInClient, handle: CallHandle[R]) -> None:
         self._run = run
@@ -254,6 +299,14 @@ class SyncCallHandle(Generic[R]):
     def result(self, timeout_s: float | None = _UNCHANGED) -> R:
         """Wait for the result, like `CallHandle.result`."""
         return self._run(lambda: self._async.result(timeout_s))
+
+    def done(self) -> bool:
+        """Return whether the call has ended or is cancelled, like `CallHandle.done`."""
+        return self._run(self._async.done)
+
+    def cancel(self) -> bool:
+        """Cancel the call unless it has begun, like `CallHandle.cancel`."""
+        return self._run(self._async.cancel)
 
     def __repr__(self) -> str:
         return repr(self._async)

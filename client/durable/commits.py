@@ -135,6 +135,13 @@ class HandlerCommit(NamedTuple):
         """Whether the session waits for an operator: it is paused, or parked with no retry scheduled."""
         return self.parked is not None and not self.parked.retry_us
 
+    @property
+    def unfinished_timer(self) -> str:
+        """The name of the timer whose event has begun or has failed, or ""."""
+        if self.parked is not None:
+            return self.parked.timer
+        return self.steps_timer if self.steps or self.claim else ""
+
     def first_timer(self) -> str:
         """Return the name of the timer that fires next. Equal due times keep the order in which the timers were set."""
         first_us = min(due_us for due_us, _ in self.timers.values())
@@ -311,10 +318,8 @@ class HandlerCommit(NamedTuple):
 
     def paused(self, now_us: int) -> HandlerCommit:
         """Return the commit that pauses the session. Like all operator commits, it keeps `sends`, which may still be unsent."""
-        timer = self.steps_timer if self.steps or self.claim else ""
-        if self.parked:
-            timer = self.parked.timer
-        return self._replace(parked=Parked("an operator has paused it", now_us, self.cursor, timer, is_paused=True), claim=None)
+        parked = Parked("an operator has paused it", now_us, self.cursor, self.unfinished_timer, is_paused=True)
+        return self._replace(parked=parked, claim=None)
 
 
 def rank_of(identity: int) -> int:

@@ -23,7 +23,7 @@ from trilogue.actors.protocol.ids import check_session, partition_of, sender_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.mutations import ANY, DELETE, Mutation, MutationResult
 from trilogue.client.connection.queries import History
-from trilogue.client.durable.commits import AT_ONCE, CHECKPOINTS, REMOVED, WRITER, GroupSessionNames, check_group, pack
+from trilogue.client.durable.commits import AT_ONCE, CHECKPOINTS, REMOVED, WRITER, GroupSessionNames, HandlerCommit, check_group, commit_of, pack
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange, SessionBounds, each
 
@@ -87,6 +87,11 @@ class PartitionAccess:
             wanted = [*(session for session, head in now.items() if head != heads[session]), *wanted[len(found) :]]
             heads |= now
         return [(heads[session], bodies.get(session)) for session in sessions]
+
+    async def newest_commit(self, names: GroupSessionNames, session: str) -> tuple[int, HandlerCommit]:
+        """Return the number of the session's newest commit, and that commit. It is empty if none is stored."""
+        [(number, body)] = await self.newest([names.commits(session)])
+        return number, commit_of(body) if body else HandlerCommit(0)
 
     async def whole(self, session: str, head: int) -> list[Run]:
         """Return all untrimmed runs of a session up to seq `head`."""

@@ -118,6 +118,5 @@ async def current_state(
 ) -> tuple[HandlerCommit, State]:
     """Return `commit` or a later one, and its state. Raises `Unavailable`."""
     while (stored := await read_state(access, names, session, commit.state)) is None:
-        [(_, body)] = await access.newest([names.commits(session)])
-        commit = commit_of(body) if body else HandlerCommit(0)
+        _, commit = await access.newest_commit(names, session)
     return commit, stored.state

@@ -25,6 +25,7 @@ from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple, NoReturn
 
 from trilogue.actors.protocol.errors import Forbidden, InvalidSession, MessageTooLarge, UsageError
+from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.ids import check_writable, is_handler_id, sender_of
 from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted, name_refusal
 from trilogue.actors.runtime.clocks import wall_us
@@ -40,7 +41,7 @@ from trilogue.client.calls.call_messages import (
 )
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
 from trilogue.client.calls.one_way import ActorCall
-from trilogue.client.calls.outcomes import ARE_EQUAL, JSON, Failure, describe_error
+from trilogue.client.calls.outcomes import ARE_EQUAL, JSON, Failure, describe_error, failure_in
 from trilogue.client.calls.parties import OWN, Party, StoredEvent, party_of_timer
 from trilogue.client.durable.commits import Parked, pack
 from trilogue.client.durable.state_log import commit_bytes_of
@@ -232,9 +233,14 @@ class ActorRunner:
             return FailureAnswer({}, [(session, letter.to_bytes())])
         if call is None or call.kind == CALL or party.is_restricted:
             return FailureAnswer({event.seq: described.to_outcome()}, [])
-        if (receiver := _receivers(call, event.sender_id).on_error) is not None:
-            return FailureAnswer({}, [(receiver.session, _reply(receiver, pack(str(described))))])
-        return None
+        replies = self.error_replies(event, described.to_outcome())
+        return FailureAnswer({}, replies) if replies else None
+
+    def error_replies(self, event: StoredEvent, outcome: bytes) -> list[tuple[str, Content]]:
+        """Return the send that reports a failed outcome to the call's `on_error` method, if it has one."""
+        if (call := unpack_call(event.body)) is None or (receiver := _receivers(call, event.sender_id).on_error) is None:
+            return []
+        return [(receiver.session, _reply(receiver, pack(str(failure_in(outcome)))))]
 
     # ------------------------------------------------------------------ read-only calls
 

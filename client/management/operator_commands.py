@@ -122,8 +122,7 @@ async def _commit_with(
     """Wait until the newest commit shows that message `seq` is handled or the session is parked. Return that commit."""
     name = names.commits(session)
     while True:
-        [(number, body)] = await access.newest([name])
-        commit = commit_of(body) if body is not None else HandlerCommit(0)
+        number, commit = await access.newest_commit(names, session)
         if commit.cursor >= seq or _is_stuck(commit):
             return commit
         with contextlib.suppress(HistoryTrimmed):
@@ -138,10 +137,11 @@ async def _later_commit_with(client: Client, name: str, number: int, seq: int) -
                 return commit
 
 
-async def order(client: Client, group: str, session: str, what: Order) -> bool:
+async def order(client: Client, group: str, session: str, what: Order, seq: int | None = None) -> bool:
     """Retry, skip, pause or resume a session, and return whether it changed.
 
-    Raises `UsageError` if the command cannot be applied.
+    With `seq`, nothing changes unless the session's next event is that message, or a timer if `seq` is 0. Raises `UsageError` if
+    the command cannot be applied.
     """
     parts, seen = parts_of(client), list[tuple[object, ...]]()
     await parts.links.layout()
@@ -153,7 +153,8 @@ async def order(client: Client, group: str, session: str, what: Order) -> bool:
         head = (await access.heads([session]))[session]
         seen.append(_obstacle(commit))
         is_same = what == "pause" or seen[-1] == seen[0]  # Repeating a `skip` must not skip a second message.
-        changed = _changed(commit, what, head) if is_same else None
+        is_meant = seq in (None, 0 if commit.unfinished_timer else commit.cursor + 1)
+        changed = _changed(commit, what, head) if is_same and is_meant else None
         is_stored = changed is None or await access.write_next(name, number + 1, pack(changed))
         await access.wake(names, session)
         if not is_stored:

@@ -72,7 +72,7 @@ from trilogue.actors.protocol.invariants import require, violated
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, Written
 from trilogue.actors.protocol.timing.backoff import retry_after_s
-from trilogue.client.calls.cancellations import cancelled_outcome
+from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
 from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.durable.commits import (
     AT_ONCE,
@@ -113,7 +113,7 @@ from trilogue.client.workers.effects import (
 from trilogue.client.workers.imports import displaced_writes, pause_before
 from trilogue.client.workers.next_commits import commit_after, has_run_cancelled, passing_deleted, starting_after
 from trilogue.client.workers.partition_progress import NEVER, PartitionProgress
-from trilogue.client.workers.pending_events import failed_event, messages_of, policy_of, runs_after, runs_up_to
+from trilogue.client.workers.pending_events import failed_event, messages_of, next_message, policy_of, runs_after, runs_up_to
 from trilogue.client.workers.state_keeper import StateKeeper
 
 RUN_OVERHEAD_BYTES: Final = 400
@@ -427,7 +427,7 @@ class Dispatcher:
             return
         if commit.cancelled and runs:
             if (seq := min(commit.cancelled)) == commit.cursor + 1:
-                self._commit(handled, commit.passing_cancelled(cancelled_outcome(commit.cancelled[seq]), handled.number + 1))
+                self._pass_cancelled(handled, commit)
                 return
             runs = runs_up_to(runs, seq - 1)
         state = self.states.state_of(handled, commit.state) if commit.state.startswith(MANIFEST) else commit.state
@@ -556,6 +556,15 @@ class Dispatcher:
         elif write is not None and write.waiter is not None:
             self.effects.append(ResumeCallEffect(write.waiter, False))
         self._responded(handled)
+
+    def _pass_cancelled(self, handled: HandledSession, commit: HandlerCommit) -> None:
+        """End the next message, a cancelled call. Only a call that was cancelled on request can have an `on_error` method."""
+        why = commit.cancelled[commit.cursor + 1]
+        outcome, runner = cancelled_outcome(why), handled.handler.runner
+        sends: Sequence[tuple[str, Content]] = ()
+        if why == Cancellation.REQUESTED and runner is not None:
+            sends = runner.error_replies(next_message(handled, commit.cursor), outcome)
+        self._commit(handled, commit.passing_cancelled(outcome, handled.number + 1), sends)
 
     def _search_cancellation(self, handled: HandledSession, commit: HandlerCommit, parked: Parked) -> None:
         """Read the next waiting messages that were not yet searched for one that cancels the failing timer (rule 24)."""

@@ -18,9 +18,14 @@ def failed_event(handled: HandledSession, commit: HandlerCommit, failure: Parked
     """Return the failed event, which is the next one after `commit`."""
     if failure.timer:
         return StoredEvent(0, sender_id_of(handled.sender, SHARED_ID), commit.timer_body(failure.timer))
-    run = runs_after(handled, commit.cursor)[0]
-    at = failure.seq - run.first_seq
-    return StoredEvent(failure.seq, run.sender_id, run.bodies[at], run.headers[at] if run.headers else b"")
+    return next_message(handled, commit.cursor)
+
+
+def next_message(handled: HandledSession, cursor: int) -> StoredEvent:
+    """Return the message after seq `cursor`, which must be buffered."""
+    run = runs_after(handled, cursor)[0]
+    at = cursor + 1 - run.first_seq
+    return StoredEvent(cursor + 1, run.sender_id, run.bodies[at], run.headers[at] if run.headers else b"")
 
 
 def messages_of(runs: Sequence[Sequence[Any]]) -> list[StoredEvent]:

@@ -263,6 +263,11 @@ class Feeds:
             for group, followers in self.groups.items()
         }
 
+    @property
+    def outdated_groups(self) -> list[str]:
+        """Return the groups that have a worker of an earlier release."""
+        return [group for group, followers in self.groups.items() if not all(one.is_current for one in followers.values())]
+
     def _keep(self, committed: int) -> None:
         if not self.is_kept:
             self.is_kept = True

@@ -14,6 +14,7 @@ Pure. A *source* is a client's connection. Rules:
    requests periodically.
 6. The results in a commit that forgets its actor are *held* until the worker has deleted the actor's messages, or has written
    the next commit. A caller that has such a result therefore finds the actor's idempotency keys free.
+7. A wait ends as soon as a commit lists its call as cancelled on request, even if the actor is parked at an earlier call.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.format.handler_sessions import COMMITS, Results, plain_name, results_in_commit
+from trilogue.actors.protocol.format.handler_sessions import CANCELLED_OUTCOME, COMMITS, Results, plain_name, results_in_commit
 from trilogue.actors.protocol.format.records import BODIES, SESSION
 from trilogue.actors.protocol.ids import SESSION_BYTES_MAX
 
@@ -125,11 +126,14 @@ class ResultWaiters:
             name = run[SESSION].rpartition("~")[0]
             if (actor := self.actors.get(name)) is not None:
                 for body in run[BODIES]:
-                    cursor, results, forgets = results_in_commit(body)
+                    cursor, results, forgets, cancelled = results_in_commit(body)
                     if forgets:
                         self._held[actor.session] = _Held(name, cursor, results)
                     else:
                         self._resolve(actor, cursor, results, returned, lookups)
+                    if cancelled:
+                        outcomes = {seq: CANCELLED_OUTCOME for seq in cancelled if seq in actor.waiters}
+                        self._end_waits(actor, [*outcomes], outcomes, returned, lookups)
                 if not actor.waiters:
                     self._drop(name)
         return returned, lookups
@@ -185,7 +189,12 @@ class ResultWaiters:
             if seq > cursor:
                 break
             handled.append(seq)
-        for seq in handled:
+        self._end_waits(actor, handled, results, returned, lookups)
+
+    def _end_waits(
+        self, actor: _AwaitedActor, seqs: list[int], results: Results, returned: Returned, lookups: list[ResultLookup]
+    ) -> None:
+        for seq in seqs:
             outcome = results.get(seq)
             is_late = actor.late is not None and seq in actor.late
             for source in actor.waiters.pop(seq):
@@ -195,7 +204,7 @@ class ResultWaiters:
                 else:
                     returned.setdefault(source, []).append((actor.session, seq, outcome))
         if actor.late:
-            actor.late.difference_update(handled)
+            actor.late.difference_update(seqs)
 
     def _remove(self, name: str, actor: _AwaitedActor, source: Hashable, seqs: Iterable[int]) -> int:
         removed = 0

@@ -3,17 +3,19 @@
 A SessionActor needs the names of the reserved sessions that hold commits and results. It also extracts call results from the
 messages of those sessions. ``trilogue.client.durable.commits`` defines the rest of the format.
 
-The *outcome* of a call is its encoded return value or exception. The SessionActor treats it as opaque bytes.
+The *outcome* of a call is its encoded return value or exception. The SessionActor treats it as opaque bytes. It knows only the
+outcome of a cancelled call, so that the caller need not wait until the actor has reached that call.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from hashlib import blake2b
 from typing import Final
 
 import msgpack
 
+from trilogue.actors.protocol.errors import TerminalError
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RESERVED, partition_of
 
 COMMITS: Final = f"{RESERVED}commits/"
@@ -31,7 +33,15 @@ CURSOR_FIELD: Final = 0
 RESULTS_FIELD: Final = 11
 """The index of the results in a commit's array of fields. Index 0 holds the cursor, which is the last handled seq."""
 ARCHIVE_FIELD: Final = 12
+CANCELLED_FIELD: Final = 16
 FORGOTTEN_FIELD: Final = 17
+REQUESTED: Final = 2
+"""In a commit's cancellations, the reason of a call that a program or an operator has cancelled."""
+CANCELLED_TYPE: Final = "CallCancelled"
+# The outcome is a `TerminalError`. Otherwise a method that awaits the call would be retried, and would make the call again.
+CANCELLED_OUTCOME: Final[bytes] = b"\x02" + msgpack.packb(
+    (CANCELLED_TYPE, "the call was cancelled before it began", "", [f"{TerminalError.__module__}:{TerminalError.__name__}"], b"")
+)
 
 Results = Mapping[int, bytes]
 """{seq of a call: its outcome}, in ascending order."""
@@ -57,16 +67,22 @@ def name_in_partition(name: str, partition: int, partitions: int) -> str:
     return f"{name}~{k}"
 
 
-def results_in_commit(body: bytes) -> tuple[int, Results, bool]:
-    """Return a commit's cursor, its results, and whether it forgets its session. The cursor is 0 if the body is no commit."""
+def results_in_commit(body: bytes) -> tuple[int, Results, bool, Sequence[int]]:
+    """Return a commit's cursor, its results, whether it forgets its session, and the waiting calls with `CANCELLED_OUTCOME`.
+
+    The cursor is 0 if the body is no commit.
+    """
+    cancelled: Sequence[int] = ()
     try:
         fields = msgpack.unpackb(body, strict_map_key=False)
         cursor = fields[CURSOR_FIELD]
         results = fields[RESULTS_FIELD] if len(fields) > RESULTS_FIELD else {}
         forgets = len(fields) > FORGOTTEN_FIELD and fields[FORGOTTEN_FIELD] is True
+        if len(fields) > CANCELLED_FIELD and fields[CANCELLED_FIELD]:
+            cancelled = [seq for seq, why in dict(fields[CANCELLED_FIELD]).items() if why == REQUESTED and seq > cursor]
     except (ValueError, TypeError, LookupError, msgpack.UnpackException):
-        return 0, {}, False
-    return (cursor, results, forgets) if type(cursor) is int and type(results) is dict else (0, {}, False)
+        return 0, {}, False, ()
+    return (cursor, results, forgets, cancelled) if type(cursor) is int and type(results) is dict else (0, {}, False, ())
 
 
 def archive_identity_in(body: bytes) -> int:

@@ -1,0 +1,82 @@
+"""Reads an actor's timers as schedules. ``handlers.scheduled_calls`` defines their names and bodies. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Any, NamedTuple
+
+from trilogue.client.calls.call_messages import SCHEDULE, CallMessage, unpack_call
+from trilogue.client.calls.parties import OWN, party_of_timer
+from trilogue.client.calls.schedules import Schedule, schedule_of
+
+
+@dataclass(frozen=True, kw_only=True)
+class ScheduledCall:
+    """A schedule of an actor's method, as `ActorMethod.schedules` returns it."""
+
+    name: str | None
+    """The schedule's name, if it has one."""
+    due: datetime
+    """When the method is called next, in UTC."""
+    every: timedelta | None
+    """The interval, if the schedule has one."""
+    cron: str | None
+    """The cron expression, if the schedule has one."""
+    timezone: str
+    """The time zone of `cron`."""
+    arguments: dict[str, Any]
+    """The call's arguments, by parameter."""
+
+
+class PendingSchedule(NamedTuple):
+    """A timer of an actor. `repeats` is None if it is due once. `sender` is "" if the actor itself has set it."""
+
+    timer: str
+    due_us: int
+    call: CallMessage
+    repeats: Schedule | None
+    sender: str
+
+    @property
+    def name(self) -> str | None:
+        """The name that the schedule was given."""
+        return schedule_name_of(self.timer)
+
+    def public(self, arguments: dict[str, Any]) -> ScheduledCall:
+        """Return the schedule with its decoded arguments."""
+        repeats = self.repeats
+        return ScheduledCall(
+            name=self.name,
+            due=datetime.fromtimestamp(0, UTC) + timedelta(microseconds=self.due_us),
+            every=timedelta(microseconds=repeats.every_us) if repeats and repeats.every_us else None,
+            cron=repeats.cron if repeats and repeats.cron else None,
+            timezone=repeats.timezone if repeats else "UTC",
+            arguments=arguments,
+        )
+
+
+def method_of(timer: str) -> str:
+    """Return the method that a timer calls."""
+    return timer.removeprefix("!").partition(":")[0]
+
+
+def schedule_name_of(timer: str) -> str | None:
+    """Return the name of a timer's schedule."""
+    return re.split("[\t\n]", timer.partition(":")[2], maxsplit=1)[0] or None
+
+
+def pending_schedule(timer: str, due_us: int, body: bytes) -> PendingSchedule | None:
+    """Decode a timer, or return None if it is not a call."""
+    if (call := unpack_call(body)) is None:
+        return None
+    repeats = schedule_of(call.detail) if call.kind == SCHEDULE else None
+    return PendingSchedule(timer, due_us, call, repeats, (party_of_timer(body) or OWN).sender)
+
+
+def by_due_time(timers: Mapping[str, Sequence[Any]]) -> list[tuple[str, int, bytes]]:
+    """Return (name, due time, body) of the timers, earliest first, without the occurrences of repeating schedules."""
+    found = [(name, due_us, body) for name, (due_us, body) in timers.items() if not name.startswith("!")]
+    return sorted(found, key=lambda timer: timer[1])

@@ -1,0 +1,68 @@
+"""Implements the calls of an actor reference that read or change the actor's newest commit. No worker is needed."""
+
+from __future__ import annotations
+
+import contextlib
+from itertools import starmap
+from typing import Final
+
+from trilogue.actors.protocol.errors import CallTimeout, NoResult, UsageError
+from trilogue.client.calls.call_messages import SCHEDULE, unpack_call
+from trilogue.client.calls.pending_schedules import PendingSchedule, by_due_time, method_of, pending_schedule
+from trilogue.client.durable.cancelling import cancel_call
+from trilogue.client.durable.commits import HandlerCommit
+from trilogue.client.durable.partition_io import with_partition_for
+from trilogue.client.parts import ClientParts
+
+RESTRICTED_POLL_S: Final = 1.0
+WAITING_MESSAGES_MAX: Final = 64
+"""A listing of schedules looks for changes among this many of the newest waiting messages."""
+
+
+class CommittedCalls:
+    """One client's `StoredCalls`."""
+
+    def __init__(self, parts: ClientParts) -> None:
+        self._parts = parts
+
+    async def is_done(self, group: str, session: str, seq: int) -> bool:
+        """See `StoredCalls`."""
+        await self._check_exists(session, seq)
+        if self._parts.links.routes.trust.rights is None:
+            commit = await self._commit(group, session)
+            return seq <= commit.cursor or seq in commit.cancelled
+        try:  # Most tokens may not read commits, and a SessionActor responds only once the call has ended.
+            with contextlib.suppress(NoResult):
+                await self._parts.caller.untraced_outcome(group, session, seq, RESTRICTED_POLL_S)
+        except CallTimeout:
+            return False
+        return True
+
+    async def cancel(self, group: str, session: str, seq: int) -> bool:
+        """See `StoredCalls`."""
+        self._parts.links.routes.trust.need_all_rights("cancel calls")
+        return await cancel_call(self._parts, group, session, seq)
+
+    async def schedules(self, group: str, session: str, method: str, timeout_s: float | None) -> list[PendingSchedule]:
+        """See `StoredCalls`."""
+        history = self._parts.history
+        head = (await history.heads([session]))[session]
+        commit = await self._commit(group, session)
+        waiting = [] if commit.parked else await history.left(session, max(commit.cursor, head - WAITING_MESSAGES_MAX), head)
+        calls = ((message.seq, unpack_call(message.body)) for message in waiting)
+        if changes := [seq for seq, call in calls if call and call.kind >= SCHEDULE and call.method == method]:
+            with contextlib.suppress(NoResult):
+                await self._parts.caller.untraced_outcome(group, session, changes[-1], timeout_s)
+            commit = await self._commit(group, session)
+        timers = {name: timer for name, timer in commit.timers.items() if method_of(name) == method}
+        return [*filter(None, starmap(pending_schedule, by_due_time(timers)))]
+
+    async def _check_exists(self, session: str, seq: int) -> None:
+        if seq > (await self._parts.history.heads([session]))[session]:
+            raise UsageError(f"{session!r} has no call {seq}")
+
+    async def _commit(self, group: str, session: str) -> HandlerCommit:
+        _, commit = await with_partition_for(
+            self._parts, group, session, lambda access, names: access.newest_commit(names, session)
+        )
+        return commit

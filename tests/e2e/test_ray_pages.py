@@ -54,3 +54,19 @@ def test_the_dataset_is_written_once(tmp_path_factory: pytest.TempPathFactory) -
     _, program = blocks("ray-data.md")
     printed = [line for line in run(new_user(tmp_path_factory), program).splitlines() if line.startswith(("{", "[b"))]
     assert printed == blocks("ray-data.md", "text")[0].splitlines()
+
+
+@pytest.mark.long
+def test_tasks_on_the_programs_own_ray_pay_a_salary_once_on_the_system_of_up(tmp_path_factory: pytest.TempPathFactory) -> None:
+    user = new_user(tmp_path_factory)
+    account, *_, task = blocks("actors.md")
+    main = """
+ray.init(address="local", include_dashboard=False, _node_ip_address="127.0.0.1")
+with app.start():
+    print(*(ray.get(pay_salary.remote("ann", month)) for month in ("May", "May", "June")))
+"""
+    try:
+        user.run("trilogue", "up", "--data", "data")
+        assert "1000 1000 2000\n" in run(user, account + task + main)
+    finally:
+        user.run("trilogue", "down", "--data", "data")

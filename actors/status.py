@@ -60,6 +60,14 @@ class InheritanceStatus(TypedDict):
     problem: str
 
 
+class BlockingCall(TypedDict):
+    """A call that blocks its worker's event loop. `for_s` counts from the worker's first report of it."""
+
+    worker: str
+    session: str
+    for_s: float
+
+
 class SessionActorStatus(ProcessStatus):
     """The status of a SessionActor."""
 
@@ -86,6 +94,7 @@ class SessionActorStatus(ProcessStatus):
     subscriptions: int
     workers: dict[str, dict[str, bool]]  # {group: {worker: whether it owns the partition}}
     outdated_groups: NotRequired[list[str]]  # those with a worker of an earlier release
+    blocking_calls: NotRequired[dict[str, list[BlockingCall]]]  # by group
     waiting_bytes: int
     floor: int
     retention_waits_for: NotRequired[list[str]]  # the stores that must be upgraded first

@@ -156,6 +156,7 @@ class SessionActor:
             "subscriptions": services.readers.count if services else 0,
             "workers": services.partition.feeds.workers if services else {},
             "outdated_groups": services.partition.feeds.outdated_groups if services else [],
+            "blocking_calls": services.partition.feeds.blocking_calls(services.partition.now_ms()) if services else {},
             "waiting_bytes": services.partition.sequencer.waiting_bytes if services else 0,
             "floor": services.retention.floor if services else 0,
             "retention_waits_for": services.retention.waits_for if services else [],

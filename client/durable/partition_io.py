@@ -22,6 +22,7 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import check_session, partition_of, sender_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.mutations import ANY, DELETE, Mutation, MutationResult
+from trilogue.actors.status import BlockingCall
 from trilogue.client.connection.queries import History
 from trilogue.client.durable.commits import AT_ONCE, CHECKPOINTS, REMOVED, WRITER, GroupSessionNames, HandlerCommit, check_group, commit_of, pack
 from trilogue.client.parts import ClientParts
@@ -136,6 +137,14 @@ class PartitionAccess:
     async def workers(self) -> dict[str, dict[str, bool]]:
         """Return the workers that poll this partition, as {group: {worker: whether it owns the partition}}."""
         return await self.links.ask(self.log, lambda status: dict(status.get("workers", {})), MessageType.STATUS)
+
+    async def workers_and_blocking_calls(self, group: str) -> tuple[dict[str, bool], list[BlockingCall]]:
+        """Return the group's part of `workers`, and the calls that block them. An earlier release reports no such calls."""
+
+        def read(status: Any) -> tuple[dict[str, bool], list[BlockingCall]]:
+            return status.get("workers", {}).get(group, {}), status.get("blocking_calls", {}).get(group, [])
+
+        return await self.links.ask(self.log, read, MessageType.STATUS)
 
     async def write_next(self, session: str, number: int, body: bytes) -> bool:
         """Write message `number` of an internal session, unless that number is taken. Return True on success."""

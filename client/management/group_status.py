@@ -1,21 +1,30 @@
-"""The status of a handler group: its workers, its backlog and its parked sessions. No worker is needed."""
+"""The status of a handler group: its workers, its backlog, and its hung and parked sessions. No worker is needed."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping, Sequence
+from contextlib import aclosing
 from functools import partial
-from typing import NamedTuple, TypedDict
+from typing import Final, NotRequired, TypedDict
 
+from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.runtime.clocks import wall_us
+from trilogue.actors.status import BlockingCall
 from trilogue.client.client import Client, parts_of
 from trilogue.client.durable.checkpoints import checkpoint_of
-from trilogue.client.durable.commits import GroupSessionNames, Parked
-from trilogue.client.durable.parked_list import cursors_of, noted_as_parked
-from trilogue.client.durable.partition_io import Partition, PartitionAccess, with_all_partitions, workers_of
+from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit, Parked
+from trilogue.client.durable.parked_list import PAGE_SESSIONS, commits_of, read_from_both_ends
+from trilogue.client.durable.partition_io import Partition, PartitionAccess, with_all_partitions
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.workers.notices import pattern_conflict, read_notices
+
+HUNG_S: Final = 10
+"""A call that has been running for this long is reported as hung."""
+ENTRIES_PER_PARKED_MAX: Final = 10
+"""A bounded status reads at most this many entries per wanted session, because listed sessions may have resumed."""
 
 
 class Backlog(TypedDict):
@@ -42,35 +51,51 @@ class ParkedSession(TypedDict):
     retry_in_s: float | None
 
 
+class HungSession(TypedDict):
+    """A session whose call has been running for at least `HUNG_S`. The call is message `seq` or `timer`, if that is known."""
+
+    session: str
+    seq: int | None
+    timer: str | None
+    for_s: float
+    waiting: int  # The unhandled messages, including the running one.
+    worker: str
+    blocks_worker: NotRequired[bool]  # Present only if the call blocks its worker's event loop.
+
+
 class GroupStatus(TypedDict):
-    """The data of `trilogue handlers status --json`."""
+    """The data of `trilogue handlers status --json`. `hung` and `parked` begin with the longest wait."""
 
     group: str
     workers: dict[str, list[int]]  # The partitions in which each worker owns shares.
     behind: Backlog
+    hung: list[HungSession]
     parked: list[ParkedSession]
+    parked_more: NotRequired[int]  # An estimate of how many were left out because of `parked_max`. Present only if not 0.
     warnings: list[str]
     patterns_differ: bool
 
 
-class _PartitionStatus(NamedTuple):
-    behind: Backlog
-    parked: list[ParkedSession]
+async def status(client: Client, group: str, *, parked_max: int | None = None) -> GroupStatus:
+    """Return the group's status.
+
+    With `parked_max`, the cost does not grow with the number of parked sessions. Each partition then reports about that many,
+    half of them the oldest and half the newest. The others are not counted in `behind`.
+    """
+    if parked_max is not None and parked_max < 1:
+        raise UsageError(f"parked_max must be at least 1, not {parked_max}")
+    return await with_all_partitions(parts_of(client), group, partial(_status, group, parked_max))
 
 
-async def status(client: Client, group: str) -> GroupStatus:
-    """Return the group's status."""
-    return await with_all_partitions(parts_of(client), group, partial(_status, group))
-
-
-async def _status(group: str, partitions: list[Partition]) -> GroupStatus:
+async def _status(group: str, parked_max: int | None, partitions: list[Partition]) -> GroupStatus:
+    parts = [_PartitionSurvey(*one) for one in partitions]
+    await asyncio.gather(*(one.take(parked_max) for one in parts))
     workers: dict[str, list[int]] = {}
-    for number, found in enumerate(await asyncio.gather(*(workers_of(*one) for one in partitions))):
-        for name, is_owner in found.items():
+    for number, part in enumerate(parts):
+        for name, is_owner in part.workers.items():
             owned = workers.setdefault(name, [])
             if is_owner:
                 owned.append(number)
-    parts = await asyncio.gather(*(_partition_status(*one) for one in partitions))
     oldest_s, oldest = max((one.behind["oldest_s"], one.behind["oldest"]) for one in parts)
     behind = Backlog(
         sessions=sum(one.behind["sessions"] for one in parts),
@@ -83,34 +108,107 @@ async def _status(group: str, partitions: list[Partition]) -> GroupStatus:
     warnings = [*dict.fromkeys(text for one in notices.values() for text in one.warnings)]
     if (conflict := pattern_conflict(notices)) is not None:
         warnings.insert(0, conflict)
-    return GroupStatus(
+    found = GroupStatus(
         group=group,
         workers=workers,
         behind=behind,
-        parked=sorted((item for one in parts for item in one.parked), key=lambda item: -item["for_s"]),
+        hung=sorted((item for one in parts for item in one.hung), key=lambda item: -item["for_s"]),
+        parked=sorted((item for one in parts for item in one.parked.values()), key=lambda item: -item["for_s"]),
         warnings=[f"{group}: {text}" for text in warnings],
         patterns_differ=conflict is not None,
     )
+    if more := sum(one.parked_more for one in parts):
+        found["parked_more"] = more
+    return found
 
 
-async def _partition_status(access: PartitionAccess, names: GroupSessionNames) -> _PartitionStatus:
-    begins_after, exact = await unfinished(access, names)
-    sessions = [*dict.fromkeys([*begins_after, *await noted_as_parked(access, names)])]
-    heads = await access.heads(sessions)
-    found = await cursors_of(access, names, sessions)
-    cursors = {session: begins_after.get(session) for session in sessions}
-    cursors |= {session: cursor for session, (cursor, _) in found.items()}
-    waiting = {session: heads[session] - at for session, at in cursors.items() if at is not None and at < heads[session]}
-    firsts = [SeqRange(session, heads[session] - count, heads[session] - count + 1) for session, count in waiting.items()]
-    now_us = wall_us()
-    oldest_s, oldest = await _oldest(access, firsts, now_us)
-    behind = Backlog(sessions=len(waiting), messages=sum(waiting.values()), oldest_s=oldest_s, oldest=oldest, exact=exact)
-    parked = [
-        _parked_session(session, one, cursor, waiting.get(session, 0), now_us)
-        for session, (cursor, one) in found.items()
-        if one is not None
-    ]
-    return _PartitionStatus(behind, parked)
+class _PartitionSurvey:
+    """Collects a group's status in one partition, a page of sessions at a time."""
+
+    def __init__(self, access: PartitionAccess, names: GroupSessionNames) -> None:
+        self._access = access
+        self._names = names
+        self._begins_after: Mapping[str, int | None] = {}
+        self._blocking: dict[str, BlockingCall] = {}
+        self._seen: set[str] = set()
+        self.workers: Mapping[str, bool] = {}
+        self.behind = Backlog(sessions=0, messages=0, oldest_s=0.0, oldest="", exact=True)
+        self.hung: list[HungSession] = []
+        self.parked: dict[str, ParkedSession] = {}
+        self.parked_more = 0
+
+    async def take(self, parked_max: int | None) -> None:
+        """Look at the unfinished sessions, and at those in the list of parked sessions."""
+        self.workers, blocking = await self._access.workers_and_blocking_calls(self._names.group)
+        self._blocking = {call["session"]: call for call in sorted(blocking, key=lambda call: call["for_s"])}
+        self._begins_after, self.behind["exact"] = await unfinished(self._access, self._names)
+        sessions = [*self._blocking, *self._begins_after]
+        for at in range(0, len(sessions), PAGE_SESSIONS):
+            await self._look_at(sessions[at : at + PAGE_SESSIONS])
+        await self._look_at_listed(parked_max)
+
+    async def _look_at_listed(self, parked_max: int | None) -> None:
+        page_entries = min(parked_max or PAGE_SESSIONS, PAGE_SESSIONS)
+        entries, found = 0, set[str]()
+        async with aclosing(read_from_both_ends(self._access, self._names, page_entries)) as pages:
+            async for sessions, unread in pages:
+                await self._look_at(sessions)
+                entries += page_entries
+                found.update(session for session in sessions if session in self.parked)
+                if unread and parked_max and (len(found) >= parked_max or entries >= ENTRIES_PER_PARKED_MAX * parked_max):
+                    self.parked_more = max(1, unread * len(found) // entries)
+                    self.behind["exact"] = False
+                    return
+
+    async def _look_at(self, page: Sequence[str]) -> None:
+        sessions = [session for session in dict.fromkeys(page) if session not in self._seen]
+        self._seen.update(sessions)
+        heads = await self._access.heads(sessions)
+        commits = await commits_of(self._access, self._names, sessions)
+        now_us, firsts = wall_us(), list[SeqRange]()
+        for session, head in heads.items():
+            begins_after = self._begins_after.get(session)
+            commit = commits.get(session) or HandlerCommit(head if begins_after is None else begins_after)
+            if waiting := max(0, head - commit.cursor):
+                firsts.append(SeqRange(session, commit.cursor, commit.cursor + 1))
+                self.behind["messages"] += waiting
+            if commit.parked is not None:
+                self.parked[session] = _parked_session(session, commit.parked, commit.cursor, waiting, now_us)
+            if (hung := self._hung_session(session, commit, waiting, now_us)) is not None and hung["for_s"] >= HUNG_S:
+                self.hung.append(hung)
+        behind = self.behind
+        behind["sessions"] += len(firsts)
+        oldest = await _oldest(self._access, firsts, now_us)
+        behind["oldest_s"], behind["oldest"] = max((behind["oldest_s"], behind["oldest"]), oldest)
+
+    def _hung_session(self, session: str, commit: HandlerCommit, waiting: int, now_us: int) -> HungSession | None:
+        """Describe the session's running call, if it has one. A call that blocks its worker cannot write a claim."""
+        claim, blocking = commit.claim, self._blocking.get(session)
+        if claim is not None and claim.worker in self.workers:
+            worker, for_s = claim.worker, (now_us - claim.since_us) / 1e6
+        elif blocking is not None:
+            worker, for_s = blocking["worker"], blocking["for_s"]
+        else:
+            return None
+        seq, timer = _running_event(commit, waiting, now_us)
+        found = HungSession(session=session, seq=seq, timer=timer, for_s=for_s, waiting=waiting, worker=worker)
+        if blocking is not None:
+            found["worker"], found["blocks_worker"] = blocking["worker"], True
+        return found
+
+
+def _running_event(commit: HandlerCommit, waiting: int, now_us: int) -> tuple[int | None, str | None]:
+    """Return the seq or the timer of the event that runs after this commit, or neither if the commit leaves that open."""
+    if commit.parked is not None:
+        timer = commit.parked.timer
+    elif commit.claim is not None or commit.steps:
+        timer = commit.steps_timer
+    else:  # A call may handle several events before it commits, so only a single event is certain.
+        due = [name for name in commit.timers if commit.timer_due_us(name) <= now_us]
+        if waiting + len(due) != 1:
+            return None, None
+        timer = due[0] if due else ""
+    return (None, timer) if timer else (commit.cursor + 1, None)
 
 
 async def _oldest(access: PartitionAccess, messages: list[SeqRange], now_us: int) -> tuple[float, str]:

@@ -38,6 +38,7 @@ from trilogue.actors.protocol.format.handler_sessions import ALARMS as ALARMS
 from trilogue.actors.protocol.format.records import SESSION, Run, pack_records, unpack_items
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.status import BlockingCall
 
 PAGE_OVERHEAD_BYTES: Final = 128
 COMMITS_BEHIND_MAX: Final = 4096
@@ -117,6 +118,7 @@ class _Follower:
     lost: int = 0  # those of them that it has lost since
     blocked: int = 0  # the share of the call that blocks it
     blocked_ms: int = 0  # the time at which it last reported that call
+    blocking: tuple[str, int] | None = None  # that call's session and the time of its first report, until the next request
     knows_outdated: bool = False  # whether it believes that the group has a worker of an earlier release
     has_skipped: bool = False  # whether `above` has passed runs of other shares during this request
     ends: bool = False
@@ -172,6 +174,7 @@ class Feeds:
         one.above = above
         one.has_skipped = False
         one.blocked = 0
+        one.blocking = None
         one.since_ms = now_ms
         return self._answers(slot.group, now_ms)
 
@@ -180,6 +183,8 @@ class Feeds:
         for one in self.groups.get(group, {}).values():
             if one.slot.worker == worker:
                 one.blocked, one.blocked_ms = one.shares & ~one.lost & 1 << share_of(session), now_ms
+                if one.blocking is None or one.blocking[0] != session:
+                    one.blocking = session, now_ms
 
     def committed(self, upto: int, runs: Iterable[Sequence[Any]], now_ms: int) -> list[FeedResponse]:
         """Add newly committed runs from the frames up to `upto`. Call this only while the feed is in use (`is_kept`)."""
@@ -267,6 +272,17 @@ class Feeds:
     def outdated_groups(self) -> list[str]:
         """Return the groups that have a worker of an earlier release."""
         return [group for group, followers in self.groups.items() if not all(one.is_current for one in followers.values())]
+
+    def blocking_calls(self, now_ms: int) -> dict[str, list[BlockingCall]]:
+        """Return the calls that block workers, by group, for status output."""
+        found: dict[str, list[BlockingCall]] = {}
+        for group, followers in self.groups.items():
+            for one in followers.values():
+                if one.blocking is not None:
+                    session, since_ms = one.blocking
+                    call = BlockingCall(worker=one.slot.worker, session=session, for_s=(now_ms - since_ms) / 1000)
+                    found.setdefault(group, []).append(call)
+        return found
 
     def _keep(self, committed: int) -> None:
         if not self.is_kept:

@@ -31,6 +31,7 @@ def group_with(session):
         "workers": {TEXT: [0]},
         "behind": {"sessions": 1, "messages": 1, "oldest_s": 1, "oldest": TEXT, "exact": True},
         "parked": [parked | {"reason": f"Traceback\nValueError: {TEXT}", "retry_in_s": None}],
+        "hung": [],
         "warnings": [TEXT],
         "patterns_differ": False,
     }

@@ -16,12 +16,12 @@ from trilogue.actors.protocol.limits import LOG_EVENTS_MAX
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule
 from trilogue.actors.runtime.event_log import LEVELS, line_of
 from trilogue.cluster.admin.merged_logs import recent_events
-from trilogue.cluster.admin.problems import margins_in_words, register_in_words, warnings_in_words
-from trilogue.cluster.admin.unserved import unserved_groups, unserved_in_words
 from trilogue.cluster.commands.options import Address, Data, Json, flag, named_by, named_path, option, seconds_option
 from trilogue.cluster.commands.output import console, end_with, print_lines, print_table
 from trilogue.cluster.config.descriptions import describe_policy
 from trilogue.cluster.config.settings import split_listen
+from trilogue.cluster.health.groups import unserved_groups, unserved_in_words
+from trilogue.cluster.health.problems import margins_in_words, register_in_words, warnings_in_words
 from trilogue.cluster.locate import locate
 from trilogue.cluster.status import gather, healthy
 from trilogue.cluster.status_types import GatewayStatus, PartitionSummary, RetentionStatus, StoreSummary, SystemStatus

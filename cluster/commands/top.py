@@ -16,8 +16,8 @@ from rich.text import Text
 from trilogue.actors.protocol.errors import Unavailable, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.admin.nodes import machines_of
-from trilogue.cluster.admin.problems import problems_in_words
 from trilogue.cluster.console import OutputConsole, plain
+from trilogue.cluster.health.problems import problems_in_words
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.metrics.activity import ActorActivity, activity_between
 from trilogue.cluster.status import StatusPoller, writer_of

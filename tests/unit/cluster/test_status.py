@@ -11,7 +11,7 @@ from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.cluster.admin.problems import (
+from trilogue.cluster.health.problems import (
     clocks_in_words,
     head_in_words,
     margins_in_words,

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from trilogue.client import DirectoryUnusable, InvalidSettings, RetentionPolicy
-from trilogue.cluster.admin.problems import retention_in_words
 from trilogue.cluster.config.descriptions import describe_policy
 from trilogue.cluster.config.settings import open_data, option_text, settings_of
 from trilogue.cluster.files import ClusterRecord, read_record, write_record
+from trilogue.cluster.health.problems import retention_in_words
 
 TYPED = ["tokens-*=1h", "chat-*=1y", "order-*=forever", "log-*=last:100", "it's-*= LAST 5 + 90m"]
 RULES = ("tokens-*", 3600, 0), ("chat-*", 365 * 86_400, 0), ("order-*", 0, 0), ("log-*", 0, 100), ("it's-*", 5400, 5)

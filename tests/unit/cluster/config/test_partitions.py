@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from trilogue.cluster.admin.problems import saturation_in_words
 from trilogue.cluster.config.partitions import space_problem
+from trilogue.cluster.health.problems import saturation_in_words
 
 GIB = 1 << 30
 

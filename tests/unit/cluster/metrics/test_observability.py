@@ -19,7 +19,7 @@ from trilogue.actors.runtime.counters import Counts
 from trilogue.actors.runtime.event_log import EventLog, line_of, read_logs
 from trilogue.client import NumberTooHigh
 from trilogue.cluster.admin.certs import issue
-from trilogue.cluster.admin.doctor import of_clock, of_disk, of_machines
+from trilogue.cluster.health.doctor import of_clock, of_disk, of_machines
 from trilogue.cluster.locate import connection_to
 from trilogue.cluster.metrics.activity import ActorActivity, activity_between
 from trilogue.cluster.metrics.definitions import METRICS, PREFIX, samples_of

@@ -1,0 +1,1 @@
+"""What is wrong with a running system, and what to do about it: for `status`, `top`, `doctor` and the console."""

@@ -1,0 +1,162 @@
+"""The checks of `trilogue doctor` for a running system. Each store reports on its machine and disk."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from datetime import UTC, datetime
+from typing import Any, Final, NamedTuple
+
+from cryptography import x509
+
+from trilogue.actors.net.addresses import split_address
+from trilogue.actors.protocol.errors import Unavailable, counted
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.runtime.clocks import wall_us
+from trilogue.cluster.changes import copies_in_words, division_in_words
+from trilogue.cluster.config.descriptions import grace_in_words
+from trilogue.cluster.config.settings import LOOPBACK
+from trilogue.cluster.health.groups import unserved_groups, unserved_in_words
+from trilogue.cluster.health.problems import niceness_in_words, problems_in_words, saturation_in_words
+from trilogue.cluster.locate import LocatedSystem, connection_to
+from trilogue.cluster.status import gather, leading, record_in
+from trilogue.cluster.status_types import AnyActorStatus
+from trilogue.cluster.terminal import size
+
+SYNC_SLOW_S, SYNC_TOO_FAST_S = 0.02, 0.000_01
+FREE_SHARE_MIN: Final = 0.05
+CERTIFICATE_DAYS_MIN: Final = 14
+OPEN_FILES_MIN: Final = 2 * DEFAULT_LIMITS.connections_max
+
+
+class Finding(NamedTuple):
+    """The result of one check. An empty `advice` means that the check passed."""
+
+    topic: str
+    where: str
+    found: str
+    advice: str = ""
+
+
+async def examine_system(system: LocatedSystem) -> list[Finding]:
+    """Check a running system and its machines. Raises `Unavailable` if no actor responds, or `NotAuthorized`."""
+    system.trust.need_all_rights("examine the machines")
+    status = await gather(system)
+    problems = problems_in_words(status)
+    findings = [Finding("system", "", text, "see `trilogue status` and `trilogue logs`") for text in problems]
+    if not problems:
+        findings.append(Finding("system", "", "every partition takes messages, and has all its copies"))
+    if copies := copies_in_words(status):
+        findings.append(Finding("copies", "", copies))
+    findings += (Finding("workers", "", *unserved_in_words(status, one)) for one in await unserved_groups(system, status))
+    if division := division_in_words(status):
+        findings.append(Finding("partitions", "", division))
+    if saturation := saturation_in_words(status):
+        findings.append(Finding("partitions", "", *saturation.split(": ", 1)))
+    if grace := grace_in_words(record_in(status), status["data"]):
+        findings.append(Finding("retention", "", grace))
+    machines: dict[str, Any] = {}
+    for store in status["stores"]:  # Check the stores one at a time, because they may share a disk.
+        try:
+            async with connection_to(store["address"], system.trust) as connection:
+                before_us = wall_us()
+                clock_us, *_ = await connection.request(MessageType.CLOCK)
+                after_us = wall_us()
+                facts = await connection.request(MessageType.CHECKUP)
+        except Unavailable as error:
+            findings.append(Finding("disk", store["name"], "not examined", str(error)))
+            continue
+        findings += of_disk(store["name"], facts)
+        if connection.machine not in machines:
+            machines[connection.machine] = facts
+            findings.append(of_clock(connection.machine, before_us, clock_us + round(store["clock_jump_s"] * 1e6), after_us))
+    return [*findings, *of_machines(machines), *of_actors(status["actors"])]
+
+
+def of_disk(where: str, facts: Mapping[str, Any]) -> Iterator[Finding]:
+    """Evaluate the disk measurements that `checkup` took on one machine."""
+    if "disk_problem" in facts:
+        yield Finding("disk", where, f"{facts['directory']}: {facts['disk_problem']}", "make it writable, and free some space")
+        return
+    median_s, advice = facts["syncs_s"][len(facts["syncs_s"]) // 2], ""
+    if median_s > SYNC_SLOW_S:
+        advice = "every ack waits for fsync: use an SSD, and keep other writers off it"
+    elif median_s < SYNC_TOO_FAST_S:
+        advice = "too fast for a real disk, so a power cut would lose data: avoid tmpfs and mounts that ignore fsync"
+    yield Finding("fsync", where, f"{1000 * median_s:.2f} ms, at most {1000 * facts['syncs_s'][-1]:.2f}", advice)
+    is_short = facts["bytes_free"] < FREE_SHARE_MIN * facts["bytes"]
+    found = f"{size(facts['bytes_free'])} of {size(facts['bytes'])} are free"
+    yield Finding("disk", where, found, "add space, or limit retention: `trilogue up --keep-bytes SIZE`" if is_short else "")
+
+
+def of_clock(where: str, before_us: int, clock_us: int, after_us: int) -> Finding:
+    """Evaluate a remote clock reading that was taken between two readings of the local clock."""
+    ahead_ms, error_ms = (clock_us - (before_us + after_us) / 2) / 1000, (after_us - before_us) / 2000
+    is_wrong = abs(ahead_ms) - error_ms > DEFAULT_LIMITS.clock_tolerance_ms
+    found = f"{round(ahead_ms):+,} ± {error_ms:.0f} ms relative to this machine's clock"
+    advice = "run NTP on both machines: timestamps and token expiry depend on it" if is_wrong else ""
+    return Finding("clock", where, found, advice)
+
+
+def of_machines(machines: Mapping[str, Mapping[str, Any]]) -> Iterator[Finding]:
+    """Evaluate each machine's `checkup` results: open-file limit, memory settings, certificate and versions."""
+    versions = defaultdict[str, list[str]](list)
+    for where, facts in machines.items():
+        versions[", ".join(f"{name} {number}" for name, number in facts["versions"].items())].append(where)
+        advice = f"each connection uses a file: `ulimit -n {OPEN_FILES_MIN}` before Ray starts, or LimitNOFILE= for systemd"
+        most = facts["open_files_max"]
+        yield Finding("open files", where, f"{most:,} at most", advice if 0 <= most < OPEN_FILES_MIN else "")
+        if "ray_memory_monitor" in facts:
+            yield from _of_memory(where, facts)
+        if "certificate" in facts:
+            yield _of_certificate(where, facts["certificate"])
+    advice = "install the same versions on all machines" if len(versions) > 1 else ""
+    for found, hosts in versions.items():
+        yield Finding("versions", ", ".join(hosts), found, advice)
+
+
+def _of_memory(where: str, facts: Mapping[str, Any]) -> Iterator[Finding]:
+    """Check whether the actors would be the first processes killed if another program filled the machine's memory."""
+    if facts["ray_memory_monitor"]:
+        found = "Ray's memory monitor kills actors when any program exhausts the machine's memory"
+        yield Finding("memory", where, found, "start Ray with RAY_memory_monitor_refresh_ms=0 on each node")
+    if facts.get("oom_score_raised_by", 0) > 0:
+        found = "the kernel kills the actors first when memory runs out"
+        yield Finding("memory", where, found, "start Ray with RAY_worker_oom_score_adjustment=0 on each node")
+
+
+def _of_certificate(where: str, pem: bytes) -> Finding:
+    advice = "renew it (`trilogue certs DIR`), and copy it to each machine"
+    try:
+        end = x509.load_pem_x509_certificate(pem).not_valid_after_utc
+    except ValueError:
+        return Finding("certificate", where, "it cannot be read", advice)
+    days_left = (end - datetime.now(UTC)).days
+    return Finding("certificate", where, f"it expires on {end:%F}", advice if days_left < CERTIFICATE_DAYS_MIN else "")
+
+
+def of_actors(actors: Mapping[str, AnyActorStatus]) -> Iterator[Finding]:
+    """Evaluate Ray's settings, the actors' ports, TLS and the tokens."""
+    niceness, _, advice = niceness_in_words(actors).partition("; ")
+    yield Finding("Ray", "", niceness or "the actors run at niceness 0", advice)
+    addresses = {name: split_address(one["address"]) for name, one in actors.items()}
+    is_open, leader = any(host not in LOOPBACK for host, _ in addresses.values()), leading(actors)
+    if leader is not None and leader.get("ray_has_token") is False and (leader.get("run") or {"ray": True})["ray"]:
+        advice = "anyone who can reach Ray can read trilogue's token: start Ray 2.52 or newer with RAY_AUTH_MODE=token"
+        yield Finding("Ray", "", "it runs without a token", advice)
+    wanted = leader["record"]["places"]["ports"] if leader is not None else {}
+    moved = [
+        f"{name} has {port}, not {wanted[name]}"
+        for name, (_, port) in addresses.items()
+        if wanted.get(name) not in (None, 0, port)
+    ]
+    advice = "another program took that port: free it, or open the new port in your firewall"
+    yield Finding("ports", "", ", ".join(moved) or "each actor has its assigned port", advice if moved else "")
+    tls = min(one.get("tls", "off") for one in actors.values())
+    advice = "messages cross the network unencrypted: `trilogue certs DIR`, then start with --tls DIR/system"
+    found = tls if is_open else f"{tls}, and only this machine can connect"
+    yield Finding("TLS", "", found, advice if is_open and tls == "off" else "")
+    tokens = max(one.get("tokens", 1) for one in actors.values())
+    advice = "once all clients have the new token: `trilogue tokens retire`"
+    yield Finding("tokens", "", counted(tokens, "valid token"), advice if tokens > 1 else "")

@@ -141,20 +141,18 @@ def test_a_holiday_cancels_its_flight_after_three_attempts_to_book_a_car(system)
     assert (page.airline.book.call_count, page.rental.book.call_count, page.airline.cancel.call_count) == (1, 3, 1)
 
 
-def test_pages_share_the_workers_http_client_which_is_closed_with_the_worker(system):
-    system.start(page.app)  # With the real resource.
+def test_pages_share_the_workers_http_client_which_is_closed_with_the_worker():
     clients = []
 
     async def get(client, url):
         clients.append(client)
         return httpx.Response(200, text=f"the page at {url}")
 
-    with mock.patch.object(httpx.AsyncClient, "get", get):
+    with mock.patch.object(httpx.AsyncClient, "get", get), TestSystem(page.app, timeout_s=600) as system:
         for name in ("a", "b"):
             system.client.actor(page.Page, name).fetch(f"/{name}")
-    assert state(system, "Page/b").text == "the page at /b"
-    first, second = clients
-    assert first is second
-    assert not first.is_closed
-    system.stop(page.app)
+        assert state(system, "Page/b").text == "the page at /b"
+        first, second = clients
+        assert first is second
+        assert not first.is_closed
     assert first.is_closed

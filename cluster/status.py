@@ -21,13 +21,13 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, cast
 
+from trilogue.actors.net.addresses import newest
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.register.voter_set import FOUNDERS
 from trilogue.actors.protocol.retention_policy import policy_as_json, policy_in
-from trilogue.actors.replication.store_queries import newest
 from trilogue.actors.status import SessionActorStatus, StoreStatus
 from trilogue.client.connection.discovery import SUPERVISORS
 from trilogue.cluster.config.descriptions import protection
@@ -397,3 +397,8 @@ def _of_acks(partitions: Sequence[PartitionSummary], of_register: Margin, min_co
         return {"at_once": 0, "in_turn": 0}
     more = max(0, min(len(one["stores"]) + len(one["spares"]) - min_copies for one in partitions))
     return {"at_once": min(1, more, at_once), "in_turn": min(more, in_turn)}
+
+
+def backfilling_replicas(writer: SessionActorStatus) -> list[str]:
+    """Return the partition's replicas that still lack older frames."""
+    return [name for name in writer["members"] if any(name not in stores for _, stores in writer["ranges"])]

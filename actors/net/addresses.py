@@ -1,4 +1,7 @@
-"""Network addresses of the form "host:port"."""
+"""Network addresses of the form "host:port", and the responses in which actors list them."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from trilogue.actors.protocol.errors import Unavailable
 
@@ -14,3 +17,15 @@ def split_address(address: str) -> tuple[str, int]:
 def join_address(host: str, port: int) -> str:
     """Format a host and a port as "host:port", with brackets around an IPv6 host."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def newest(routes: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Merge WHERE responses. A store may know only stale writers, so the highest epoch wins for each partition."""
+    writers: dict[int, list[Any]] = {}
+    for route in routes:
+        for partition, writer in route.get("writers", {}).items():
+            writers[partition] = max(writers.get(partition, writer), writer)
+    actors = {name: address for route in reversed(routes) for name, address in route.get("actors", {}).items()}
+    addresses = sorted({address for route in routes for address in route["addresses"]} - {""})
+    found = {**max(routes, key=lambda route: route.get("generation", 0)), "actors": actors, "addresses": addresses}
+    return found | ({"writers": writers} if any("writers" in route for route in routes) else {})

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
+from trilogue.actors.net.addresses import newest
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.request_strategies import responses_within
 from trilogue.actors.protocol.errors import Unavailable
@@ -22,18 +23,6 @@ async def where(stores: Iterable[Connection], limits: Limits, known: dict[str, A
     if not routes:
         routes = await responses_within(asks, limits.hedge_ms / 1000, enough=1)
     return newest([known, *routes])
-
-
-def newest(routes: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Merge WHERE responses. A store may know only stale writers, so the highest epoch wins for each partition."""
-    writers: dict[int, list[Any]] = {}
-    for route in routes:
-        for partition, writer in route.get("writers", {}).items():
-            writers[partition] = max(writers.get(partition, writer), writer)
-    actors = {name: address for route in reversed(routes) for name, address in route.get("actors", {}).items()}
-    addresses = sorted({address for route in routes for address in route["addresses"]} - {""})
-    found = {**max(routes, key=lambda route: route.get("generation", 0)), "actors": actors, "addresses": addresses}
-    return found | ({"writers": writers} if any("writers" in route for route in routes) else {})
 
 
 async def _route(store: Connection) -> dict[str, Any]:

@@ -18,7 +18,9 @@ class Cancellation(IntEnum):
 
 
 _OUTCOMES: Final[dict[int, bytes]] = {
-    Cancellation.TIMED_OUT: Failure(CallTimeout.__name__, "the call had not begun when its caller's timeout ended").to_outcome(),
+    Cancellation.TIMED_OUT: Failure(
+        CallTimeout.__name__, "the call had not begun when its caller's timeout ended"
+    ).to_outcome(),
     Cancellation.REQUESTED: handler_sessions.CANCELLED_OUTCOME,
 }
 

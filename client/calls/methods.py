@@ -148,8 +148,8 @@ class ActorMethod(Generic[P, R]):
     async def schedules(self) -> list[ScheduledCall]:
         """Return this method's schedules, the next one first.
 
-        If a recent `schedule` or `unschedule` still waits for an actor that is not failing or paused, this waits for it, and can
-        raise `CallTimeout`. Raises `Forbidden` if the token may not read the actor's commits.
+        If a recent `schedule` or `unschedule` still waits for an actor that is not failing or paused, this waits for it, and
+        can raise `CallTimeout`. Raises `Forbidden` if the token may not read the actor's commits.
         """
         self._use()
         found = await self._caller().stored.schedules(self._group, self._session, self._method.name, self._timeout_s)

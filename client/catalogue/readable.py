@@ -10,10 +10,13 @@ from __future__ import annotations
 import base64
 import json
 import math
+from datetime import UTC, datetime
 from typing import Any, Final
 
-from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, unpack_call
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage, unpack_call
 from trilogue.client.calls.outcomes import JSON
+from trilogue.client.calls.schedules import NAME_CHARACTERS_MAX, UNSET, schedule_of
 from trilogue.client.values.arrays import as_lists, load_array
 from trilogue.client.values.collections.references import DURABLE_CLASSES, State, unpack_state
 from trilogue.client.values.value_format import ARRAY, DECLARED, INPUT, OVERLAY, Mark
@@ -43,7 +46,29 @@ def call_text(body: bytes) -> str | None:
         }
     except Exception:  # Anyone who may write to the session can store any bytes as an argument.
         return None
-    return f"{_KINDS[call.kind]}{call.method}({', '.join(f'{name}={text}' for name, text in texts.items())})"
+    arguments = ", ".join(f"{name}={text}" for name, text in texts.items())
+    return f"{_KINDS[call.kind]}{call.method}({arguments}) {schedule_text(call)}".rstrip()
+
+
+def schedule_text(call: CallMessage) -> str:
+    """Return the name and the times of the schedule that a call sets or cancels, or "" for any other call."""
+    if call.kind == UNSCHEDULE:
+        return "all schedules" if call.detail is None else f"name {call.detail!s:.{NAME_CHARACTERS_MAX}}"
+    if call.kind != SCHEDULE:
+        return ""
+    try:
+        schedule = schedule_of(call.detail)
+        at = None if schedule.at_us == UNSET else datetime.fromtimestamp(schedule.at_us / 1e6, UTC)
+    except (UsageError, ValueError, OverflowError):
+        return "an invalid schedule"
+    parts = (
+        schedule.name and f"name {schedule.name}",
+        schedule.after_us != UNSET and f"after {schedule.after_us / 1e6:.15g} s",
+        at and f"at {at:%F %T} UTC",
+        schedule.every_us and f"every {schedule.every_us / 1e6:.15g} s",
+        schedule.cron and f"cron {schedule.cron} ({schedule.timezone})",
+    )
+    return ", ".join(part for part in parts if isinstance(part, str) and part)
 
 
 def _readable(data: Any, mark: Mark) -> Any:

@@ -41,8 +41,10 @@ async def cancel_call(parts: ClientParts, group: str, session: str, seq: int) ->
     async def once(access: PartitionAccess, names: GroupSessionNames) -> bool:
         if seq > (await access.heads([session]))[session]:
             raise UsageError(f"{session!r} has no call {seq}")
-        if await access.links.ask(access.log, lambda status: group in status.get("outdated_groups", [group]), MessageType.STATUS):
-            raise VersionMismatch(f"an earlier release would still run the call: upgrade all machines and the workers of {group}")
+        if await access.links.ask(
+            access.log, lambda status: group in status.get("outdated_groups", [group]), MessageType.STATUS
+        ):
+            raise VersionMismatch(f"an earlier release would still run the call: upgrade all machines and {group}'s workers")
         if await cancel_calls(access, names, session, [seq], Cancellation.REQUESTED):
             return True
         _, commit = await access.newest_commit(names, session)
@@ -59,7 +61,9 @@ async def cancel_call(parts: ClientParts, group: str, session: str, seq: int) ->
 async def _has_passed_cancelled(parts: ClientParts, group: str, session: str, seq: int, cursor: int) -> bool:
     """Return whether the actor has ended the call as cancelled. An earlier attempt may have succeeded without a response."""
     try:
-        return seq <= cursor and is_cancellation(await parts.caller.untraced_outcome(group, session, seq, parts.links.limits.answer_s))
+        return seq <= cursor and is_cancellation(
+            await parts.caller.untraced_outcome(group, session, seq, parts.links.limits.answer_s)
+        )
     except NoResult:
         return False
 

@@ -24,7 +24,17 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.mutations import ANY, DELETE, Mutation, MutationResult
 from trilogue.actors.status import BlockingCall
 from trilogue.client.connection.queries import History
-from trilogue.client.durable.commits import AT_ONCE, CHECKPOINTS, REMOVED, WRITER, GroupSessionNames, HandlerCommit, check_group, commit_of, pack
+from trilogue.client.durable.commits import (
+    AT_ONCE,
+    CHECKPOINTS,
+    REMOVED,
+    WRITER,
+    GroupSessionNames,
+    HandlerCommit,
+    check_group,
+    commit_of,
+    pack,
+)
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange, SessionBounds, each
 

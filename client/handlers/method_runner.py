@@ -52,7 +52,7 @@ from trilogue.client.handlers.event import Event, EventWithHeaders
 from trilogue.client.handlers.former_paths import pickled_by_former_path
 from trilogue.client.handlers.group import is_async_function
 from trilogue.client.handlers.resources import Resources, resource_in
-from trilogue.client.handlers.retries import DEFAULT_RETRY, DeadLetter, RetryPolicy, is_expected, needs_newer_code
+from trilogue.client.handlers.retries import DEFAULT_RETRY, LETTER_START, DeadLetter, RetryPolicy, is_expected, needs_newer_code
 from trilogue.client.handlers.running_call import FailureAnswer, RunningCall
 from trilogue.client.handlers.tracebacks import traceback_of
 from trilogue.client.values.collections.references import State
@@ -62,7 +62,6 @@ logger = logging.getLogger(__name__)
 
 ONE_ATTEMPT: Final = RetryPolicy(attempts=1)
 TRACEBACK_CHARACTERS_MAX: Final = 4_000
-_LETTER_START: Final = b'{"app": '
 
 
 class _Receivers(NamedTuple):
@@ -121,7 +120,7 @@ class ActorRunner:
         running, call = context._call, unpack_call(event.body)
         if call is None:
             running.is_answered = True
-            if event.own and event.body.startswith(_LETTER_START):  # rule 6
+            if event.own and event.body.startswith(LETTER_START):  # rule 6
                 return None
             raise UsageError(
                 f"message {event.seq} of {event.session!r} is not a call: use client.actor({self.interface.name}, …)"

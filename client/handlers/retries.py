@@ -14,6 +14,8 @@ from trilogue.actors.protocol.ids import check_writable
 
 SECONDS_MAX: Final = 365 * 86_400
 MISTAKE_ATTEMPTS_MAX: Final = 3
+LETTER_START: Final = b'{"app": '
+"""How the body of a `DeadLetter` begins."""
 _LACKS: Final = re.compile(
     r"has no public method|got an unexpected (argument|field)"
     r"|state: the stored bytes cannot be read \(FormatError"  # Release 0.2.0 says this about a state in a change log.

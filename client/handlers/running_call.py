@@ -26,7 +26,7 @@ class FailureAnswer(NamedTuple):
     """The results and sends that report an event's final failure to its caller."""
 
     results: Results
-    sends: Sequence[tuple[str, bytes]]
+    sends: Sequence[tuple[str, Content]]
 
 
 class MethodRunner(Protocol):

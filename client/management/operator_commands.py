@@ -140,8 +140,8 @@ async def _later_commit_with(client: Client, name: str, number: int, seq: int) -
 async def order(client: Client, group: str, session: str, what: Order, seq: int | None = None) -> bool:
     """Retry, skip, pause or resume a session, and return whether it changed.
 
-    With `seq`, nothing changes unless the session's next event is that message, or a timer if `seq` is 0. Raises `UsageError` if
-    the command cannot be applied.
+    With `seq`, nothing changes unless the session's next event is that message, or a timer if `seq` is 0. Raises `UsageError`
+    if the command cannot be applied.
     """
     parts, seen = parts_of(client), list[tuple[object, ...]]()
     await parts.links.layout()

@@ -1,9 +1,10 @@
-"""`trilogue call`, `result`, `state` and `classes`: work with durable actors through the catalogue, without their code."""
+"""`trilogue call`, `result`, `state`, `timeline` and `classes`: work with actors through the catalogue, without their code."""
 
 from __future__ import annotations
 
 import contextlib
 import json
+import math
 from collections.abc import AsyncIterator, Awaitable, Sequence
 from typing import Any, Literal, NamedTuple
 
@@ -23,6 +24,8 @@ from trilogue.client.durable.state_io import current_state
 from trilogue.client.durable.state_log import is_manifest
 from trilogue.client.durable.states import MISSING_CHUNKS
 from trilogue.client.management import operator_commands
+from trilogue.client.management.timeline.building import Timeline, timeline_of
+from trilogue.client.management.timeline.reading import read_past
 from trilogue.client.values.collections.references import State
 from trilogue.cluster.admin.messages import default_sender
 from trilogue.cluster.locate import LocatedSystem, check_system_responds, client_of
@@ -98,6 +101,14 @@ async def _states(access: PartitionAccess, groups: list[str], session: str) -> l
     newest = await access.newest([one.commits(session) for one in names])
     commits = [(one, commit_of(body)) for one, (_, body) in zip(names, newest, strict=True) if body]
     return [(one.group, *await current_state(access, one, session, commit)) for one, commit in commits]
+
+
+async def timeline(system: LocatedSystem, class_name: str, actor_id: str, before: int | None, limit: int) -> Timeline:
+    """Return an actor's last `limit` calls before the seq `before`, and its schedules."""
+    session = session_of(class_name, actor_id)
+    async with client_of(system) as client:
+        group = (await _catalogue(client)).group_of(class_name)
+        return timeline_of(await read_past(parts_of(client), group, session, before, limit), math.inf)
 
 
 async def classes(system: LocatedSystem, only: str | None) -> list[ClassDescription]:

@@ -54,7 +54,9 @@ def develop(target: str, data: Path | None, gateway: GatewayOptions | None, say:
             cluster.run_file.write(users)
         say(f"trilogue runs in this process at {cluster.address}, with its data in {cluster.data}")
         if gateway is not None:
-            say(f"HTTP and the chat page are at {stack.enter_context(_serving(LocatedSystem.of(cluster.run_file), gateway))}")
+            url = stack.enter_context(_serving(LocatedSystem.of(cluster.run_file), gateway))
+            say(f"HTTP and the chat page are at {url}")
+            say(f"the console is at {url}/console/")
         _reload_on_changes(target, cluster.data, say)
 
 

@@ -1,4 +1,4 @@
-"""`trilogue call`, `result`, `state` and `classes`. Results and states are printed as JSON."""
+"""`trilogue call`, `result`, `state`, `timeline` and `classes`. Results and states are printed as JSON."""
 
 from __future__ import annotations
 
@@ -90,6 +90,24 @@ def state(
     with reporting_interruption("reading the state"):
         report = run(actor_calls.state(locate(address, data), name, actor_id, group))
     end_with(report, json, json_lines(report["state"]))
+
+
+@app.command(help="Print an actor's latest calls with their outcomes, attempts, steps and tracebacks, and its schedules.")
+def timeline(
+    class_name: ClassName,
+    actor_id: ActorId,
+    limit: Annotated[int, option("N", "Print at most N calls.", min=1, max=1_000)] = 20,
+    before: Annotated[int | None, option("SEQ", "Print the calls before this seq.", min=1)] = None,
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    from trilogue.cluster.admin import actor_calls
+    from trilogue.cluster.commands.timeline_text import timeline_lines
+
+    with reporting_interruption("reading the timeline"):
+        found = run(actor_calls.timeline(locate(address, data), class_name, actor_id, before, limit))
+    end_with(found, json, timeline_lines(found, named_by(address, data)))
 
 
 @app.command(help="List the actor classes and their methods. --json includes the JSON Schemas.")

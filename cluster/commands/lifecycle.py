@@ -220,7 +220,7 @@ def _print_started(result: UpResult, apps: list[str]) -> None:
     if system.tls:
         optional.append(f"  TLS      {system.tls}")
     if result.http:
-        optional.append(f"  HTTP     {result.http}   (open this URL for the chat page)")
+        optional.append(f"  HTTP     {result.http}   (open this URL for the chat page, or {result.http}/console/)")
     if apps:
         optional.append(f"  apps     {', '.join(apps)}")
     print_lines(

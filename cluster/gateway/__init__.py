@@ -1,4 +1,7 @@
-"""Serves sessions over HTTP with the Durable Streams protocol (docs/http.md), and a chat page. Needs the `http` extra."""
+"""Serves sessions over HTTP with the Durable Streams protocol (docs/http.md), a chat page and the console.
+
+Needs the `http` extra.
+"""
 
 from trilogue.cluster.gateway.routing import Gateway
 

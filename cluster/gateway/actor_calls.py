@@ -19,7 +19,7 @@ import logging
 import math
 import re
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 from urllib.parse import quote, unquote_to_bytes
@@ -146,11 +146,7 @@ class ActorRoutes:
         check_member_may(admitted.rights, Mutation(target.session))
         if not re.fullmatch("[0-9]{1,19}", target.last) or not 0 < (seq := int(target.last)) <= SEQ_MAX:
             raise BadRequest(400, f"{target.last!r:.100} is not the seq of a call: use the Location of its response")
-
-        async def group_in(catalogue: Catalogue) -> str:
-            return catalogue.group_of(target.class_name)
-
-        group = await self._with_catalogue(group_in)
+        group = await self.group_of(target.class_name)
         _, timeout_s = _preferences(admitted.request.headers)
         waiting = self._caller.outcome(group, target.session, seq, self._timeout_s(admitted, timeout_s))
         late = partial(_accepted, _results_path(admitted, target))
@@ -158,7 +154,7 @@ class ActorRoutes:
 
     async def document(self, admitted: AdmittedRequest) -> HttpResponse:
         """Return the OpenAPI document of the calls that the member may make."""
-        current, rights = await self._current(), admitted.rights
+        current, rights = await self.current_catalogue(), admitted.rights
         estimate_s = openapi.document_s(current, rights)
         catalogue = current if estimate_s <= INLINE_S_MAX else Catalogue(current.number, current.entries)  # without its cache
         arguments = catalogue, rights, root_path_of(admitted.scope), self._has_keys
@@ -177,8 +173,8 @@ class ActorRoutes:
         # An actor ignores any other message, so a catalogue that lacks its newest classes is good enough for those.
         is_harmless = mutation.action == APPEND and not mutation.closes and not has_call
         await self._refresh(CATALOGUE_FRESH_S if is_harmless else -math.inf)
-        catalogue = self._catalogue or await self._current()
-        if class_name in catalogue.entries and class_name in (await self._current()).entries:
+        catalogue = self._catalogue or await self.current_catalogue()
+        if class_name in catalogue.entries and class_name in (await self.current_catalogue()).entries:
             raise BadRequest(403, only_calls_text(session))
 
     def _check_name(self, rights: Rights) -> None:
@@ -187,11 +183,29 @@ class ActorRoutes:
 
     # ------------------------------------------------------------------ the catalogue (rule 2)
 
+    async def group_of(self, class_name: str) -> str:
+        """Return the group of a class. Raises `BadRequest` if there is no such class."""
+
+        async def group_in(catalogue: Catalogue) -> str:
+            return catalogue.group_of(class_name)
+
+        return await self._with_catalogue(group_in)
+
+    async def class_names(self) -> Collection[str]:
+        """Return the names of the classes, as far as they are known without a long wait."""
+        with contextlib.suppress(TimeoutError, Unavailable):
+            await (
+                self._refresh(CATALOGUE_FRESH_S)
+                if self._catalogue
+                else asyncio.wait_for(self.current_catalogue(), CATALOGUE_FRESH_S)
+            )
+        return self._catalogue.entries if self._catalogue else ()
+
     async def _refresh(self, age_s_max: float) -> None:
         if self._catalogue is not None and self._clock() - self._checked_s > age_s_max:
             self._checked_s = self._clock()
             with contextlib.suppress(TimeoutError, Unavailable):
-                await asyncio.wait_for(self._current(), CATALOGUE_PATIENCE_S)
+                await asyncio.wait_for(self.current_catalogue(), CATALOGUE_PATIENCE_S)
 
     async def _with_catalogue(self, use: Callable[[Catalogue], Awaitable[T]]) -> T:
         await self._refresh(CATALOGUE_FRESH_S)
@@ -200,13 +214,15 @@ class ActorRoutes:
                 try:
                     return await use(cached)
                 except (NotInCatalogue, InvalidArguments, BadRequest):
-                    if await self._current() is cached:
+                    if await self.current_catalogue() is cached:
                         raise
-            return await use(self._catalogue or await self._current())
+            return await use(self._catalogue or await self.current_catalogue())
         except NotInCatalogue as error:
             raise BadRequest(404, str(error)) from None
 
-    async def _current(self) -> Catalogue:
+    async def current_catalogue(self) -> Catalogue:
+        """Fetch the catalogue."""
+
         async def read() -> Catalogue:
             self._catalogue = await read_catalogue(self._client, self._catalogue)
             self._checked_s = self._clock()

@@ -15,7 +15,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import mimetypes
 import os
 import random
 import signal
@@ -25,7 +24,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import Final
 from urllib.parse import parse_qsl, quote
@@ -60,6 +59,8 @@ from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.gateway import batches, listing, proxies, responses, streams, traces
 from trilogue.cluster.gateway.actor_calls import ActorRoutes
 from trilogue.cluster.gateway.authentication import Admission, AdmittedRequest, Members, TokenPolicy, check_member_may
+from trilogue.cluster.gateway.console.access import check_may_watch
+from trilogue.cluster.gateway.console.routes import ConsoleRoutes
 from trilogue.cluster.gateway.disconnects import EARLY_BODY_BYTES_MAX, DisconnectWatch
 from trilogue.cluster.gateway.following import PatternResponse, follow_query_of
 from trilogue.cluster.gateway.heavy_work import INLINE_S_MAX, HeavyWork
@@ -77,6 +78,7 @@ from trilogue.cluster.gateway.responses import (
     json_response,
     problem,
 )
+from trilogue.cluster.gateway.static_files import static_file
 from trilogue.cluster.gateway.streams import FIRST, NOW, StreamPage, StreamReadQuery
 from trilogue.cluster.metrics.gateway_reports import STOPPED, Reporter
 from trilogue.cluster.status_types import GatewayReport
@@ -90,10 +92,7 @@ PREFLIGHT: Final = (
     (b"access-control-allow-headers", b"*, authorization"),
     (b"access-control-max-age", b"7200"),
 )
-PAGE_HEADERS: Final = (
-    (b"content-security-policy", b"default-src 'self'; frame-ancestors 'none'; base-uri 'none'"),
-    (b"cache-control", b"no-cache"),
-)
+CONSOLE_API: Final = "/console/api/"
 LIST_HEADERS: Final = frozenset((b"content-encoding", b"prefer"))
 """Headers that may be repeated. Their values are joined into one list."""
 POSITION_S: Final = 5e-6
@@ -155,6 +154,7 @@ class Gateway:
             "actor/": dict.fromkeys(("GET", "POST"), lambda call: self._actors.call(call)),
             "result/": {"GET": lambda call: self._actors.result(call)},
             "openapi.json": {"GET": lambda call: self._actors.document(call)},
+            CONSOLE_API: dict.fromkeys(("GET", "POST"), lambda call: self._console.serve(call)),
         }
 
     async def open(self, url: str = "") -> None:
@@ -175,6 +175,9 @@ class Gateway:
         self._live = Live(self._client, self._parts.mutations, self._tasks, limits)
         self._work = HeavyWork(self._members.has_keys)
         self._actors: ActorRoutes = ActorRoutes(self._client, self._tasks, self._work, limits, self._members.has_keys)
+        self._console: ConsoleRoutes = ConsoleRoutes(
+            self._client, self._tasks, self._work, self._actors, self._members.has_keys
+        )
         self._loop = self._open_in = asyncio.get_running_loop()
         self._reporter = Reporter(self._parts.links.routes, limits, partial(self._status, url))
         self._tasks.spawn(self._maintain(), "the gateway's maintenance")
@@ -307,8 +310,8 @@ class Gateway:
             return HttpResponse(204, PREFLIGHT)
         if self._open_in is not asyncio.get_running_loop():
             await self._open_on_demand()
-        word, slash, name = path.removeprefix("/v1/").partition("/")
-        if (methods := self._routes.get(word + slash)) is None:
+        route, name = _route_of(path)
+        if (methods := self._routes.get(route)) is None:
             return await self._public(method, path)
         if method not in methods:
             return problem(405, f"use {' or '.join(methods)}", (b"allow", ", ".join(methods).encode()))
@@ -382,7 +385,7 @@ class Gateway:
             standing = self._client.state.standing
             health = {"system": standing, "readers": self._live.reader_count, "sessions": self._live.session_count}
             return json_response(health, 503 if standing == "offline" else 200)
-        found = _page_files().get("/index.html" if path == "/" else path) if method in ("GET", "HEAD") else None
+        found = static_file(path) if method in ("GET", "HEAD") else None
         return found or problem(404, "nothing is here: use /v1/stream/SESSION or /v1/actor/CLASS/ID/METHOD")
 
     # ------------------------------------------------------------------ writing
@@ -451,8 +454,7 @@ class Gateway:
         return json_response({"name": call.rights.name, "tokens": self._members.has_keys})
 
     async def _retention(self, call: AdmittedRequest) -> HttpResponse:
-        if not call.rights.watch:
-            return problem(403, f"the token of {call.rights.name} may not watch the system: ask for a token with that right")
+        check_may_watch(call.rights)
         return json_response(policy_as_json(await self._client.retention()))
 
     async def _unread(self, call: AdmittedRequest) -> HttpResponse:
@@ -615,6 +617,14 @@ class Gateway:
         return None
 
 
+def _route_of(path: str) -> tuple[str, str]:
+    """Split a path into the key of its route and the rest."""
+    if path.startswith(CONSOLE_API):
+        return CONSOLE_API, path.removeprefix(CONSOLE_API)
+    word, slash, name = path.removeprefix("/v1/").partition("/")
+    return word + slash, name
+
+
 def _listed(values: Sequence[str]) -> list[str]:
     """Return the values as a list. A single string counts as one value."""
     return [values] if isinstance(values, str) else [*values]
@@ -668,12 +678,3 @@ def _error_response(error: TrilogueError) -> HttpResponse:
         return problem(501, detail, kind=ProblemType.UPGRADE_NEEDED)
     logger.warning("a request has failed: %s", error)  # The error may contain internal addresses, so it is only logged.
     return problem(503, "the system does not answer. A message may be stored: send it again, with the same number", RETRY_SOON)
-
-
-@cache
-def _page_files() -> dict[str, HttpResponse]:
-    def response_of(file: Path) -> HttpResponse:
-        kind = f"{mimetypes.guess_type(file)[0] or 'text/plain'}; charset=utf-8"
-        return HttpResponse(200, [(b"content-type", kind.encode()), *PAGE_HEADERS], file.read_bytes())
-
-    return {f"/{file.name}": response_of(file) for file in Path(__file__).with_name("page").glob("*.*")}

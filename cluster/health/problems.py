@@ -12,8 +12,7 @@ from trilogue.actors.status import SessionActorStatus
 from trilogue.cluster.changes import copies_in_words, division_in_words, partitions_command
 from trilogue.cluster.config.descriptions import grace_in_words
 from trilogue.cluster.locate import restart_command
-from trilogue.cluster.metrics.definitions import backfilling_replicas
-from trilogue.cluster.status import leading, record_in, session_actors_in
+from trilogue.cluster.status import backfilling_replicas, leading, record_in, session_actors_in
 from trilogue.cluster.status_types import AnyActorStatus, Margin, Margins, RegisterStatus, RunFacts, SystemStatus
 from trilogue.cluster.terminal import shell_command_line
 

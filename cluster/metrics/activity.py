@@ -1,8 +1,8 @@
-"""Compute an actor's rates and latencies from the difference between two of its statuses, for `trilogue top`."""
+"""Compute rates and latencies from the difference between two statuses, for `trilogue top` and the console."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -43,3 +43,17 @@ def activity_between(before: AnyActorStatus | None, now: AnyActorStatus | None, 
         received = new["messages_in"] - old["messages_in"]
         sent = new["messages_out"] - old["messages_out"]
     return ActorActivity(received / seconds, sent / seconds, quantile_s(waits, 0.5), quantile_s(waits, 0.99))
+
+
+def total_activity(before: Mapping[str, AnyActorStatus], now: Mapping[str, AnyActorStatus], seconds: float) -> ActorActivity:
+    """Compute the activity of all SessionActors between two statuses of a system."""
+    received_per_s = sent_per_s = 0.0
+    waits = [0] * (len(BUCKETS_S) + 1)
+    for name, actor in now.items():
+        earlier = before.get(name)
+        if actor["role"] == "session" and earlier is not None and any(own := activity_between(earlier, actor, seconds)):
+            received_per_s += own.in_per_s
+            sent_per_s += own.out_per_s
+            buckets = zip(waits, earlier["counts"]["waits"], actor["counts"]["waits"], strict=True)
+            waits = [total + new - old for total, old, new in buckets]
+    return ActorActivity(received_per_s, sent_per_s, quantile_s(waits, 0.5), quantile_s(waits, 0.99))

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, Type
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.runtime.counters import BUCKETS_S
 from trilogue.actors.status import ServerStatus, SessionActorStatus, StoreStatus
+from trilogue.cluster.status import backfilling_replicas
 from trilogue.cluster.status_types import AnyActorStatus, AssignmentStatus, GatewayStatus, SupervisorStatus
 
 if TYPE_CHECKING:  # Every actor imports this module, and only workers need the client.
@@ -129,11 +130,6 @@ OF_GATEWAYS: Final[tuple[Metric[GatewayStatus], ...]] = (
     Metric("gateway_failed_requests_total", "Responses with a status of 500 or above", lambda s: s["failed"]),
 )
 METRICS: Final[tuple[Metric[Any], ...]] = (*OF_ACTORS, *OF_WRITERS, *OF_STORES, *OF_THE_LEADER, *OF_GROUPS, *OF_GATEWAYS)
-
-
-def backfilling_replicas(writer: SessionActorStatus) -> list[str]:
-    """Return the partition's replicas that still lack older frames."""
-    return [name for name in writer["members"] if any(name not in stores for _, stores in writer["ranges"])]
 
 
 class MetricSample(NamedTuple):

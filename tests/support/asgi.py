@@ -21,8 +21,9 @@ class AsgiRequest:
         )
         headers = {"host": "localhost", "content_type": "application/json", **headers}
         path, _, query = path.partition("?")
+        path = path if path.startswith("/") else f"/v1/{path}"
         scope = {
-            "type": "http", "method": method, "path": unquote(f"/v1/{path}"), "raw_path": f"/v1/{path}".encode(),
+            "type": "http", "method": method, "path": unquote(path), "raw_path": path.encode(),
             "query_string": query.encode(), "client": (peer, 1),
             "headers": [(name.replace("_", "-").encode(), str(text).encode()) for name, text in headers.items()],
         }  # fmt: skip

@@ -40,7 +40,13 @@ REQUESTED: Final = 2
 CANCELLED_TYPE: Final = "CallCancelled"
 # The outcome is a `TerminalError`. Otherwise a method that awaits the call would be retried, and would make the call again.
 CANCELLED_OUTCOME: Final[bytes] = b"\x02" + msgpack.packb(
-    (CANCELLED_TYPE, "the call was cancelled before it began", "", [f"{TerminalError.__module__}:{TerminalError.__name__}"], b"")
+    (
+        CANCELLED_TYPE,
+        "the call was cancelled before it began",
+        "",
+        [f"{TerminalError.__module__}:{TerminalError.__name__}"],
+        b"",
+    )
 )
 
 Results = Mapping[int, bytes]

@@ -18,7 +18,7 @@ import asyncio
 import contextlib
 import random
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache, partial
@@ -257,8 +257,7 @@ class StepLog:
                 raise error
 
     def _notes(self) -> tuple[dict[str, Any], dict[str, list[Any]]]:
-        marks, failures = unpack(self._records[_NOTES])[:2] if _NOTES in self._records else ({}, {})
-        return marks, failures
+        return _notes_in(self._records)
 
     def _record(self, records: Mapping[str, bytes]) -> None:
         self._host.record_steps(records)
@@ -272,6 +271,25 @@ class StepLog:
     def _fail(self, text: str) -> UsageError:
         self._mistake = UsageError(text)
         return self._mistake
+
+
+def _notes_in(records: Mapping[str, bytes]) -> tuple[dict[str, Any], dict[str, list[Any]]]:
+    marks, failures = unpack(records[_NOTES])[:2] if _NOTES in records else ({}, {})
+    return marks, failures
+
+
+def stored_steps(records: Mapping[str, bytes]) -> Iterator[tuple[str, bytes | None, str | None]]:
+    """Yield the name, the encoded result and the last recorded error of each step in these records."""
+    _, failures = _notes_in(records)
+    for name in dict.fromkeys([*filter(None, records), *failures]):
+        result, error = records.get(name), None
+        if result is not None and result.startswith(_UNSTORABLE):
+            result, error = None, "its result cannot be stored"
+        elif name in failures:
+            _, record = failures[name][-1]
+            classes, text, *_ = record if isinstance(record, list) else (["CancelledError"], f"after {record:.1f} s")
+            error = f"{next(iter(classes), 'Exception').rpartition(':')[2]}: {text}"
+        yield name, result, error
 
 
 async def _retried(attempt: Callable[[], Awaitable[Any]], policy: RetryPolicy) -> Any:

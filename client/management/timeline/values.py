@@ -1,0 +1,117 @@
+"""Describes stored calls, values and steps with JSON's types, without their classes. Pure.
+
+Anyone who may write to a session can store any bytes, so a value that cannot be decoded is omitted like one that is too large.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterator, Mapping
+from typing import Any, Final, Literal, TypedDict
+
+from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage
+from trilogue.client.calls.outcomes import JSON, failure_in
+from trilogue.client.catalogue.readable import readable, schedule_text
+from trilogue.client.durable.commits import unpack
+from trilogue.client.handlers.steps.attempt import stored_steps
+from trilogue.client.handlers.steps.awaited_calls import RECORD_NAME
+
+DEPTH_MAX: Final = 100
+ARGUMENTS_MAX: Final = 64
+STEPS_MAX: Final = 200
+NAME_CHARACTERS_MAX: Final = 200
+_KINDS: Final = {CALL: "call", SEND: "one-way", SCHEDULE: "schedule", UNSCHEDULE: "unschedule"}
+
+Value = dict[str, Any]
+"""``{"json": the value}``, or ``{"omitted_bytes": its stored size}``."""
+
+
+class CallSummary(TypedDict):
+    """A stored call. `detail` has the name and the times of a schedule that it sets or cancels."""
+
+    kind: str
+    method: str | None
+    arguments: dict[str, Value]
+    detail: str
+
+
+class Step(TypedDict):
+    """A step of a call, or a call that it awaits."""
+
+    name: str
+    status: Literal["succeeded", "failed", "waiting", "done"]
+    result: Value | None
+    error: str | None
+
+
+def value_of(stored: Any, bytes_max: float) -> Value:
+    """Describe JSON text, or a value of the value codec."""
+    size_bytes = len(stored) if isinstance(stored, str | bytes) else 0
+    if size_bytes <= bytes_max:
+        try:
+            value = parsed_json(stored) if isinstance(stored, str) else readable(stored)
+            if _is_shallow(value):
+                return {"json": value}
+        except Exception:
+            pass
+    return {"omitted_bytes": size_bytes}
+
+
+def parsed_json(text: str) -> Any:
+    """Parse JSON. A number that a float cannot hold becomes text. Raises `ValueError` or `RecursionError`."""
+    return json.loads(
+        text, parse_float=lambda digits: digits if math.isinf(float(digits)) else float(digits), parse_constant=str
+    )
+
+
+def _is_shallow(value: Any) -> bool:
+    level = [value]
+    for _ in range(DEPTH_MAX):
+        level = [item for one in level if type(one) in (list, dict) for item in (one.values() if type(one) is dict else one)]
+        if not level:
+            return True
+    return False
+
+
+def result_of(outcome: bytes, bytes_max: float) -> Value:
+    """Describe the return value in a successful outcome."""
+    return value_of(outcome[1:].decode(errors="replace") if outcome[:1] == JSON else outcome[1:], bytes_max)
+
+
+def arguments_of(call: CallMessage, bytes_max: float) -> dict[str, Value]:
+    """Describe a call's arguments."""
+    arguments = [*call.arguments.items()][:ARGUMENTS_MAX]
+    return {str(name)[:NAME_CHARACTERS_MAX]: value_of(stored, bytes_max) for name, stored in arguments}
+
+
+def summary_of(call: CallMessage, bytes_max: float) -> CallSummary:
+    """Describe a stored call."""
+    method = call.method[:NAME_CHARACTERS_MAX]
+    return CallSummary(
+        kind=_KINDS[call.kind], method=method, arguments=arguments_of(call, bytes_max), detail=schedule_text(call)
+    )
+
+
+def steps_of(records: Mapping[str, bytes], bytes_max: float) -> list[Step]:
+    """Describe the last `STEPS_MAX` steps and awaited calls in a commit's records."""
+    steps = [
+        Step(name=name, status="succeeded", result=value_of(result, bytes_max), error=error)
+        if result is not None
+        else Step(name=name, status="failed", result=None, error=error)
+        for name, result, error in stored_steps(records)
+        if name != RECORD_NAME
+    ]
+    return [*steps, *_awaited_calls(records, bytes_max)][-STEPS_MAX:]
+
+
+def _awaited_calls(records: Mapping[str, bytes], bytes_max: float) -> Iterator[Step]:
+    calls, *_ = unpack(records[RECORD_NAME]) if RECORD_NAME in records else ((),)
+    for session, method, _, outcome, *_ in calls:
+        name = f"await {session} {method}"
+        if outcome is None:
+            yield Step(name=name, status="waiting", result=None, error=None)
+        elif (failure := failure_in(outcome)) is not None:
+            yield Step(name=name, status="failed", result=None, error=str(failure))
+        else:
+            yield Step(name=name, status="succeeded", result=result_of(outcome, bytes_max), error=None)

@@ -1,0 +1,59 @@
+// An operator's actions: their buttons, the confirmation of those that cannot be undone, and the notice of the outcome.
+
+import { $, h, render } from "./dom.js"
+import { sentence } from "./format.js"
+import { Failure, post } from "./network.js"
+import { button } from "./parts.js"
+
+const NOTICE_MS = 6000
+const ACTIONS = {
+  retry: { label: "Retry now" },
+  pause: { label: "Pause" },
+  resume: { label: "Resume" },
+  skip: { label: "Skip", verb: "Skip", consequence: "The actor continues without it. Its finished steps are not undone." },
+  cancel: { label: "Cancel call", verb: "Cancel", consequence: "It will never run, and its caller gets an error that says so." },
+  unschedule: { label: "Cancel schedule", verb: "Cancel", consequence: "It makes no further calls, unless it is set again." },
+}
+const underWay = new Set()
+let noticeTimer
+
+function notify(text, isError) {
+  const dismiss = () => render($("notice"))
+  clearTimeout(noticeTimer)
+  render($("notice"), h(isError ? "p.error" : "p", sentence(text), isError && button("Dismiss", dismiss)))
+  if (!isError) noticeTimer = setTimeout(dismiss, NOTICE_MS)
+}
+
+function confirmed({ label, verb, consequence }, what) {
+  const dialog = $("confirm")
+  render($("question"), `${verb} `, what, "?")
+  render($("consequence"), consequence, " This cannot be undone.")
+  render($("proceed"), label)
+  dialog.returnValue = "no"
+  dialog.showModal()
+  return new Promise(resolve => dialog.onclose = () => resolve(dialog.returnValue === "yes"))
+}
+
+async function perform(order, what) {
+  const action = ACTIONS[order.action], body = JSON.stringify(order)
+  if (underWay.has(body) || (action.consequence && !await confirmed(action, what))) return
+  underWay.add(body)
+  notify("waiting for the system", false)
+  try {
+    const { json } = await post("api/action", body)
+    notify(json.detail, !json.changed)
+  } catch (error) {
+    if (!(error instanceof Failure)) throw error
+    notify(sentence(error.message) + (error.isTransient ? " The action may still take effect." : ""), true)
+  } finally {
+    underWay.delete(body)
+    dispatchEvent(new Event("refresh"))
+  }
+}
+
+/** Returns the button of an action on `target`, a session of a group. `what` names the object in the confirmation. */
+export const actionButton = (action, { session, group }, what, fields) =>
+  button(ACTIONS[action].label, () => perform({ action, session, group, ...fields }, what), {
+    key: action === "resume" ? "pause" : action,  // The two replace each other, and keep the focus.
+    class: action === "retry" && "strong",
+  })

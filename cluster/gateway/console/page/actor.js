@@ -1,0 +1,86 @@
+// An actor's page: its status, timeline, state and schedules, and the form that calls it.
+
+import { actionButton } from "./actions.js"
+import { callFormOf } from "./call.js"
+import { h } from "./dom.js"
+import { count, counted, duration, fromNow, sentence, size } from "./format.js"
+import { Feed, get } from "./network.js"
+import { badge, button, card, empty, isOmitted, json, linkTo, loaded, named, signature, time, warning } from "./parts.js"
+import { timelineOf } from "./timeline.js"
+
+function rhythmOf({ cron, timezone, every_s: everyS }) {
+  if (cron !== null) return `cron ${cron} (${timezone ?? "UTC"})`
+  return everyS === null ? "once" : `every ${everyS < 120 ? `${Number(everyS)} s` : duration(everyS)}`
+}
+
+const scheduleRow = (one, actor) => h("li", { key: one.key },
+  h("div.what",
+    h("span.call", signature(one), one.name !== null && h("span.tag", named(one.name))),
+    h("span", `due ${fromNow(one.due_ms)}`, h("span.faint", " · ", time(one.due_ms))),
+    h("span.faint", rhythmOf(one), one.caller !== null && [" · set by ", named(one.caller)])),
+  actor.may_operate && actionButton("unschedule", actor, ["the schedule of ", named(one.method)], { key: one.key }))
+
+const schedules = actor => card("Schedules", null,
+  actor.schedules.length > 0 ? h("ul.rows.schedules", actor.schedules.map(one => scheduleRow(one, actor))) : empty("Nothing is scheduled."),
+  actor.schedules_more > 0 && h("footer.faint", `${count(actor.schedules_more)} more are due later.`))
+
+/** The state is fetched only when the timeline reports a new version. A large one is fetched only on request, and then kept. */
+function stateOf(actor, timeline) {
+  let wantsLarge = false
+  const feed = new Feed(async previous => {
+    const { has_internals: mayRead, state_version: wanted } = timeline.data ?? {}, large = wantsLarge || null
+    if (!mayRead || (!large && previous && (previous.large || previous.wanted === wanted))) return previous
+    wantsLarge = false
+    return { ...await get("api/state", { ...actor, large }), wanted, large }
+  }, () => feed.data || timeline.data ? 500 : 100, { isMinor: true })
+
+  function loadLarge() {
+    wantsLarge = true
+    feed.start()
+  }
+
+  function content({ state, abridged, large, wanted }) {
+    if (state === null) return empty("No call has stored a state yet.")
+    const isOutdated = large && wanted !== timeline.data.state_version
+    return h("div.padded",
+      isOmitted(state) ? h("p.faint", large ? "This state is too large to show." : "This state is large.") : json(state.json),
+      abridged && h("p.faint", "Long collections show only their last items."),
+      isOutdated && h("p.faint", "The state has changed since."),
+      (isOutdated || (isOmitted(state) && !large)) && h("div.buttons", button("Load the state", loadLarge)))
+  }
+  return { feed, draw: () => card("State", feed.data?.state && h("span.faint", size(feed.data.size_bytes)), loaded(feed, content)) }
+}
+
+function heading(actor, data) {
+  const waiting = data && data.last_seq - data.handled_seq
+  return h("div.heading",
+    h("h1", h("a.crumb", { href: linkTo("actors", { class: actor.class }) }, named(actor.class)), " / ", named(actor.id)),
+    data && [
+      h("span", { id: "status" }, badge(data.status)),
+      h("span.faint", "app ", named(data.group), waiting > 0 && ` · ${counted(waiting, "call")} not finished`),
+      h("div.buttons",
+        // Without an entry that is parked, the timeline has no button for it.
+        data.may_operate && data.status === "parked" && data.reason && actionButton("retry", data),
+        data.may_operate && actionButton(data.status === "paused" ? "resume" : "pause", data),
+        h("a.button", { href: linkTo("session", { name: data.session }) }, "Messages")),
+    ])
+}
+
+export function actorView(route, me) {
+  const actor = { class: route.query.class ?? "", id: route.query.id ?? "" }
+  const timeline = timelineOf(route), state = stateOf(actor, timeline.feed), callForm = callFormOf(actor, me.tokens)
+  const catalogue = new Feed(() => get("api/classes"), () => 10_000, { isMinor: true })
+  const draw = () => [
+    heading(actor, timeline.feed.data),
+    loaded(timeline.feed, data => [
+      data.reason && warning(sentence(data.reason)),
+      !data.has_worker && warning("No worker of the app ", named(data.group), " is running. Calls are stored, and wait for one."),
+      h("div.actor", timeline.draw(data), h("div.side",
+        data.has_internals ? [state.draw(), schedules(data)] : card("State", null,
+          empty("States, schedules, steps and tracebacks need the right to read ", h("code", `$trilogue/commits/${data.group}/*`), ".")),
+        data.may_operate && card("Call a method", null,
+          loaded(catalogue, ({ classes }) => callForm(classes.find(one => one.name === actor.class)))))),
+    ]),
+  ]
+  return { title: `${actor.class}/${actor.id}`, feeds: [timeline.feed, state.feed, catalogue], draw }
+}

@@ -1,0 +1,67 @@
+// Chooses the input for a parameter from its JSON Schema, and converts what was typed to JSON. The gateway checks the schema.
+
+import { h } from "./dom.js"
+import { oneLine } from "./json.js"
+import { named } from "./parts.js"
+
+const NUMBER = "-?(0|[1-9][0-9]*)(\\.[0-9]+)?([eE][+\\-]?[0-9]+)?"
+
+/** Returns `text` if it is JSON. It is sent as it is, so that its numbers keep all their digits. */
+export function checkedJson(name, text) {
+  try {
+    JSON.parse(text)
+  } catch (error) {
+    throw new SyntaxError(`${name} is not valid JSON: ${error.message}`)
+  }
+  return text
+}
+
+/** Follows references, and unwraps `X | None`. */
+function resolved(schema, definitions, depth = 0) {
+  const others = schema.anyOf?.filter(one => one.type !== "null")
+  const inner = schema.$ref ? definitions[schema.$ref.replace("#/$defs/", "")] : others?.length === 1 && others[0]
+  if (!inner || depth > 8) return schema
+  const { $ref, anyOf, ...own } = schema
+  return resolved({ ...inner, ...own, isNullable: schema.isNullable || anyOf?.length > 1 }, definitions, depth + 1)
+}
+
+function kindOf(name, schema) {
+  const choices = schema.enum ?? ("const" in schema ? [schema.const] : schema.type === "boolean" && [true, false])
+  const quoted = text => JSON.stringify(text), number = { encode: text => text.trim() }
+  if (choices) return { hint: schema.type === "boolean" ? "boolean" : "choice", choices, encode: text => text }
+  if (schema["x-trilogue-scalar"]?.type === "decimal") {
+    return { hint: "decimal", input: { inputmode: "decimal" }, encode: text => quoted(text.trim()) }
+  }
+  if (schema.type === "integer") return { hint: "integer", input: { pattern: " *-?(0|[1-9][0-9]*) *" }, ...number }
+  if (schema.type === "number") return { hint: "number", input: { pattern: ` *${NUMBER} *` }, ...number }
+  if (schema.format === "date-time") {
+    const input = { type: "datetime-local", step: 1, max: "9999-12-31T23:59:59" }
+    return { hint: "local time, sent as UTC", input, encode: text => quoted(new Date(text).toISOString()) }
+  }
+  if (schema.format === "date") return { hint: "date", input: { type: "date" }, encode: quoted }
+  if (schema.type === "string") return { hint: schema.format ?? "text", input: {}, encode: quoted, mayBeEmpty: true }
+  const keys = Object.keys(schema.properties ?? {})
+  const example = schema.type === "array" ? "[…]" : keys.length > 0 && `{${keys.map(key => `${quoted(key)}: …`).join(", ")}}`
+  return { hint: "JSON", example, encode: text => checkedJson(name, text) }
+}
+
+/** Returns a parameter's `element`, and `read`, which gives its JSON in a form, or undefined if its default applies. */
+export function fieldOf(name, declared, isRequired, definitions) {
+  const schema = resolved(declared, definitions), kind = kindOf(name, schema)
+  const shown = value => typeof value === "string" ? value : oneLine(value)
+  const fallback = isRequired ? schema.isNullable && "null" : "default" in schema ? `default: ${oneLine(schema.default)}` : "default"
+  const common = { name: `argument ${name}`, required: !fallback && !kind.mayBeEmpty }
+  const typed = { ...common, placeholder: fallback || kind.example, autocomplete: "off", autocapitalize: "none", spellcheck: "false" }
+  const options = kind.choices?.map(choice => h("option", { value: oneLine(choice) }, shown(choice)))
+  const control = options ? h("select", common, h("option", { value: "" }, fallback || "Choose…"), options)
+    : kind.input ? h("input", { ...typed, ...kind.input }) : h("textarea", { ...typed, rows: 2 })
+
+  function read(form) {
+    const text = form.elements[common.name].value
+    if (text === "" && fallback) return isRequired ? "null" : undefined
+    return kind.encode(text)
+  }
+  const hint = h("span.faint", ` ${kind.hint}`, !isRequired && ", optional")
+  const element = h("label.field", { key: name }, h("span", h("b", named(name)), hint), control, declared.description && h("span.faint", declared.description))
+  return { name, element, read }
+}

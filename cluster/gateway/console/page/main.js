@@ -1,0 +1,102 @@
+// Chooses the view from the address, and draws the frame around it: the navigation, the sign-in form, and the note on stale data.
+//
+// A view is {title, feeds, draw}. It stays while only the page of its list changes, so that its forms keep their text.
+
+import { actorView } from "./actor.js"
+import { $, h, render, visible } from "./dom.js"
+import { moment, sentence } from "./format.js"
+import { Feed, get, hasToken, signIn, signOut } from "./network.js"
+import { button, empty, linkTo, loaded, named } from "./parts.js"
+import { actorsView, sessionsView } from "./search.js"
+import { sessionView } from "./session.js"
+import { systemView } from "./system.js"
+
+const VIEWS = new Map(Object.entries({
+  system: systemView, actors: actorsView, actor: actorView, sessions: sessionsView, session: sessionView,
+}))
+const unknownView = () => ({ title: "Not found", feeds: [], draw: () => empty("The console has no such page.") })
+
+const me = new Feed(() => get("api/me"), () => me.data || me.error?.status === 401 ? Infinity : 2000)
+let route = null, view = null
+
+const feeds = () => view?.feeds ?? [me]
+const refresh = () => feeds().forEach(feed => feed.start())
+
+function navigate() {
+  if (!me.data) return
+  const [, path, search] = location.hash.match(/^#?\/?([^?]*)\??(.*)$/), query = Object.fromEntries(new URLSearchParams(search))
+  const name = path || (me.data.watch ? "system" : "actors"), key = JSON.stringify([name, query.class, query.id, query.name])
+  const isFirst = !view, isPaged = query.before !== route?.query.before || query.after !== route?.query.after
+  if (view && key === route.key) {
+    route.query = query
+    document.querySelector("[role=search] input")?.form.reset()
+    if (isPaged) scrollTo(0, 0)
+  } else {
+    view?.feeds.forEach(feed => feed.stop())
+    route = { view: name, key, query }
+    view = (VIEWS.get(name) ?? unknownView)(route, me.data)
+    scrollTo(0, 0)
+    if (!isFirst) $("view").focus({ preventScroll: true })
+  }
+  refresh()
+  draw()
+}
+
+/** Forgets everything that was loaded with the previous token. */
+function restart() {
+  feeds().forEach(feed => feed.stop())
+  view = me.data = me.error = null
+  me.start()
+  draw()
+}
+
+function leave() {
+  signOut()
+  restart()
+}
+
+function signInForm(refusal) {
+  function onsubmit(event) {
+    event.preventDefault()
+    signIn(event.target.elements.token.value.trim())
+    restart()
+  }
+  return h("form.card.padded.sign-in", { onsubmit },
+    h("h1", "Sign in"),
+    h("p.faint", "This gateway needs a token that was signed with its key. The console keeps it only in this tab."),
+    h("label.field", h("b", "Token"),
+      h("input", { name: "token", type: "password", required: true, pattern: " *[!-~]+ *", autocomplete: "off", autofocus: true })),
+    hasToken() && h("p.error", { role: "alert" }, sentence(refusal.message)),
+    h("div.buttons", h("button.strong", "Sign in")))
+}
+
+function bar(isSignedIn) {
+  const tab = (name, label) => h("a", { href: linkTo(name), "aria-current": route && name.startsWith(route.view) && "page" }, label)
+  return [
+    h("a.brand", { href: "#/" }, h("img", { src: "icon.svg", alt: "", width: 24, height: 24 }), h("span", "trilogue")),
+    isSignedIn && h("nav", me.data.watch && tab("system", "System"), tab("actors", "Actors"), tab("sessions", "Sessions")),
+    isSignedIn && me.data.tokens && h("div.member", h("span.faint", named(me.data.name)), button("Sign out", leave)),
+  ]
+}
+
+function staleNote(feed) {
+  const why = feed.error ? sentence(feed.error.message) : "The system is slow to answer."
+  return h("p", h("b", "Not up to date. "), why, feed.data && ` This page shows the data of ${moment(feed.loadedMs)}.`, " Trying again…")
+}
+
+function draw() {
+  const refusal = feeds().find(feed => feed.error?.status === 401)?.error
+  if (refusal) feeds().forEach(feed => feed.stop())
+  else if (me.data && !view) return navigate()
+  const stale = !refusal && feeds().find(feed => !feed.isMinor && (feed.isLate || feed.error?.isTransient))
+  document.title = `${visible(refusal ? "Sign in" : view?.title ?? "Console")} · trilogue`
+  render($("bar"), bar(Boolean(me.data) && !refusal))
+  render($("stale"), stale && staleNote(stale))
+  if (refusal) render($("view"), signInForm(refusal))
+  else render($("view"), view ? h("div.view", { key: route.key, class: stale && "stale" }, view.draw()) : loaded(me))
+}
+
+addEventListener("hashchange", navigate)
+addEventListener("redraw", draw)
+addEventListener("refresh", refresh)
+restart()

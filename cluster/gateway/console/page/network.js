@@ -1,0 +1,96 @@
+// Requests to the gateway, the token, and the polling that keeps a view current.
+
+import { redraw } from "./dom.js"
+import { parse } from "./json.js"
+
+const SILENCE_MAX_MS = 60_000
+const LATE_MS = 4000
+const RETRY_MS = 2000
+const TOKEN = `trilogue ${new URL(".", import.meta.url).pathname} token`
+
+export const hasToken = () => sessionStorage.getItem(TOKEN) !== null
+export const signIn = token => sessionStorage.setItem(TOKEN, token)
+export const signOut = () => sessionStorage.removeItem(TOKEN)
+
+export const queryOf = values => String(new URLSearchParams(Object.entries(values).filter(([, value]) => (value ?? "") !== "")))
+
+/** A failed request. `status` is 0 if there was no response. `isTransient` means that the same request may yet succeed. */
+export class Failure extends Error {
+  constructor(status, problem) {
+    super(problem?.detail ?? (status ? `the gateway answered with status ${status}` : "the gateway does not answer"))
+    Object.assign(this, { status, problem, isTransient: [0, 408, 429, 502, 503, 504].includes(status) })
+  }
+}
+
+async function request(path, { headers, body } = {}) {
+  const credentials = hasToken() ? { authorization: `Bearer ${sessionStorage.getItem(TOKEN)}` } : { "trilogue-sender": "console" }
+  let response, text
+  try {
+    response = await fetch(path, {
+      method: body === undefined ? "GET" : "POST",
+      headers: { ...credentials, ...headers },
+      body,
+      cache: "no-store",
+      signal: AbortSignal.timeout(SILENCE_MAX_MS),
+    })
+    text = await response.text()
+  } catch {
+    throw new Failure(0)
+  }
+  let json
+  try {
+    json = parse(text)
+  } catch {
+    throw new Failure(response.ok ? 502 : response.status)  // A proxy has answered in the gateway's place.
+  }
+  if (!response.ok) throw new Failure(response.status, json)
+  return { status: response.status, json }
+}
+
+export const get = async (path, query = {}) => (await request(`${path}?${queryOf(query)}`)).json
+export const post = (path, body, headers) => request(path, { body, headers: { "content-type": "application/json", ...headers } })
+
+/**
+ * Data that is loaded every `everyMs()` while the tab is visible. `load` gets the previous data. After a failure, `data` stays as
+ * it was, and `error` is set. `isLate` means that a request is taking long. A feed that `isMinor` does not make its view stale.
+ */
+export class Feed {
+  data = null
+  error = null
+  loadedMs = null
+  isLate = false
+  #run = null
+
+  constructor(load, everyMs, { isMinor = false } = {}) {
+    Object.assign(this, { load, everyMs, isMinor })
+  }
+
+  /** Loads the data now. The response to an earlier request is ignored. */
+  async start() {
+    this.stop()
+    const run = this.#run = new AbortController()
+    const late = setTimeout(() => this.#show(run, { isLate: true }), LATE_MS)
+    const outcome = await this.load(this.data).then(data => ({ data, error: null, loadedMs: Date.now() }), error => ({ error }))
+    clearTimeout(late)
+    if (run.signal.aborted) return
+    this.#show(run, { ...outcome, isLate: false })
+    const waitMs = this.error?.isTransient ? RETRY_MS : Math.max(this.everyMs(), this.error ? RETRY_MS : 0)
+    if (waitMs < Infinity) setTimeout(() => this.#startWhenVisible(run), waitMs)
+    if (outcome.error && !(outcome.error instanceof Failure)) throw outcome.error
+  }
+
+  stop() {
+    this.#run?.abort()
+  }
+
+  #show(run, fields) {
+    if (run.signal.aborted) return
+    Object.assign(this, fields)
+    redraw()
+  }
+
+  #startWhenVisible({ signal }) {
+    if (document.hidden) document.addEventListener("visibilitychange", () => this.start(), { once: true, signal })
+    else if (!signal.aborted) this.start()
+  }
+}

@@ -1,0 +1,98 @@
+// The paged searches for actors and for sessions. An actor is the session CLASS/ID, so both use the same listing.
+
+import { h } from "./dom.js"
+import { count, counted, fromNow } from "./format.js"
+import { Feed, get } from "./network.js"
+import { card, empty, linkTo, linkToActor, loaded, named, pager, table, time } from "./parts.js"
+
+const PAGE_SESSIONS = 50
+const literal = text => text.replace(/[[?]/g, "[$&]")
+
+/** Lists the sessions below `prefix()` that match the address's `q`. A pattern needs a scan, so it is not polled. */
+function listing(route, prefix) {
+  const isPattern = () => Boolean(route.query.q?.includes("*"))
+  return new Feed(async () => {
+    const { q = "", after } = route.query, start = await prefix()
+    if (start === null) return { sessions: [], next: null }
+    const filter = isPattern() ? { prefix: start, pattern: literal(start + q) } : { prefix: start + q }
+    return { start, ...await get("../v1/sessions", { ...filter, after, limit: PAGE_SESSIONS }) }
+  }, () => isPattern() ? Infinity : 3000)
+}
+
+function searchForm(route, label) {
+  function onsubmit(event) {
+    event.preventDefault()
+    location.hash = linkTo(route.view, { class: route.query.class, q: event.target.elements.q.value })
+    dispatchEvent(new Event("refresh"))
+  }
+  return h("form.search", { role: "search", onsubmit },
+    h("input", {
+      name: "q", type: "search", value: route.query.q, "aria-label": label, placeholder: `${label}: its start, or a pattern with *`,
+      autocomplete: "off", autocapitalize: "none", spellcheck: "false",
+    }),
+    h("button", "Search"))
+}
+
+const results = (route, { sessions, next }, heading, link) => [
+  sessions.length > 0 && table(sessions, one => one.session, {
+    [heading]: link,
+    "#Messages": one => count(one.last_seq - one.first_seq + 1),
+    "#Last message": one => one.at === null ? "–" : [time(one.at), h("span.faint.wide", ` · ${fromNow(one.at)}`)],
+  }),
+  pager({
+    "First page": route.query.after && linkTo(route.view, { ...route.query, after: null }),
+    "Next page": next && linkTo(route.view, { ...route.query, after: next }),
+  }),
+]
+
+export function sessionsView(route) {
+  const found = listing(route, () => "")
+  const link = one => h("a", { href: linkTo("session", { name: one.session }) }, named(one.session))
+  const none = () => route.query.q || route.query.after
+    ? empty("No session that you may read matches.")
+    : empty("There is no session that you may read. Start one with ", h("code", "trilogue send SESSION TEXT"), ".")
+  const draw = () => [
+    h("div.heading", h("h1", "Sessions")),
+    h("section.card", searchForm(route, "Session name"),
+      loaded(found, page => [page.sessions.length === 0 && none(), results(route, page, "Session", link)])),
+  ]
+  return { title: "Sessions", feeds: [found], draw }
+}
+
+function classList(classes, chosen) {
+  return card("Classes", null, h("ul.classes", classes.map(one => h("li", { key: one.name },
+    h("a", { href: linkTo("actors", { class: one.name }), "aria-current": one.name === chosen && "true" },
+      h("b", named(one.name)),
+      h("span.faint", named(one.group), ` · ${counted(Object.keys(one.methods).length, "method")}`))))))
+}
+
+function actorsOf(route, name, page) {
+  const { q, after } = route.query, idOf = one => one.session.slice(page.start.length)
+  const link = id => h("a", { href: linkToActor({ class: name, id }) }, named(id))
+  const none = q && !q.includes("*")
+    ? empty("No id starts with this text. An actor exists from its first call, which you can make on the page of ", link(q), ".")
+    : empty(q || after ? "No id matches." : "This class has no actors yet. An actor exists from its first call.")
+  return [page.sessions.length === 0 && none, results(route, page, "Id", one => link(idOf(one)))]
+}
+
+export function actorsView(route) {
+  const catalogue = new Feed(() => get("api/classes"), () => 5000)
+  const chosenOf = ({ classes }) => route.query.class ?? classes[0]?.name
+  const found = listing(route, async () => {
+    const name = route.query.class ?? chosenOf(catalogue.data?.classes.length ? catalogue.data : await get("api/classes"))
+    return name === undefined ? null : `${name}/`
+  })
+  function drawClasses({ classes }) {
+    const name = chosenOf({ classes }), doc = classes.find(one => one.name === name)?.doc
+    if (name === undefined) {
+      return h("section.card", empty("There is no actor class that you may read. Classes appear once their app runs, as with ",
+        h("code", "trilogue dev MODULE:APP"), ". Other data is under ", h("a", { href: linkTo("sessions") }, "Sessions"), "."))
+    }
+    return h("div.browser", classList(classes, name),
+      h("section.card", { "aria-label": "Actors of the class" },
+        h("header", h("h2", named(name)), doc && h("span.faint", doc.split("\n")[0])),
+        searchForm(route, "Actor id"),
+        loaded(found, page => page.start ? actorsOf(route, name, page) : empty("Loading…"))))
+  }
+  return { title: "Actors", feeds: [catalogue, found], draw: () => [h("div.heading", h("h1", "Actors")), loaded(catalogue, drawClasses)] }
+}

@@ -1,0 +1,108 @@
+// The first page: what needs attention, and then the system's activity and parts.
+
+import { actionButton } from "./actions.js"
+import { h } from "./dom.js"
+import { count, counted, duration, figure, latency, moment, sentence, size } from "./format.js"
+import { Feed, get } from "./network.js"
+import { badge, card, empty, linkTo, linkToActor, loaded, named, table, warning } from "./parts.js"
+import { plot } from "./plot.js"
+
+const RATE = { title: "Stored messages", lines: { now: "per_s" }, format: perS => `${figure(perS)}/s`, least: 2 }
+const LATENCY = { title: "Latency of acks", lines: { median: "p50_s", p99: "p99_s" }, format: latency, least: 0.002 }
+
+function attentionRow(one) {
+  const notes = [
+    `for ${duration(one.for_s)}`,
+    one.attempts > 0 && counted(one.attempts, "attempt"),
+    one.waiting > 0 && `${count(one.waiting)} waiting`,
+  ]
+  const href = one.class === null ? linkTo("session", { name: one.session }) : linkToActor(one)
+  return h("li", { key: JSON.stringify([one.group, one.session]) },
+    badge(one.status),
+    h("div.what", h("a", { href }, named(one.session)), one.error && h("code.reason", named(one.error))),
+    h("span.faint", notes.filter(Boolean).join(" · ")),
+    // A plain handler's session has no actor's page, so its actions are here.
+    one.class === null && one.may_operate && h("div.buttons",
+      one.status === "paused" ? actionButton("resume", one) : [
+        one.status !== "hung" && actionButton("retry", one),
+        actionButton("skip", one, ["the current event of ", named(one.session)], { seq: one.seq }),
+      ]))
+}
+
+function attention({ attention, attention_more: more, groups }) {
+  const none = groups === null ? "Asking the workers…" : "No actor is failing, hung, parked or paused."
+  return card("Needs attention", attention.length > 0 && h("span.faint", count(attention.length + more)),
+    attention.length > 0 ? h("ul.rows.attention", attention.map(attentionRow)) : empty(none),
+    more > 0 && h("footer.faint", `${count(more)} more are not shown.`))
+}
+
+const partitions = system => card("Partitions", h("span.faint", system.copies),
+  table(system.partitions.toSorted((a, b) => (a.state === "open") - (b.state === "open")), one => one.partition, {
+    "Partition": one => one.partition,
+    "State": one => badge(one.state),
+    "Writer": one => one.actor ?? "none",
+    "Stores": one => one.stores.join(", ") || "–",
+    "#Failovers": one => one.failovers ?? "–",
+  }))
+
+const stores = system => card("Stores", null,
+  table(system.stores, one => one.name, {
+    "Store": one => one.name,
+    "State": one => badge(one.full ? "full" : one.state),
+    "#Size": one => size(one.bytes),
+    "#Free disk": one => one.disk_bytes_free === null ? "–" : size(one.disk_bytes_free),
+  }))
+
+function backlog({ sessions, messages, exact, oldest, oldest_s: oldestS }) {
+  if (!messages) return "none"
+  return [
+    `${exact ? "" : "at least "}${counted(messages, "message")} in ${counted(sessions, "session")}`,
+    h("div.faint", `oldest ${duration(oldestS)}`, oldest && [", in ", h("a", { href: linkTo("session", { name: oldest }) }, named(oldest))]),
+  ]
+}
+
+function workers({ groups }) {
+  if (!groups?.length) {
+    const advice = ["No app has run here yet. Start one with ", h("code", "trilogue dev MODULE:APP"), " or ", h("code", "app.run()"), "."]
+    return card("Workers", null, empty(groups ? advice : "Asking the workers…"))
+  }
+  return card("Workers", null,
+    table(groups, one => one.group, {
+      "App": one => named(one.group),
+      "State": one => badge(Object.keys(one.workers).length === 0 ? "no worker" : one.warnings.length ? "warning" : "healthy"),
+      "Workers": one => Object.entries(one.workers).map(([name, held]) =>
+        h("div", named(name), h("span.faint", ` · ${counted(held.length, "partition")}`))),
+      "Backlog": one => backlog(one.behind),
+    }),
+    groups.map(one => one.warnings.map(text => warning(named(one.group), ": ", text))))
+}
+
+const findingRow = one => h("li", badge(one.advice ? "warning" : "passed"),
+  h("div.what", h("span", h("b", one.topic), one.where && ` (${one.where})`, `: ${one.found}`), one.advice && h("span.faint", sentence(one.advice))))
+
+function doctor(feed) {
+  return card("Doctor", feed.data && h("span.faint", `checked ${moment(feed.data.at_ms)}`), loaded(feed, ({ findings }) => {
+    const passed = findings.filter(one => !one.advice)
+    return [
+      h("ul.rows", findings.filter(one => one.advice).map(findingRow)),
+      h("details.passed", h("summary", `${counted(passed.length, "check")} passed`), h("ul.rows", passed.map(findingRow))),
+    ]
+  }))
+}
+
+export function systemView() {
+  const status = new Feed(() => get("api/system"), () => 2000)
+  const findings = new Feed(() => get("api/doctor"), () => 60_000, { isMinor: true })
+  const draw = () => [
+    h("div.heading", h("h1", "System"), status.data && h("span.faint", named(status.data.name), ` · trilogue ${status.data.version}`)),
+    loaded(status, system => [
+      attention(system),
+      system.problems.length > 0 && card("Problems", null, system.problems.map(text => warning(text))),
+      h("div.pair", [RATE, LATENCY].map(one => plot(one, system.activity, system.at_ms))),
+      h("div.pair", partitions(system), stores(system)),
+      workers(system),
+      doctor(findings),
+    ]),
+  ]
+  return { title: "System", feeds: [status, findings], draw }
+}

@@ -35,7 +35,7 @@ from trilogue.actors.protocol.errors import (
     TerminalError,
     Unavailable,
 )
-from trilogue.actors.protocol.ids import HIDDEN, partition_of
+from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.sequencing.mutations import APPEND, LOOK, Mutation
@@ -50,10 +50,10 @@ from trilogue.client.catalogue.readable import result_json
 from trilogue.client.catalogue.schema_check import MayBeSlow
 from trilogue.client.client import parts_of
 from trilogue.client.connection.queries import SEQ_MAX
-from trilogue.client.durable.commits import GroupSessionNames
 from trilogue.client.values.classes import name_of
 from trilogue.cluster.gateway import openapi, traces
 from trilogue.cluster.gateway.authentication import AdmittedRequest, check_member_may
+from trilogue.cluster.gateway.console.access import may_read_commits
 from trilogue.cluster.gateway.heavy_work import INLINE_S_MAX, HeavyWork
 from trilogue.cluster.gateway.proxies import root_path_of
 from trilogue.cluster.gateway.responses import (
@@ -251,9 +251,8 @@ class ActorRoutes:
         if (failure := failure_in(outcome)) is None:
             return HttpResponse(200, [(b"content-type", JSON.encode()), NO_STORE], result_json(outcome))
         error = {"type": failure.type_name, "message": failure.message}
-        count = (await parts_of(self._client).links.layout()).partitions
-        commits = GroupSessionNames(group, partition_of(session, count), count).commits(session)
-        if not self._has_keys or admitted.rights.may("read")(commits):
+        partitions = (await parts_of(self._client).links.layout()).partitions
+        if may_read_commits(admitted.rights, self._has_keys, group, session, partitions):
             error["traceback"] = failure.traceback
         return problem(500 if _EXPECTED_ERRORS.isdisjoint(failure.classes) else 422, str(failure), error=error)
 

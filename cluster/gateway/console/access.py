@@ -15,10 +15,10 @@ from trilogue.actors.protocol.rights import Rights
 from trilogue.cluster.gateway.responses import BadRequest
 
 
-def may_read_commits(rights: Rights, group: str, session: str, partitions: int) -> bool:
-    """Apply rule 2."""
+def may_read_commits(rights: Rights, has_keys: bool, group: str, session: str, partitions: int) -> bool:
+    """Apply rule 2. A gateway without keys serves only its own machine, and hides nothing."""
     name = name_in_partition(f"{COMMITS}{group}/{plain_name(session)}", partition_of(session, partitions), partitions)
-    return bool(rights.may("read")(name))
+    return not has_keys or bool(rights.may("read")(name))
 
 
 def is_operator(rights: Rights, session: str) -> bool:

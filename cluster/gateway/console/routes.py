@@ -45,7 +45,7 @@ class ConsoleRoutes:
         self._work = work
         self._actors = actors
         self._has_keys = has_keys
-        self._system = SystemView(client, tasks)
+        self._system = SystemView(client, tasks, has_keys)
         self._large_state = asyncio.Lock()
         self._reads: dict[str, Route] = {
             "me": self._me,
@@ -137,7 +137,7 @@ class ConsoleRoutes:
 
     def _may_read_commits(self, call: AdmittedRequest, group: str, session: str) -> bool:
         partitions = self._parts.links.known_layout.partitions
-        return not self._has_keys or access.may_read_commits(call.rights, group, session, partitions)
+        return access.may_read_commits(call.rights, self._has_keys, group, session, partitions)
 
     async def _decode(self, call: AdmittedRequest, view: Callable[..., HttpResponse], *arguments: Any) -> HttpResponse:
         return await self._work.run(call, _DECODING_S, view, *arguments)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import tempfile
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
@@ -153,6 +154,7 @@ async def test_a_failing_call_shows_its_steps_and_attempts_and_keeps_them_after_
         [failing] = (await console.actor())["entries"]
         assert (failing["status"], failing["error"]["type"]) == ("failing", "ConnectionError")
         assert failing["error"]["message"] == "the bank is down\nsince noon"
+        assert re.findall(r"line \d+, in (\w+)", failing["error"]["traceback"]) == ["pay", "charge"]
         assert failing["attempts"] > 3
         assert [(one["name"], one["result"]) for one in failing["steps"]] == [
             ("reserve", {"json": "7"}),

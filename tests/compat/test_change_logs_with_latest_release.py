@@ -14,7 +14,7 @@ import pytest
 import next_version
 import releases
 from local_system.bare import NEW, PATIENCE_S, TOKEN, BareSystem
-from trilogue.client import CallFailed, DurableList, SyncClient
+from trilogue.client import CallFailed, DurableList, SyncClient, VersionMismatch
 from trilogue.cluster import App
 
 OLD_PROGRAM = """
@@ -105,12 +105,16 @@ def test_states_keep_their_old_form_until_all_is_upgraded_and_are_then_never_mis
                 assert [chat.say(TEXT, 100), chat.say(TEXT), old(length)] == [100, 101, 101]
                 with pytest.raises(CallFailed, match="upgrade all workers and machines"):
                     chat.say(TEXT, 2000)
+                with pytest.raises(VersionMismatch, match="would still run the call"):
+                    chat.say.handle(1).cancel()
 
             system.kill("session-0")
             system.take("session-1", epoch=1)
             system.until("session-1", state="open")
             old("(workers := app.start()) and None")
             assert chat.say(TEXT) == 102
+            with pytest.raises(VersionMismatch, match="would still run the call"):
+                chat.say.handle(1).cancel()
             with app.start():  # Only one worker is old.
                 assert [chat.say(TEXT), chat.say(TEXT), old(length)] == [103, 104, 104]
                 old("workers.stop()")

@@ -116,8 +116,11 @@ class Evidence:
                 ended[name] = self._timer_record(earlier, Firing(name, earlier.timer_due_us(name)))
                 ended[name].ending = ending
         for letter in letters:
-            record = self._records.setdefault(letter.seq, EventRecord()) if letter.seq else ended.get(letter.timer)
-            if record is not None and letter.seq in (0, later.cursor):
+            record = ended.get(letter.timer)
+            if earlier.cursor < letter.seq == later.cursor:
+                record = self._records[letter.seq] = self.of_message(letter.seq)
+            # A method may send any text, so a letter counts only for an event that has not succeeded.
+            if record is not None and record.ending != "succeeded":
                 record.ending = "failed"
                 record.reason = letter.error
                 record.failures[max(record.failures, default=0)] = letter.attempts
@@ -156,8 +159,10 @@ def _timer_ending(earlier: HandlerCommit, later: HandlerCommit, name: str) -> En
 
 
 def _letters_in(commit: HandlerCommit) -> Iterator[DeadLetter]:
-    """Yield the dead letter that the worker has added as the commit's last send to some session."""
+    """Yield the commit's sends that look like dead letters. A worker adds its letter after the other sends."""
     for *_, bodies in commit.sends:
         if bodies[-1].startswith(LETTER_START):
             with contextlib.suppress(UsageError):
-                yield DeadLetter.from_bytes(bodies[-1])
+                letter = DeadLetter.from_bytes(bodies[-1])
+                if [*map(type, (letter.seq, letter.attempts, letter.timer, letter.error))] == [int, int, str, str]:
+                    yield letter

@@ -77,7 +77,7 @@ class ConsoleRoutes:
         access.check_may_watch(call.rights)
         found = await self._system.findings()
         if "*" not in call.rights.read:  # These findings name actors.
-            found["findings"] = [one for one in found["findings"] if one["topic"] != "actors"]
+            found["findings"] = [one for one in found["findings"] if one["topic"] != "handlers"]
         return json_response(found)
 
     async def _classes(self, call: AdmittedRequest) -> HttpResponse:

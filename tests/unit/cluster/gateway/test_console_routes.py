@@ -20,7 +20,7 @@ from asgi import AsgiRequest
 from in_process_system import System, in_system
 from local_system.gateway import SECRET, token_of
 from trilogue.client import DurableDict, DurableList
-from trilogue.cluster import App, Context, RetryPolicy, TerminalError, retried
+from trilogue.cluster import App, Context, DeadLetter, RetryPolicy, TerminalError, retried
 from trilogue.cluster.gateway import Gateway
 
 app = App("shop")
@@ -45,6 +45,9 @@ class Order:
     def add(self, amount: Decimal = Decimal(1), text: str = "") -> int:
         self.count += 1
         return self.count
+
+    def forward(self, ctx: Context, text: str) -> None:
+        ctx.send("room", text.encode())
 
     def refuse(self) -> None:
         raise TerminalError("no")
@@ -203,6 +206,17 @@ async def test_a_repeating_schedule_shows_each_run_once_and_a_trimmed_actor_what
 
 
 @in_system
+async def test_a_callers_text_cannot_pass_for_a_dead_letter(system: System) -> None:
+    order = system.client.actor(Order, "17")
+    async with serving(system) as console:
+        await order.add()
+        for seq, error in ((2, "forged"), (3, 7)):
+            await order.forward.send(DeadLetter("shop", "Order/17", seq, "", "ann", 1, error, None).to_bytes().decode())
+            await asyncio.sleep(1)
+        assert {status for _, _, status in await console.outcomes()} == {"succeeded"}
+
+
+@in_system
 async def test_large_and_malformed_arguments_are_omitted_and_pages_stay_small(system: System) -> None:
     order = system.client.actor(Order, "17")
     async with serving(system) as console:
@@ -336,6 +350,25 @@ async def test_each_token_sees_only_what_it_may_read(system: System) -> None:
         insider = console.member(read=["Order/*", COMMITS])
         assert "Traceback" in (await insider.get("timeline", **actor)).body.decode()
         assert (await insider.actor("state"))["state"]["json"]["count"] == 0
+
+
+@in_system
+async def test_the_systems_view_names_the_worst_actors_first_and_only_readable_ones(system: System) -> None:
+    async with serving(system, has_key=True) as console:
+        for actor_id, method in (("failing", "pay"), ("hung", "hang"), ("parked", "refuse"), ("fine", "add")):
+            await getattr(system.client.actor(Order, actor_id), method).send()
+        await asyncio.sleep(30)
+        everything = console.member(watch=True, read=["*", COMMITS])
+        assert [(one["id"], one["status"], one["error"]) for one in (await everything.get("system")).json["attention"]] == [
+            ("parked", "parked", "TerminalError: no"),
+            ("hung", "hung", ""),
+            ("failing", "failing", "ConnectionError: the bank is down\nsince noon"),
+        ]
+        narrow = console.member(watch=True, read=["Order/parked"])
+        assert [(one["id"], one["error"]) for one in (await narrow.get("system")).json["attention"]] == [("parked", "")]
+        assert "Order/hung" in (await everything.get("doctor")).body.decode()
+        for route in ("system", "doctor"):
+            assert not re.search("Order/(hung|failing)|bank is down", (await narrow.get(route)).body.decode())
 
 
 @in_system

@@ -69,7 +69,10 @@ class LocatedSystem(NamedTuple):
                 if self.run.ray.temp_dir or not self.run.ray.address
                 else "the system is down, or this machine is cut off"
             )
-            return Unavailable(f"nothing answers: {what}; start it with `{restart_command(self.run.facts)}`")
+            how = f"with `{restart_command(self.run.facts)}`"
+            if not self.run.ray.address and self.run.started_by == "launch":
+                how += ", or run `trilogue dev` or its program again"
+            return Unavailable(f"nothing answers: {what}; start it {how}")
         return Unavailable(f"no trilogue answers at {', '.join(self.addresses)}: {why}")
 
 
@@ -105,7 +108,10 @@ def locate(address: str | None, data: Path | None) -> LocatedSystem:
         where = f" on {absolute_data_path(data)}" if data is not None else ""
         option = ("--data", data) if data is not None else ()
         up = shell_command_line("up", *option)
-        raise Unavailable(f"nothing is running{where}: start it with `{up}`; pass --address for a system that runs elsewhere")
+        raise Unavailable(
+            f"nothing is running{where}: start it with `{up}` or `trilogue dev`; "
+            "pass --address for a system that runs elsewhere"
+        )
     return _with_credentials(run.addresses, run)
 
 

@@ -49,6 +49,8 @@ async def call(system: LocatedSystem, wanted: CommandLineCall, timeout_s: float)
 
     Raises `UsageError` if nothing was stored, and `CallTimeout` if it is unknown whether the call is stored.
     """
+    if "=" in wanted.method or wanted.method.startswith("{"):
+        raise UsageError(f"{wanted.method!r:.100} is no method's name: write CLASS ID METHOD, and then the arguments")
     session, key = session_of(wanted.class_name, wanted.actor_id), None if wanted.key is None else check_key(wanted.key)
     async with _calling(system) as client:
         described = _described(await _catalogue(client), wanted.class_name)

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.printable import printable_block
-from trilogue.actors.protocol.errors import TrilogueError, UsageError
+from trilogue.actors.protocol.errors import LaunchError, TrilogueError, UsageError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.loop_thread import LoopThread
 from trilogue.client.connection import discovery
@@ -52,7 +52,7 @@ def develop(target: str, data: Path | None, gateway: GatewayOptions | None, say:
         if (users := writable_user_run_file()) is not None:
             stack.enter_context(_as_default(users))
             cluster.run_file.write(users)
-        say(f"trilogue runs in this process at {cluster.address}, with its data in {cluster.data}")
+        say(f"trilogue runs in this process (pid {os.getpid()}) at {cluster.address}, with its data in {cluster.data}")
         if gateway is not None:
             url = stack.enter_context(_serving(LocatedSystem.of(cluster.run_file), gateway))
             say(f"HTTP and the chat page are at {url}")
@@ -61,8 +61,10 @@ def develop(target: str, data: Path | None, gateway: GatewayOptions | None, say:
 
 
 def _check_module(target: str) -> None:
-    top = target.partition(":")[0].removesuffix(".py").partition(".")[0]
-    if not top.isidentifier() or not (PathFinder.find_spec(top, [os.getcwd()]) or find_spec(top)):
+    top, _, below = target.partition(":")[0].removesuffix(".py").partition(".")
+    found = (PathFinder.find_spec(top, [os.getcwd()]) or find_spec(top)) if top.isidentifier() else None
+    # Any folder is a namespace package, which has no origin. It can contain the module, but cannot be it.
+    if found is None or not (found.origin or below):
         raise UsageError(f"there is no module {top!r}: write MODULE:APP, in the folder of MODULE.py")
 
 
@@ -87,7 +89,10 @@ def _serving(system: LocatedSystem, options: GatewayOptions) -> Iterator[str]:
         serving: Future[Any] = thread.submit(serve(system, options, url.set_result))
         wait([url, serving], return_when=FIRST_COMPLETED)
         if not url.done():
-            serving.result()
+            try:
+                serving.result()
+            except LaunchError as error:
+                raise LaunchError(f"{error} (`--http PORT`, or `--http off` for no gateway)") from None
         yield url.result()
 
 
@@ -141,7 +146,12 @@ class _Worker:
         with theirs:
             # Cached bytecode would hide an edit that keeps the file's size, within the same second.
             command = [sys.executable, "-B", "-u", "-m", __name__, str(data), target, str(theirs.fileno())]
-            self._process = subprocess.Popen(command, pass_fds=[theirs.fileno()])
+            # The child inherits this mask, so Ctrl-C cannot interrupt its imports with a traceback.
+            mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+            try:
+                self._process = subprocess.Popen(command, pass_fds=[theirs.fileno()])
+            finally:
+                signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     def is_ready(self) -> bool:
         with contextlib.suppress(OSError):
@@ -176,6 +186,7 @@ def _work(data: str, target: str, descriptor: str) -> None:
         running[0].stop()
 
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent gets Ctrl-C too, and stops this worker before the system.
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
     threading.Thread(target=follow_parent, daemon=True).start()
     logging.getLogger("trilogue.client.handlers").addHandler(logging.StreamHandler())
     system = locate(None, Path(data))

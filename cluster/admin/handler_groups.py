@@ -26,11 +26,12 @@ def load_group(target: str) -> Group:
     module, _, name = target.partition(":")
     module = module.removesuffix(".py")
     try:
-        found = getattr(importlib.import_module(module or "?"), name or "app", None)
+        imported = importlib.import_module(module or "?")
     except ModuleNotFoundError as error:
         raise UsageError(f"{target} cannot be imported ({error}): write MODULE:APP, in the folder of MODULE.py") from None
-    if not isinstance(found, App):
-        raise UsageError(f"{module} has no App named {name or 'app'!r}: write MODULE:APP")
+    if not isinstance(found := getattr(imported, name or "app", None), App):
+        apps = " or ".join(f"{module}:{key}" for key, value in vars(imported).items() if isinstance(value, App))
+        raise UsageError(f"{module} has no App named {name or 'app'!r}: write {apps or 'MODULE:APP'}")
     return found.group
 
 

@@ -17,9 +17,10 @@ from trilogue.actors.protocol.errors import DirectoryUnusable, LaunchError, Tril
 from trilogue.actors.text_files import read_text
 from trilogue.cluster.admin.handler_groups import load_group
 from trilogue.cluster.app import start_workers
-from trilogue.cluster.files import RunFile, read_record, write_whole
+from trilogue.cluster.files import RunFile, find_run_file, read_record, write_whole
 from trilogue.cluster.locate import LocatedSystem, locate
 from trilogue.cluster.machines import living_nodes, on_each, others
+from trilogue.cluster.on_ray.startup import is_responding
 from trilogue.cluster.on_ray.worker_homes import join_system
 from trilogue.cluster.terminal import Progress, shell_command_line
 
@@ -46,11 +47,24 @@ def parse_apps(targets: Sequence[str] | None, workers: int | None) -> list[Remem
     return [RememberedApp(target, os.getcwd(), workers or 1) for target in dict.fromkeys(targets) if target != NONE]
 
 
+def check_deployable(data: Path) -> None:
+    """Raise `LaunchError` if the system on `data` cannot get workers. Call this before `up` changes that system."""
+    if (run := find_run_file(data)) is not None and run.started_by == "launch" and is_responding(run):
+        _check_ray(run)
+
+
+def _check_ray(run: RunFile) -> None:
+    if not (run.ray.address and (run.ray.session_id or not run.ray.temp_dir)):
+        raise LaunchError(
+            f"a program runs the system of {run.data}: stop it first (`trilogue dev` with Ctrl-C), or let it start the app"
+        )
+
+
 def start_apps(run: RunFile, given: list[RememberedApp] | None, progress: Progress, *, was_running: bool) -> list[str]:
     """Deploy the `given` apps and remember them instead of the earlier ones. Without any, start the remembered apps if the
     system has just started. Return the apps that were started. Raises `LaunchError` after trying all of them."""
-    if given and not (run.ray.address and (run.ray.session_id or not run.ray.temp_dir)):
-        raise LaunchError(f"a program runs the system of {run.data}, so let that program start the app, or stop it first")
+    if given:
+        _check_ray(run)
     apps = given if given is not None else [] if was_running else _read(Path(run.data))
     problems = []
     for app in apps:

@@ -315,7 +315,8 @@ def down(address: str | None, data: Path | None, progress: Progress) -> RunFile 
             return None
         if _has_program(run_file):
             raise LaunchError(
-                f"a program launched the system of {run_file.data}: stop that program, or call its cluster.shutdown()"
+                f"a program launched the system of {run_file.data}: stop that program (`trilogue dev` with Ctrl-C), "
+                "or call its cluster.shutdown()"
             )
     if run_file.ray.session_id:
         progress("stopping the actors and Ray")

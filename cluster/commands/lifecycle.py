@@ -202,6 +202,8 @@ def up(
         return f"nothing is running, and the data is kept in {settings.data}"
 
     with reporting_interruption("starting the system", state_left), step_progress() as progress:
+        if apps:
+            remembered_apps.check_deployable(settings.data)
         result = up_down.up(settings, ray_address, timeout, progress)
         if http:
             result = result._replace(http=gateway.replace_gateway_actor(result.run, options))

@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 import signal
+import socket
 import urllib.request
 from contextlib import closing
 
@@ -70,9 +71,38 @@ def test_code_is_reloaded_and_states_survive_edits_mistakes_and_restarts(scripts
     eventually(lambda: not any(alive(one.pid) for one in workers), DEADLINE_S, "the worker ends with the command")
 
 
-def test_a_misspelled_module_is_refused_before_anything_starts(scripts):
-    assert "there is no module 'bnak'" in scripts.command("dev", "bnak:app").finish(2)
+@pytest.mark.parametrize("module", ["bnak", "project"])
+def test_a_misspelled_module_or_a_mere_folder_is_refused_before_anything_starts(scripts, module):
+    (scripts.folder / "project").mkdir()
+    assert f"there is no module '{module}'" in scripts.command("dev", f"{module}:app").finish(2)
     assert not (scripts.folder / "share").exists()
+
+
+def test_a_newcomers_mistakes_name_their_remedy_and_change_nothing(scripts):
+    assert "or `trilogue dev`" in scripts.command("call", "Account", "ann", "deposit").finish(1)
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        assert "`--http PORT`" in scripts.command("dev", "bank:app", "--http", taken.getsockname()[1]).finish(1)
+
+    dev = scripts.command("dev", "bank:Account", "--http", "off").until("does not start")
+    assert "write bank:app\n" in dev.output
+    assert "write CLASS ID METHOD" in scripts.command("call", "Account", "deposit", "amount=1").finish(2)
+    assert "Ctrl-C" in scripts.command("up", "--copies", 3, "--app", "bank:app").finish(1)
+    assert "one copy only" in scripts.command("status").finish()
+    assert "Ctrl-C" in scripts.command("down").finish(1)
+    dev.kill()
+    assert "run `trilogue dev`" in scripts.command("state", "Account", "ann").finish(1)
+
+
+def test_ctrl_c_does_not_interrupt_a_starting_worker(scripts):
+    dev = scripts.command("dev", "bank:app", "--http", "off")
+    [worker] = eventually(psutil.Process(dev.process.pid).children, DEADLINE_S, "the worker's process exists")
+
+    def has_started():
+        worker.send_signal(signal.SIGINT)
+        return "bank:app" in dev.output
+
+    eventually(has_started, DEADLINE_S, lambda: dev.output)
+    assert "bank:app runs" in dev.output
 
 
 @pytest.mark.long

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import math
-from collections.abc import AsyncIterator, Awaitable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Iterator, Sequence
 from typing import Any, Literal, NamedTuple
 
 from trilogue.actors.protocol.errors import CallTimeout, Forbidden, InvalidArguments, TrilogueError, Unsent, UsageError
@@ -69,7 +69,7 @@ async def result(system: LocatedSystem, class_name: str, actor_id: str, seq: int
     """Wait for the outcome of a stored call, and report it like `call`. Raises `NoResult`."""
     session, seq = session_of(class_name, actor_id), check_count("SEQ", seq, 1, SEQ_MAX)
     async with client_of(system) as client:
-        group = (await _catalogue(client)).group_of(class_name)
+        group = _group_of(await _catalogue(client), class_name)
         return await _report(session, parts_of(client).caller.outcome(group, session, seq, timeout_s))
 
 
@@ -80,7 +80,7 @@ async def state(system: LocatedSystem, name: str, actor_id: str | None, group: s
         if group is not None:
             groups = [check_group(group)]
         elif actor_id is not None:
-            groups = [(await _catalogue(client)).group_of(name)]
+            groups = [_group_of(await _catalogue(client), name)]
         else:
             groups = await operator_commands.groups(client)
         parts = parts_of(client)
@@ -109,7 +109,7 @@ async def timeline(system: LocatedSystem, class_name: str, actor_id: str, before
     """Return an actor's last `limit` calls before the seq `before`, and its schedules."""
     session = session_of(class_name, actor_id)
     async with client_of(system) as client:
-        group = (await _catalogue(client)).group_of(class_name)
+        group = _group_of(await _catalogue(client), class_name)
         return timeline_of(await read_past(parts_of(client), group, session, before, limit), math.inf)
 
 
@@ -140,8 +140,19 @@ async def _catalogue(client: Client) -> Catalogue:
 
 
 def _described(catalogue: Catalogue, name: str) -> ClassDescription:
-    try:
+    with _naming_classes(catalogue):
         return catalogue.described(name)
+
+
+def _group_of(catalogue: Catalogue, name: str) -> str:
+    with _naming_classes(catalogue):
+        return catalogue.group_of(name)
+
+
+@contextlib.contextmanager
+def _naming_classes(catalogue: Catalogue) -> Iterator[None]:
+    try:
+        yield
     except NotInCatalogue as error:
         raise NotInCatalogue(f"{error}; existing classes: {', '.join(catalogue.names) or 'none'}") from None
 

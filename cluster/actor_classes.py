@@ -34,7 +34,7 @@ from trilogue.cluster.config.settings import ANY_HOST, LOOPBACK
 from trilogue.cluster.control.ray_deployment import RayDeployment
 from trilogue.cluster.files import NO_NAME, Desired
 from trilogue.cluster.machines import must_leave, this_host
-from trilogue.cluster.metrics.definitions import MetricSample, RayExport, samples_of, samples_of_group
+from trilogue.cluster.metrics.definitions import PARKED_COUNTED_MAX, MetricSample, RayExport, samples_of, samples_of_group
 from trilogue.cluster.status_types import AnyActorStatus
 
 if TYPE_CHECKING:
@@ -221,7 +221,8 @@ async def _export_group(group: str, system: str) -> None:
 
     async def sample() -> list[MetricSample]:
         async with Client() as client:
-            return list(samples_of_group(system or NO_NAME, await group_status.status(client, group)))
+            status = await group_status.status(client, group, parked_max=PARKED_COUNTED_MAX)
+        return list(samples_of_group(system or NO_NAME, status))
 
     await _export(sample, DEFAULT_LIMITS.handlers_metrics_ms)
 

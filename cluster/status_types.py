@@ -220,6 +220,20 @@ class UnservedGroup(TypedDict):
     waiting: int | None
 
 
+StuckKind = Literal["blocking", "parked", "retrying", "hung"]
+
+
+class StuckSessions(TypedDict):
+    """A group's sessions that make no progress for one kind of reason. If `exact` is false, `count` is a lower bound."""
+
+    group: str
+    kind: StuckKind
+    count: int
+    exact: bool
+    sessions: list[str]  # the few that have been stuck the longest
+    for_s: float  # how long the first of them has been stuck
+
+
 class SystemStatus(RunFacts):
     """The data of `trilogue status --json`."""
 
@@ -229,6 +243,8 @@ class SystemStatus(RunFacts):
     partitions: list[PartitionSummary]
     division: NotRequired[DivisionStatus]  # only while partitions are being added
     unserved: NotRequired[list[UnservedGroup]]  # only in `trilogue status`, if there are any
+    stuck: NotRequired[list[StuckSessions]]  # likewise
+    unexamined: NotRequired[list[str]]  # likewise: the groups whose sessions could not be read in time
     spare_sessions: list[str]
     failovers: int | None  # None if no Supervisor responds
     stores: list[StoreSummary]

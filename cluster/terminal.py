@@ -94,6 +94,14 @@ def one_line(error: BaseException) -> str:
     return " ".join(str(error).split())[:300] or type(error).__name__
 
 
+def duration(seconds: float) -> str:
+    """Format a duration, such as "12.5 s" or "3 hours"."""
+    for unit, unit_s in (("days", 86_400), ("hours", 3_600), ("minutes", 60)):
+        if seconds >= 2 * unit_s:
+            return f"{seconds / unit_s:.0f} {unit}"
+    return f"{max(seconds, 0):.1f} s"
+
+
 def shell_command_line(*words: object, names: Sequence[object] = ()) -> str:
     """Return a shell-quoted `trilogue` command line, for messages that suggest what to run next.
 

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
+from weakref import WeakKeyDictionary
 
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.durable.forgetting import running_session
@@ -30,6 +31,13 @@ STRAY_GRACE_S: Final = 0.1  # If a handler cancels a task without awaiting it, t
 
 spawned: ContextVar[Callable[[asyncio.Task[Any], str], None] | None] = ContextVar("spawned", default=None)
 """A callback that receives each task created in this context, and the name of the module that created it."""
+_sessions_of_children: Final = WeakKeyDictionary[asyncio.Task[Any], str]()
+
+
+def session_of(task: asyncio.Task[Any]) -> str | None:
+    """Return the session whose call runs in this task, or has created it. Any thread may ask."""
+    name = task.get_name()
+    return name.removeprefix(CALL_TASK) if name.startswith(CALL_TASK) else _sessions_of_children.get(task)
 
 
 class CallHost(Host, Protocol):
@@ -308,6 +316,7 @@ class Children:
 
     def add(self, task: asyncio.Task[Any], module: str) -> None:
         """Track a task that was created by code in `module`, unless that is a library."""
+        _sessions_of_children[task] = self._handled.session
         package, handler = module.partition(".")[0], self._handled.handler
         function = handler.function if handler.runner is None else handler.state
         handler_package = str(getattr(getattr(function, "func", function), "__module__", "")).partition(".")[0]

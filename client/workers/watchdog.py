@@ -1,4 +1,4 @@
-"""Reports a call that blocks its worker's event loop, so that the call's share stays with that worker.
+"""Reports a call that blocks its worker's event loop, so that the call's share stays with that worker, and the status names it.
 
 The worker's other shares move on, as those of any unresponsive worker do. The watchdog has a thread and connections of its own,
 because the worker's are blocked. Code that holds the global interpreter lock stops it too.
@@ -17,7 +17,7 @@ from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
 from trilogue.client.client import parts_of
-from trilogue.client.workers.call_tasks import CALL_TASK
+from trilogue.client.workers.call_tasks import session_of
 from trilogue.client.workers.worker import HandlerWorker
 
 LOOK_S: Final = 0.75
@@ -58,9 +58,7 @@ class Watchdog:
 
     def _running_session(self) -> str | None:
         task = asyncio.current_task(self._loop)
-        if task is not None and (name := task.get_name()).startswith(CALL_TASK):
-            return name.removeprefix(CALL_TASK)
-        return self._worker.inline_session
+        return (task and session_of(task)) or self._worker.inline_session
 
     async def _report(self, session: str) -> None:
         routes, limits, slot = self._links.routes, self._links.limits, self._worker.slot

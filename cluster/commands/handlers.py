@@ -12,7 +12,7 @@ import typer
 
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.client.management import operator_commands
-from trilogue.client.management.group_status import Backlog, GroupStatus, ParkedSession
+from trilogue.client.management.group_status import Backlog, GroupStatus, HungSession, ParkedSession
 from trilogue.cluster.admin import handler_groups
 from trilogue.cluster.app import start_workers
 from trilogue.cluster.commands.options import Address, Data, Json, named_by
@@ -20,7 +20,7 @@ from trilogue.cluster.commands.output import PROBLEMS_SHOWN, end_with
 from trilogue.cluster.console import OutputConsole
 from trilogue.cluster.locate import check_system_responds, locate
 from trilogue.cluster.on_ray.worker_homes import join_system
-from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, write_lines
+from trilogue.cluster.terminal import duration, reporting_interruption, run, shell_command_line, write_lines
 
 app = typer.Typer(help="Run a group of handlers, show its status, and manage its sessions.", no_args_is_help=True)
 
@@ -62,8 +62,8 @@ def run_group(
 
 
 @app.command(
-    help="Show each group's backlog and parked sessions. Exit code 1: a handler has failed, a group has no worker, "
-    "or its workers have different patterns."
+    help="Show each group's backlog, and its hung and parked sessions. Exit code 1: a handler has failed, "
+    "a group has no worker, or its workers have different patterns."
 )
 def status(
     group: Annotated[str | None, typer.Argument(metavar="[GROUP]", help="Only this group.")] = None,
@@ -162,6 +162,12 @@ def _print_groups(groups: Sequence[GroupStatus], named: Sequence[object]) -> Non
         write(f"  behind  {_behind_in_words(one['behind'])}")
         for warning in one["warnings"]:
             write(f"  warning {warning}", "yellow")
+        # A call that blocks its worker may be the reason why the others hang.
+        for hung in sorted(one["hung"], key=lambda hung: "blocks_worker" not in hung)[:PROBLEMS_SHOWN]:
+            for line, style in _hung_in_words(one["group"], hung, named):
+                write(line, style)
+        if (more := len(one["hung"]) - PROBLEMS_SHOWN) > 0:
+            write(f"  hung    {more:,} more: --json lists them")
         for parked in one["parked"][:PROBLEMS_SHOWN]:
             for line, style in _parked_in_words(one["group"], parked, named):
                 write(line, style)
@@ -174,29 +180,36 @@ def _behind_in_words(behind: Backlog) -> str:
     if not behind["messages"]:
         return "nothing" if behind["exact"] else "unknown: too much was stored since the last checkpoint"
     much = f"{counted(behind['messages'], 'message')} in {counted(behind['sessions'], 'session')}"
-    oldest = f"; the oldest arrived {_duration(behind['oldest_s'])} ago, in {behind['oldest']!r}" if behind["oldest"] else ""
+    oldest = f"; the oldest arrived {duration(behind['oldest_s'])} ago, in {behind['oldest']!r}" if behind["oldest"] else ""
     return f"{'' if behind['exact'] else 'at least '}{much}{oldest}"
+
+
+def _event_in_words(one: HungSession | ParkedSession) -> str:
+    return f" at timer {one['timer']!r}" if one["timer"] else f" at message {one['seq']}" if one["seq"] else ""
+
+
+def _hung_in_words(group: str, hung: HungSession, named: Sequence[object]) -> list[tuple[str, str | None]]:
+    skip, pause = (shell_command_line("handlers", what, *named, names=(group, hung["session"])) for what in ("skip", "pause"))
+    heading = f"  hung    {hung['session']}{_event_in_words(hung)}: its call has been"
+    since = f"{hung['worker']} for {duration(hung['for_s'])}, with {counted(hung['waiting'], 'message')} waiting"
+    if hung.get("blocks_worker"):
+        advice = f"if it does not end, `{pause}` and restart the worker; then `resume` or `skip` the session"
+        return [(f"{heading} blocking {since}", "red"), (f"          {advice}", None)]
+    return [(f"{heading} running on {since}", "yellow"), (f"          if that is too long, `{skip}`; or `{pause}`", None)]
 
 
 def _parked_in_words(group: str, parked: ParkedSession, named: Sequence[object]) -> list[tuple[str, str | None]]:
     session = parked["session"]
-    since = f"for {_duration(parked['for_s'])}, with {counted(parked['waiting'], 'message')} waiting"
+    since = f"for {duration(parked['for_s'])}, with {counted(parked['waiting'], 'message')} waiting"
     retry, skip, resume = (
         shell_command_line("handlers", what, *named, names=(group, session)) for what in ("retry", "skip", "resume")
     )
     reason = [(f"          | {line}", "dim") for line in parked["reason"].split("\n")]
     if parked["paused"]:
         return [(f"  paused  {session} {since}: `{resume}`", "yellow"), *reason]
-    at = f" at timer {parked['timer']!r}" if parked["timer"] else f" at message {parked['seq']}" if parked["seq"] else ""
+    at = _event_in_words(parked)
     if parked["retry_in_s"] is None:
         return [(f"  parked  {session}{at}, {since}", "red"), *reason, (f"          fix it, then `{retry}`; or `{skip}`", None)]
-    when = f"is in {_duration(parked['retry_in_s'])}" if parked["retry_in_s"] else "is due or running"
+    when = f"is in {duration(parked['retry_in_s'])}" if parked["retry_in_s"] else "is due or running"
     heading = f"  retrying {session}{at}, {since}; attempt {parked['attempts'] + 1} {when}"
     return [(heading, "yellow"), *reason, (f"          to try now, `{retry}`; or `{skip}`", None)]
-
-
-def _duration(seconds: float) -> str:
-    for unit, size in (("days", 86_400), ("hours", 3_600), ("minutes", 60)):
-        if seconds >= 2 * size:
-            return f"{seconds / size:.0f} {unit}"
-    return f"{max(seconds, 0):.1f} s"

@@ -20,7 +20,7 @@ from trilogue.cluster.commands.options import Address, Data, Json, flag, named_b
 from trilogue.cluster.commands.output import console, end_with, print_lines, print_table
 from trilogue.cluster.config.descriptions import describe_policy
 from trilogue.cluster.config.settings import split_listen
-from trilogue.cluster.health.groups import unserved_groups, unserved_in_words
+from trilogue.cluster.health.groups import group_problems_in_words, with_group_problems
 from trilogue.cluster.health.problems import margins_in_words, register_in_words, warnings_in_words
 from trilogue.cluster.locate import locate
 from trilogue.cluster.status import gather, healthy
@@ -30,13 +30,14 @@ from trilogue.cluster.terminal import json_text, reporting_interruption, run, si
 app = typer.Typer()
 
 
-@app.command(help="Show the state of every partition and store. Exit code 1 unless all are open and every actor responds.")
+@app.command(
+    help="Show the state of every partition and store, and name hung and parked sessions. "
+    "Exit code 1 unless all partitions and stores are open and every actor responds."
+)
 def status(address: Address = None, data: Data = None, json: Json = False) -> None:
     with reporting_interruption("querying the actors' status"):
         system = locate(address, data)
-        found = run(gather(system))
-        if unserved := run(unserved_groups(system, found)):
-            found["unserved"] = unserved
+        found = run(with_group_problems(system, run(gather(system))))
     end_with(found, json, lambda _: _print_status(found, named_by(address, data)), healthy(found))
 
 
@@ -78,9 +79,9 @@ def _print_status(found: SystemStatus, named: Sequence[object]) -> None:
             map(_gateway_row, gateways),
         )
     print_lines("", f"spare SessionActors: {', '.join(found['spare_sessions']) or 'none'}")
-    unserved = (": ".join(unserved_in_words(found, one)) for one in found.get("unserved", ()))
-    for text in (*warnings_in_words(found), *unserved):
-        console().print("\n" + printable_text(text), style="yellow")
+    of_groups = (": ".join(filter(None, (one.found, one.advice))) for one in group_problems_in_words(found))
+    for text in (*warnings_in_words(found), *of_groups):
+        console().print("\n" + printable_text(text), style="yellow", soft_wrap=True)
 
 
 def _retention_lines(retention: RetentionStatus) -> list[str]:
@@ -134,7 +135,9 @@ def top(
         run(watch(locate(address, data), seconds))
 
 
-@app.command(help="Check clocks, disks, limits, versions, Ray and ports, even before `up`. Exit code 1: a fix is needed.")
+@app.command(
+    help="Check clocks, disks, limits, versions, Ray, ports and handlers, even before `up`. Exit code 1: a fix is needed."
+)
 def doctor(address: Address = None, data: Data = None, json: Json = False) -> None:
     from trilogue.cluster.admin.doctor import examine
 

@@ -17,7 +17,7 @@ from trilogue.actors.runtime.clocks import wall_us
 from trilogue.cluster.changes import copies_in_words, division_in_words
 from trilogue.cluster.config.descriptions import grace_in_words
 from trilogue.cluster.config.settings import LOOPBACK
-from trilogue.cluster.health.groups import unserved_groups, unserved_in_words
+from trilogue.cluster.health.groups import group_problems_in_words, with_group_problems
 from trilogue.cluster.health.problems import niceness_in_words, problems_in_words, saturation_in_words
 from trilogue.cluster.locate import LocatedSystem, connection_to
 from trilogue.cluster.status import gather, leading, record_in
@@ -42,14 +42,14 @@ class Finding(NamedTuple):
 async def examine_system(system: LocatedSystem) -> list[Finding]:
     """Check a running system and its machines. Raises `Unavailable` if no actor responds, or `NotAuthorized`."""
     system.trust.need_all_rights("examine the machines")
-    status = await gather(system)
+    status = await with_group_problems(system, await gather(system))
     problems = problems_in_words(status)
     findings = [Finding("system", "", text, "see `trilogue status` and `trilogue logs`") for text in problems]
     if not problems:
         findings.append(Finding("system", "", "every partition takes messages, and has all its copies"))
     if copies := copies_in_words(status):
         findings.append(Finding("copies", "", copies))
-    findings += (Finding("workers", "", *unserved_in_words(status, one)) for one in await unserved_groups(system, status))
+    findings += (Finding(one.topic, "", one.found, one.advice) for one in group_problems_in_words(status))
     if division := division_in_words(status):
         findings.append(Finding("partitions", "", division))
     if saturation := saturation_in_words(status):

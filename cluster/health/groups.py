@@ -1,49 +1,142 @@
-"""Finds the groups whose calls and messages wait because they have no worker, for `status` and `doctor`."""
+"""Finds the handler groups that need attention, for `status` and `doctor`: those without a worker, or with stuck sessions."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import Final
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
 
-from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.actors.protocol.errors import TrilogueError, counted
+from trilogue.client import Client
 from trilogue.client.management import group_status, operator_commands
+from trilogue.client.management.group_status import GroupStatus, HungSession, ParkedSession
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.status import session_actors_in
-from trilogue.cluster.status_types import SystemStatus, UnservedGroup
-from trilogue.cluster.terminal import shell_command_line
+from trilogue.cluster.status_types import StuckKind, StuckSessions, SystemStatus, UnservedGroup
+from trilogue.cluster.terminal import duration, shell_command_line
 
 LOOK_S_MAX: Final = 3.0
+GROUPS_AT_ONCE: Final = 8
+PARKED_READ_MAX: Final = 200  # Per partition.
+SESSIONS_NAMED_MAX: Final = 3
 
 
-async def unserved_groups(system: LocatedSystem, status: SystemStatus) -> list[UnservedGroup]:
-    """Return the groups that have waiting work and no worker. A group whose backlog cannot be counted in time is included."""
+class GroupProblem(NamedTuple):
+    """A problem in words. `advice` is empty if it is not known that anything is wrong."""
+
+    topic: str
+    found: str
+    advice: str
+
+
+async def with_group_problems(system: LocatedSystem, status: SystemStatus) -> SystemStatus:
+    """Return the status with the keys `unserved`, `stuck` and `unexamined`, as far as they are not empty.
+
+    This takes at most `LOOK_S_MAX`. It adds nothing while a partition is closed, or if the token is restricted.
+    """
     if {one["state"] for one in status["partitions"]} != {"open"}:
-        return []
+        return status
+    groups = await _statuses(system._replace(addresses=status["addresses"]))
     writers = session_actors_in(status["actors"]).values()
     served = {group for one in writers for group, workers in one.get("workers", {}).items() if workers}
-    found: dict[str, UnservedGroup] = {}
+    waiting = {group: _waiting(one) for group, one in groups.items() if group not in served}
+    found = status.copy()
+    if unserved := [UnservedGroup(group=group, waiting=count) for group, count in waiting.items() if count != 0]:
+        found["unserved"] = unserved
+    if stuck := [item for one in groups.values() if one is not None for item in stuck_sessions(one)]:
+        found["stuck"] = stuck
+    if unexamined := [group for group, one in groups.items() if one is None]:
+        found["unexamined"] = unexamined
+    return found
+
+
+async def _statuses(system: LocatedSystem) -> dict[str, GroupStatus | None]:
+    """Return each group's status, or None for a group that could not be read in time."""
+    found: dict[str, GroupStatus | None] = {}
+    turns = asyncio.Semaphore(GROUPS_AT_ONCE)
+
+    async def read(client: Client, group: str) -> None:
+        async with turns:
+            with contextlib.suppress(TrilogueError):
+                found[group] = await group_status.status(client, group, parked_max=PARKED_READ_MAX)
+
     with contextlib.suppress(TrilogueError, TimeoutError):  # A restricted token may not list the groups.
-        async with asyncio.timeout(LOOK_S_MAX), system._replace(addresses=status["addresses"]).client() as client:
-            groups = [group for group in await operator_commands.groups(client) if group not in served]
-            found = {group: UnservedGroup(group=group, waiting=None) for group in groups}
-            for group in groups:
-                behind = (await group_status.status(client, group))["behind"]
-                if behind["messages"] or behind["exact"]:
-                    found[group]["waiting"] = behind["messages"]
-    return [one for one in found.values() if one["waiting"] != 0]
+        async with asyncio.timeout(LOOK_S_MAX), system.client() as client:
+            found |= dict.fromkeys(await operator_commands.groups(client))
+            await asyncio.gather(*(read(client, group) for group in found))
+    return found
 
 
-def unserved_in_words(status: SystemStatus, group: UnservedGroup) -> tuple[str, str]:
-    """Return the problem and the advice."""
-    waiting = "an unknown number" if group["waiting"] is None else f"{group['waiting']:,}"
+def _waiting(group: GroupStatus | None) -> int | None:
+    if group is None or not (group["behind"]["messages"] or group["behind"]["exact"]):
+        return None
+    return group["behind"]["messages"]
+
+
+def stuck_sessions(group: GroupStatus) -> Iterator[StuckSessions]:
+    """Summarize each kind of stuck session that the group has, the most severe first. Paused sessions are not stuck."""
+    failed = [one for one in group["parked"] if not one["paused"]]
+    kinds: dict[StuckKind, Sequence[HungSession | ParkedSession]] = {
+        "blocking": [one for one in group["hung"] if one.get("blocks_worker")],
+        "parked": [one for one in failed if one["retry_in_s"] is None],
+        "retrying": [one for one in failed if one["retry_in_s"] is not None],
+        "hung": [one for one in group["hung"] if not one.get("blocks_worker")],
+    }
+    for kind, sessions in kinds.items():
+        if sessions:
+            yield StuckSessions(
+                group=group["group"],
+                kind=kind,
+                count=len(sessions),
+                exact=kind in ("blocking", "hung") or "parked_more" not in group,
+                sessions=[one["session"] for one in sessions[:SESSIONS_NAMED_MAX]],
+                for_s=sessions[0]["for_s"],
+            )
+
+
+def group_problems_in_words(status: SystemStatus) -> Iterator[GroupProblem]:
+    """Describe what `with_group_problems` has found."""
     data = ("--data", status["data"]) if status["data"] else ()
-    command = (
-        shell_command_line("up", *data, "--app")
-        if status["started_by"] == "up"
-        else shell_command_line("handlers", "run", *data)
-    )
-    return (
+    for group in status.get("unserved", ()):
+        yield _unserved_in_words(group, data, is_up=status["started_by"] == "up")
+    for stuck in status.get("stuck", ()):
+        yield _stuck_in_words(stuck, data)
+    if groups := status.get("unexamined"):
+        command = shell_command_line("handlers", "status", *data)
+        text = f"{_listed(groups[:SESSIONS_NAMED_MAX], len(groups))} could not be checked for hung and parked sessions in time"
+        yield GroupProblem("handlers", f"{text}; `{command}` waits longer", "")
+
+
+def _unserved_in_words(group: UnservedGroup, data: Sequence[str], *, is_up: bool) -> GroupProblem:
+    waiting = "an unknown number" if group["waiting"] is None else f"{group['waiting']:,}"
+    command = shell_command_line("up", *data, "--app") if is_up else shell_command_line("handlers", "run", *data)
+    return GroupProblem(
+        "workers",
         f"{group['group']} has no worker for its waiting calls and messages ({waiting})",
         f"start its program, or run `{command} MODULE:APP`",
     )
+
+
+def _stuck_in_words(stuck: StuckSessions, data: Sequence[str]) -> GroupProblem:
+    group, count, first = stuck["group"], stuck["count"], stuck["sessions"][0]
+    details = shell_command_line("handlers", "status", *data, group)
+    pause, retry = (shell_command_line("handlers", what, *data, names=(group, first)) for what in ("pause", "retry"))
+    what, advice = {
+        "blocking": (
+            "whose call has been blocking a worker",
+            f"if the call does not end, run `{pause}` and restart the worker",
+        ),
+        "parked": ("parked after a failure", f"`{details}` shows the error; fix it, then run `{retry}`"),
+        "retrying": ("retrying a failed call", f"`{details}` shows the error and the next attempt"),
+        "hung": ("whose call has been running", f"if that is too long, `{details}` shows how to end the call"),
+    }[stuck["kind"]]
+    many = f"{'' if stuck['exact'] else 'at least '}{counted(count, 'session')}"
+    since = f"for {'up to ' if count > 1 else ''}{duration(stuck['for_s'])}"
+    return GroupProblem(
+        "handlers", f"{group} has {many} {what} {since} ({_listed([*map(repr, stuck['sessions'])], count)})", advice
+    )
+
+
+def _listed(names: Sequence[str], count: int) -> str:
+    return ", ".join(names) + (f" and {count - len(names):,} more" if count > len(names) else "")

@@ -113,6 +113,12 @@ ROWS: Final = {
         Panel("Oldest unhandled message", "s", _each("group", "handler_oldest_seconds")),
         Panel("Parked sessions", "short", _each("group", "handler_parked_sessions")),
     ),
+    "Slow and failing calls": (
+        Panel("Calls running for 10 s or more", "short", _each("group", "handler_hung_sessions")),
+        Panel("Longest running call", "s", _each("group", "handler_hung_seconds")),
+        Panel("Blocked workers", "short", _each("group", "handler_blocked_workers")),
+        Panel("Retrying sessions", "short", _each("group", "handler_retrying_sessions")),
+    ),
 }
 
 
@@ -206,6 +212,21 @@ ALERTS: Final = (
         "5m",
         "warning",
         "handlers of {group} have failed: see `trilogue handlers status`",
+    ),
+    Alert(
+        "CallHung",
+        # A busy group of agents always has some long calls, so the alert depends on one call's age, not on their number.
+        "max by (system, group) (@handler_hung_seconds) > 900",
+        "5m",
+        "warning",
+        "a call of {group} has been running for more than 15 minutes: see `trilogue handlers status`",
+    ),
+    Alert(
+        "WorkerBlocked",
+        "max by (system, group) (@handler_blocked_workers) > 0",
+        "2m",
+        "warning",
+        "a call blocks a worker of {group}: see `trilogue handlers status`",
     ),
 )
 

@@ -20,9 +20,11 @@ from trilogue.cluster.status import backfilling_replicas
 from trilogue.cluster.status_types import AnyActorStatus, AssignmentStatus, GatewayStatus, SupervisorStatus
 
 if TYPE_CHECKING:  # Every actor imports this module, and only workers need the client.
-    from trilogue.client.management.group_status import GroupStatus
+    from trilogue.client.management.group_status import GroupStatus, ParkedSession
 
 PREFIX: Final = "ray_trilogue_"
+PARKED_COUNTED_MAX: Final = 2_000
+"""Beyond this many parked sessions in a partition, the metrics estimate their number."""
 USUAL_REFUSALS: Final = dict.fromkeys((Code.FORBIDDEN.name, Code.UNAVAILABLE.name, Code.OUT_OF_ORDER.name), 0)
 Status = TypeVar("Status", contravariant=True)
 _CountName = Literal[
@@ -67,6 +69,28 @@ def _journal(name: Literal["bytes", "bytes_written"]) -> Callable[[StoreStatus],
 
 def _each_partition(value: Callable[[AssignmentStatus], int]) -> Callable[[SupervisorStatus], dict[int, int]]:
     return lambda s: {number: value(one) for number, one in s["partitions"].items()}
+
+
+def _count_parked(is_wanted: Callable[[ParkedSession], bool]) -> Callable[[GroupStatus], int]:
+    """Count some of the parked sessions. Those that the status has left out are assumed to be like the others."""
+
+    def count(status: GroupStatus) -> int:
+        wanted = sum(map(is_wanted, status["parked"]))
+        return wanted and wanted + status.get("parked_more", 0) * wanted // len(status["parked"])
+
+    return count
+
+
+def _is_retrying(parked: ParkedSession) -> bool:
+    return parked["retry_in_s"] is not None
+
+
+def _longest_hung_s(status: GroupStatus) -> float:
+    return max((one["for_s"] for one in status["hung"]), default=0.0)
+
+
+def _blocked_workers(status: GroupStatus) -> int:
+    return len({one["worker"] for one in status["hung"] if one.get("blocks_worker")})
 
 
 OF_ACTORS: Final[tuple[Metric[ServerStatus], ...]] = (
@@ -118,7 +142,11 @@ OF_GROUPS: Final[tuple[Metric[GroupStatus], ...]] = (
     Metric("handler_behind_sessions", "Sessions with unhandled messages", lambda s: s["behind"]["sessions"]),
     Metric("handler_behind_messages", "Unhandled messages", lambda s: s["behind"]["messages"]),
     Metric("handler_oldest_seconds", "Age of the oldest unhandled message", lambda s: s["behind"]["oldest_s"]),
-    Metric("handler_parked_sessions", "Sessions whose handler has failed", lambda s: sum(not p["paused"] for p in s["parked"])),
+    Metric("handler_parked_sessions", "Sessions whose handler has failed", _count_parked(lambda one: not one["paused"])),
+    Metric("handler_retrying_sessions", "Failed sessions with a further attempt", _count_parked(_is_retrying)),
+    Metric("handler_hung_sessions", "Sessions whose call has been running for at least 10 s", lambda s: len(s["hung"])),
+    Metric("handler_hung_seconds", "How long the oldest of those calls has been running", _longest_hung_s),
+    Metric("handler_blocked_workers", "Workers whose event loop is blocked by one of those calls", _blocked_workers),
 )
 OF_GATEWAYS: Final[tuple[Metric[GatewayStatus], ...]] = (
     Metric("gateway_up", "1 while the gateway reports to the Supervisor", lambda s: s["state"] == "open"),

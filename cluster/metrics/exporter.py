@@ -17,7 +17,7 @@ from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.management import group_status, operator_commands
 from trilogue.cluster.locate import LocatedSystem
-from trilogue.cluster.metrics.definitions import PREFIX, MetricSample, samples_of, samples_of_group
+from trilogue.cluster.metrics.definitions import PARKED_COUNTED_MAX, PREFIX, MetricSample, samples_of, samples_of_group
 from trilogue.cluster.status import StatusPoller
 
 
@@ -70,7 +70,9 @@ class SystemCollector(Collector):
             with contextlib.suppress(Unavailable, TimeoutError):
                 async with asyncio.timeout(2 * limits.status_ms / 1000), system.client() as client:
                     groups = await operator_commands.groups(client)
-                    self._groups = await asyncio.gather(*(group_status.status(client, name) for name in groups))
+                    self._groups = await asyncio.gather(
+                        *(group_status.status(client, name, parked_max=PARKED_COUNTED_MAX) for name in groups)
+                    )
         name = self._poller.name
         of_actors = [sample for one in status["actors"].values() for sample in samples_of(name, one)]
         return of_actors + [sample for one in self._groups for sample in samples_of_group(name, one)]

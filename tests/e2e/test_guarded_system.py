@@ -187,6 +187,8 @@ def test_every_metric_in_the_dashboard_and_alerts_is_exported_with_and_without_r
         ("DiskFullInADay", "disk_free_bytes", "10000-1x200", "10000-10x200"),
         ("Clock", "clock_jump_seconds", "1x200", "-60x200"),
         ("SessionsParked", "handler_parked_sessions", "0x200", "1x200"),
+        ("CallHung", "handler_hung_seconds", "600x200", "0x170 60+60x30"),
+        ("WorkerBlocked", "handler_blocked_workers", "0x199 1", "1x200"),
     ],
 )
 def test_each_alert_fires_for_an_unhealthy_system_and_not_for_a_healthy_one(

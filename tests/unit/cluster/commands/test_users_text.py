@@ -26,12 +26,13 @@ def returning(value):
 
 def group_with(session):
     parked = {"session": session, "paused": False, "seq": 1, "timer": TEXT, "for_s": 1, "waiting": 1, "attempts": 3}
+    hung = {"session": session, "seq": None, "timer": TEXT, "for_s": 11, "waiting": 1, "worker": TEXT}
     return {
         "group": "shop",
         "workers": {TEXT: [0]},
         "behind": {"sessions": 1, "messages": 1, "oldest_s": 1, "oldest": TEXT, "exact": True},
         "parked": [parked | {"reason": f"Traceback\nValueError: {TEXT}", "retry_in_s": None}],
-        "hung": [],
+        "hung": [hung, hung | {"blocks_worker": True}],
         "warnings": [TEXT],
         "patterns_differ": False,
     }
@@ -130,7 +131,7 @@ def test_json_has_no_control_characters_and_decodes_to_the_same_text(indent):
 def test_a_suggested_command_names_exactly_its_session(capsys, monkeypatch, session):
     monkeypatch.setattr(handler_groups, "status", returning([group_with(session)]))
     cli.run(["handlers", "status"])
-    [command] = re.findall("or `(trilogue handlers skip .*)`", capsys.readouterr().out)
+    [command] = set(re.findall("`(trilogue handlers skip [^`]*)`", capsys.readouterr().out))
     shell = subprocess.run(
         ["bash", "-c", f"trilogue() {{ printf '%s\\0' \"$@\"; }}; {command}"], capture_output=True, check=True
     )

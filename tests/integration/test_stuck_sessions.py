@@ -1,0 +1,155 @@
+"""`status`, `handlers status`, `doctor` and the metrics report hung, parked and retrying sessions."""
+
+import asyncio
+import json
+import re
+import threading
+from dataclasses import dataclass
+
+import pytest
+
+from local_system.scripts import DEADLINE_S
+from local_system.waiting import eventually
+from trilogue.client import SyncClient
+from trilogue.client.management import group_status
+from trilogue.cluster import App, RetryPolicy, launch
+from trilogue.cluster.commands import cli
+from trilogue.cluster.health import groups
+
+
+@pytest.fixture
+def trilogue(tmp_path, monkeypatch, capsys):
+    """Start a system, and return a function that runs a command on it and returns its exit code and its output."""
+    monkeypatch.setattr(group_status, "HUNG_S", 1)
+    monkeypatch.setattr(groups, "LOOK_S_MAX", DEADLINE_S)
+
+    def run(*words):
+        capsys.readouterr()
+        code = cli.run([*words, "--data", str(tmp_path / "data")])
+        output = capsys.readouterr().out
+        return code, json.loads(output) if "--json" in words else output
+
+    with launch(data=tmp_path / "data", in_process=True, allow_tmpfs=True):
+        yield run
+
+
+@pytest.fixture
+def shop(trilogue):
+    """Run a worker, and return a client, an actor class, and an event that ends all slow calls."""
+    app, released = App("shop"), threading.Event()
+
+    async def block():
+        released.wait()
+
+    @app.actor
+    @dataclass
+    class Order:
+        async def ship(self) -> None:
+            while not await asyncio.to_thread(released.wait, 0.1):
+                pass
+
+        def plain(self) -> None:
+            released.wait()
+
+        async def in_coroutine(self) -> None:
+            await block()
+
+        async def in_child_task(self) -> None:
+            await asyncio.gather(block())
+
+    def fail(event, ctx):
+        raise OSError("no route")
+
+    app.on("mail/*", retry=RetryPolicy(attempts=1))(fail)
+    app.on("sms/*", retry=RetryPolicy(first_delay_s=30))(fail)
+    with app.start(), SyncClient("ann") as client:
+        try:
+            yield client, Order, released
+        finally:
+            released.set()
+
+
+def wait_until_stuck(trilogue, **counts):
+    def stuck():
+        return {one["kind"]: one["count"] for one in trilogue("status", "--json")[1].get("stuck", ())}
+
+    eventually(lambda: stuck() == counts, DEADLINE_S, lambda: f"{counts} are stuck, not {stuck()}")
+
+
+def findings(trilogue):
+    return [one for one in trilogue("doctor", "--json")[1]["findings"] if one["topic"] == "handlers"]
+
+
+def metrics(trilogue):
+    lines = re.findall(r"^ray_trilogue_handler_(\w+)\{.*\} (.*)$", trilogue("metrics")[1], re.MULTILINE)
+    return {name: float(value) for name, value in lines}
+
+
+def test_a_hung_call_is_named_everywhere_and_changes_no_exit_code_of_a_status(trilogue, shop):
+    client, order, released = shop
+    for k in range(5):
+        client.actor(order, f"{k}\x1b[2J").ship.start()
+    wait_until_stuck(trilogue, hung=5)
+    code, text = trilogue("status")
+    assert code == 0
+    assert re.search(r"shop has 5 sessions whose call has been running for up to .*'Order/\d\\x1b\[2J' and 2 more", text)
+    code, text = trilogue("handlers", "status")
+    assert (code, text.count("at message 1: its call has been running on"), "\x1b" in text) == (0, 5, False)
+    [finding] = findings(trilogue)
+    assert "trilogue handlers status" in finding["advice"]
+    found = metrics(trilogue)
+    assert (found["hung_sessions"], found["blocked_workers"], found["hung_seconds"] >= 1) == (5, 0, True)
+    released.set()
+    wait_until_stuck(trilogue)
+    assert {"stuck", "unexamined"}.isdisjoint(trilogue("status", "--json")[1])
+    assert (findings(trilogue), metrics(trilogue)["hung_seconds"]) == ([], 0)
+
+
+@pytest.mark.parametrize("method", ["plain", "in_coroutine", "in_child_task"])
+def test_a_call_that_blocks_its_worker_is_named(trilogue, shop, method):
+    client, order, released = shop
+    getattr(client.actor(order, "17"), method).start()
+    wait_until_stuck(trilogue, blocking=1)
+    [hung] = trilogue("handlers", "status", "--json")[1]["groups"][0]["hung"]
+    assert (hung["session"], hung["seq"], hung["blocks_worker"]) == ("Order/17", 1, True)
+    assert "and restart the worker" in trilogue("handlers", "status")[1]
+    assert metrics(trilogue)["blocked_workers"] == 1
+    released.set()
+    wait_until_stuck(trilogue)
+
+
+def test_parked_and_retrying_sessions_are_reported_and_paused_ones_are_not(trilogue, shop):
+    client, order, _ = shop
+    client.actor(order, "17").ship.start()
+    for session in ("mail/1", "mail/2", "sms/1"):
+        client.send(session, b"")
+    wait_until_stuck(trilogue, parked=2, retrying=1, hung=1)
+    trilogue("handlers", "pause", "shop", "Order/17")
+    wait_until_stuck(trilogue, parked=2, retrying=1)
+    assert trilogue("status")[0] == 0
+    parked, retrying = findings(trilogue)
+    assert ("'mail/1'" in parked["found"], "handlers retry" in parked["advice"]) == (True, True)
+    assert "'sms/1'" in retrying["found"]
+    found = metrics(trilogue)
+    assert (found["parked_sessions"], found["retrying_sessions"]) == (3, 1)
+
+
+def test_many_parked_sessions_give_a_lower_bound_in_the_status_and_an_estimate_in_the_metrics(trilogue, shop, monkeypatch):
+    client, _, _ = shop
+    for k in range(30):
+        client.send(f"mail/{k}", b"")
+    wait_until_stuck(trilogue, parked=30)
+    monkeypatch.setattr(groups, "PARKED_READ_MAX", 2)
+    monkeypatch.setattr("trilogue.cluster.metrics.exporter.PARKED_COUNTED_MAX", 2)
+    eventually(lambda: re.search(r"shop has at least \d sessions parked", trilogue("status")[1]), DEADLINE_S, "it is bounded")
+    assert metrics(trilogue)["parked_sessions"] == 30
+
+
+def test_a_group_that_cannot_be_read_in_time_is_named_as_such(trilogue, shop, monkeypatch):
+    async def too_slow(*_, **__):
+        raise TimeoutError
+
+    monkeypatch.setattr(group_status, "status", too_slow)
+    code, found = trilogue("status", "--json")
+    assert (code, found["unexamined"]) == (0, ["shop"])
+    assert "shop could not be checked" in trilogue("status")[1]

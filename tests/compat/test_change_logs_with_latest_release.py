@@ -1,4 +1,4 @@
-"""States that outgrow their commits, while a system is upgraded from the latest release."""
+"""States that outgrow their commits, while a system is upgraded from release 0.2.0."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def grow_once_it_is_allowed(chat):
 @pytest.mark.long
 @pytest.mark.guarantee("G20")
 def test_states_keep_their_old_form_until_all_is_upgraded_and_are_then_never_misread(tmp_path, monkeypatch):
-    released = releases.install(releases.LATEST, tmp_path / "released")
+    released = releases.install(releases.V0_2, tmp_path / "released")
     length = "len(app.state(client, 'Chat/a').turns)"
     with BareSystem(tmp_path, stores=1, sessions=2, record=NEW._replace(copies=1, min_copies=1)) as system:
         system.start("store-1", "session-0", code=released)

@@ -1,4 +1,4 @@
-"""A client of the latest release cannot follow a division. It gets a clear error, and its outbox loses nothing."""
+"""A client of release 0.2.0 cannot follow a division. It gets a clear error, and its outbox loses nothing."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ os._exit(0)
 @pytest.mark.long
 @pytest.mark.guarantee("G20")
 def test_an_old_client_is_told_to_upgrade_and_its_outbox_is_sent_afterwards(tmp_path):
-    released, outbox = releases.install(releases.LATEST, tmp_path / "released"), tmp_path / "outbox.db"
+    released, outbox = releases.install(releases.V0_2, tmp_path / "released"), tmp_path / "outbox.db"
     with LocalSystem(1) as system:
         command = [sys.executable, "-c", OLD_PROGRAM, str(outbox)]
         environment = {**next_version.environment(released), "XDG_STATE_HOME": system.environment["XDG_STATE_HOME"]}

@@ -1,4 +1,4 @@
-"""Restricted callers of durable actors, while a system is upgraded from the latest release."""
+"""Restricted callers of durable actors, while a system is upgraded from release 0.2.0."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def test_calls_count_once_across_an_upgrade_and_an_old_client_is_then_restricted
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout)
 
-    released = releases.install(releases.LATEST, tmp_path / "released")
+    released = releases.install(releases.V0_2, tmp_path / "released")
     plain, guarded = App("till"), App("till")
     plain_till, _ = till_of(plain, has_internal=False), till_of(guarded, has_internal=True)
     keyed, schedule = "till.add.options(key='k')()", "till.add.schedule(every=9000)().seq > 0"

@@ -62,7 +62,7 @@ def test_a_new_writer_knows_what_was_deleted(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("old", ["store-1", "session-0"])
 def test_forgetting_trims_while_an_actor_is_too_old_to_keep_the_waiting_messages(tmp_path: Path, old: str) -> None:
-    code = releases.install(releases.LATEST, tmp_path / "old")
+    code = releases.install(releases.V0_2, tmp_path / "old")
     with BareSystem(tmp_path, stores=1, record=ONE_COPY) as system:
         for name in ("store-1", "session-0"):
             system.start(name, code=code if name == old else None)

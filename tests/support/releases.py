@@ -12,11 +12,14 @@ REPOSITORY = Path(__file__).parents[2]
 FIRST = "fd2d941"
 PREVIOUS = "8c22d5b"
 """The last release without durable actors, headers, batches, patterns, imports and retention rules."""
-LATEST = "df470a4"
+V0_2 = "df470a4"
+"""The last release without change logs, shares, divisions, cancelled calls and the rules for restricted callers."""
+LATEST = V0_2
+"""The newest release with a lower version than the current code's. Change it together with `RELEASE`."""
 PROGRAMS = {
     FIRST: ("golden_scenario", "make_eventful_stores"),
     PREVIOUS: ("golden_scenario", "golden_app", "make_agent_threads", "local_system.bare_actor", "local_system.steady_sender"),
-    LATEST: (
+    V0_2: (
         "golden_scenario",
         "golden_app",
         "golden_actor_scenario",

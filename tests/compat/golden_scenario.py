@@ -15,6 +15,7 @@ from pathlib import Path
 
 import httpx
 
+import trilogue.client
 import trilogue.cluster
 from golden import PARTITIONS, TOKEN
 from local_system.waiting import eventually
@@ -27,6 +28,7 @@ RETENTION = "--keep", "log-*=last:3", "--keep", "tokens-*=1h", "--keep", "order-
 # Each of these stands for all the features that came with the same release.
 HAS_HANDLERS = "App" in trilogue.cluster.__all__
 HAS_ACTORS = hasattr(SyncClient, "actor")
+HAS_CHANGE_LOGS = "DurableList" in trilogue.client.__all__
 
 
 class Scenario:
@@ -222,8 +224,18 @@ class Scenario:
             python(Path(__file__).with_name("golden_actor_scenario.py"), part, self.root, GOLDEN_WRITING="1")
         self.facts |= {"values": [*UNDECLARED], "python": sys.version_info[:2]}
 
+    def library(self):
+        """Change logs, shares, restricted callers, awaited and cancelled calls, and further kinds of values and errors."""
+        for part in ("run_workers", "waiting_calls"):
+            python(Path(__file__).with_name("golden_library_scenario.py"), part, self.root, GOLDEN_WRITING="1")
+
     def backup(self):
         command(self.root, "backup", "--to", self.root / "backup")
+
+    def division(self):
+        """This is a system of its own, so the first one must have stopped."""
+        output = python(Path(__file__).with_name("golden_division_scenario.py"), self.root, GOLDEN_WRITING="1")
+        self.facts["division"] = json.loads(output.splitlines()[-1])
 
 
 def python(*arguments, check=True, **environment):
@@ -277,11 +289,17 @@ def post_offline(root):
         os._exit(0)
 
 
+def create_data(data):
+    """Create and return a data directory with the fake token."""
+    data.mkdir()
+    (data / "token").touch(0o600)
+    (data / "token").write_text(TOKEN + "\n")
+    return data
+
+
 def store(root):
     (root / "outbox").mkdir()
-    (root / "data").mkdir()
-    (root / "data" / "token").touch(0o600)
-    (root / "data" / "token").write_text(TOKEN + "\n")
+    create_data(root / "data")
     try:
         command(root, "up", "--partitions", PARTITIONS, "--timeout", DEADLINE_S, *(RETENTION if HAS_ACTORS else ()))
         with SyncClient() as client:
@@ -298,10 +316,14 @@ def store(root):
             if HAS_ACTORS:
                 scenario.add("large_body", "retention", "cursors", "deletion", "imports")
                 scenario.add("gateway", "limited_token", "agent_thread", "actors")
+            if HAS_CHANGE_LOGS:
+                scenario.add("library")
             if HAS_HANDLERS:
                 scenario.add("backup")
     finally:
         command(root, "down")
+    if HAS_CHANGE_LOGS:
+        scenario.add("division")
     in_a_process_that_crashes("post_offline", root)
     text = json.dumps(scenario.record, default=lambda body: {"latin-1": body.decode("latin-1")})
     (root / "expected.json").write_text(text + "\n")

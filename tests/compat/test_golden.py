@@ -1,8 +1,8 @@
 """The current code opens everything that each release stored, and continues from there.
 
-The tests of a release share one system, so each test changes only sessions of its own. `golden_scenario.py` and
-`golden_actor_scenario.py` show what was stored. If a test here fails after a format change, add a migration. Never regenerate
-the golden files.
+The tests of a release share one system, so each test changes only sessions of its own. `golden_scenario.py`,
+`golden_actor_scenario.py` and `golden_library_scenario.py` show what was stored. If a test here fails after a format change,
+add a migration. Never regenerate the golden files.
 """
 
 import json
@@ -19,15 +19,30 @@ import pytest
 import golden
 import golden_actors
 import golden_app
+import golden_library
 import golden_values
 from golden_actors import Account, Alarm, Checkout, Overdrawn, Printer, Till, alarms, retired
 from golden_app import Basket, Invoice
+from golden_library import Card, Desk, Errand, Guestbook, Index, Shelf, Tally, Vault, books
 from golden_system import started
 from golden_values import DECLARED, UNDECLARED, Line, ValueBox, exactly
 from local_system.gateway import LocalGateway
 from local_system.system import COMMAND_TIMEOUT_S
 from local_system.waiting import eventually
-from trilogue.client import ConflictingKey, ConflictingRetry, Forbidden, HistoryTrimmed, NoResult, SessionClosed, UnexpectedSeq
+from trilogue.client import (
+    CallFailed,
+    ConflictingKey,
+    ConflictingRetry,
+    DurableDict,
+    DurableList,
+    Forbidden,
+    HistoryTrimmed,
+    NoResult,
+    Rights,
+    SessionClosed,
+    UnexpectedSeq,
+    new_token,
+)
 from trilogue.cluster import DeadLetter
 from trilogue.cluster.admin.verify.stopped_system import verify_down
 
@@ -532,3 +547,136 @@ def test_the_catalogue_describes_a_class_whose_workers_have_not_run_since(opened
     refused = opened.system.run("call", "Till", "main", "sell", '{"line": {"item": "tea"}}', "--no-wait")
     assert "price" in refused.stderr
     assert opened.report("call", "Till", "main", "sell", '{"line": {"item": "tea", "price": "1"}}', "--no-wait")["seq"] == 2
+
+
+# ------------------------------------------------------------------ change logs, restricted callers and cancelled calls
+
+
+@pytest.fixture
+def library(opened):
+    """The system, with a worker of the library's app."""
+    opened.keep_running("golden_library:app")
+    return opened
+
+
+def library_state(opened, session, after=0):
+    return opened.state(golden_library.app, session, after)
+
+
+def member(opened, name):
+    """Return the client of a restricted caller."""
+    patterns = ["Guestbook/*", "Vault/*"]
+    return opened.connect(name, token=new_token(golden.TOKEN, Rights(name, read=patterns, write=patterns)))
+
+
+@stored("library")
+def test_durable_collections_are_loaded_from_their_change_log_which_continues(library):
+    lines = [*books(900, 10), *books(920, 480), *books(2000, 1)]
+    loans = [(("ann", 1), Decimal("1.50")), (("bob", 1), Decimal(2)), (("cy", 1), Decimal(3))]
+    shelf = library_state(library, "Shelf/main")
+    assert (exactly([*shelf.lines]), exactly([*shelf.loans.items()])) == (exactly(lines), exactly(loans))
+    assert call(library, Shelf, "main", "add", 3000, 400) == 891
+    call(library, Shelf, "main", "lend", "bob", None)
+    shelf = library_state(library, "Shelf/main")
+    assert ([*shelf.lines], [*shelf.loans.items()]) == ([*lines, *books(3000, 400)], [loans[0], loans[2]])
+
+
+@stored("library")
+def test_a_large_plain_state_is_loaded_from_its_change_log_which_continues(library):
+    lines = [*books(600, 2), *books(0, 50), *books(500, 1), *books(50, 50)]
+    assert library_state(library, "Index/main") == Index(lines)
+    call(library, Index, "main", "insert", 0, 700, 1)
+    assert library_state(library, "Index/main") == Index([*books(700, 1), *lines])
+
+
+@stored("library")
+def test_collections_without_a_type_hint_stay_durable(library):
+    state = library_state(library, "diary-1")
+    assert state == {"entries": [b"one", b"two", b"three"], "draft": {"seq": 3}}
+    assert [*map(type, state.values())] == [DurableList, DurableDict]
+    state = library_state(library, "diary-1", after=library.client.send("diary-1", b"four"))
+    assert state == {"entries": [b"one", b"two", b"three", b"four"]}
+    returned = result(library, Desk, "full", "fill", 1)
+    assert [(type(one), one) for one in returned] == [(DurableList, [1, 2]), (DurableDict, {"a": Decimal(3)})]
+
+
+@stored("library")
+def test_arrays_and_values_with_serializers_are_restored(opened):
+    desk = library_state(opened, "Desk/full")
+    assert (desk.things["array"].tolist(), desk.things["array"].dtype) == ([[0, 1, 2], [3, 4, 5]], "<i2")
+    assert desk.things["label"].mark.text == "QA76"
+    assert (desk.parcel.to.city, desk.parcel.to.model_fields_set) == ("Århus", {"city"})
+
+
+@stored("library")
+def test_a_stored_exception_group_keeps_its_members_with_their_arguments_and_fields(opened):
+    with pytest.raises(ExceptionGroup) as failed:
+        result(opened, Desk, "full", "fail", 2)
+    missing, unknown = failed.value.exceptions
+    assert isinstance(missing, FileNotFoundError)
+    assert (missing.errno, missing.filename, unknown.args) == (2, "a.txt", ("isbn", 7))
+
+
+@stored("library")
+def test_waiting_calls_with_an_unconverted_argument_and_with_a_new_field_run(library):
+    library.command("handlers", "resume", "library", "Desk/paused")
+    assert library_state(library, "Desk/paused", after=3) == Desk(words=["two", "words"], card=Card("ann", "12"))
+
+
+@stored("library")
+def test_a_restricted_callers_key_stays_its_own(library):
+    def sign(name):
+        with member(library, name) as client:
+            return client.actor(Guestbook, "keyed").sign.options(key="visit", timeout_s=COMMAND_TIMEOUT_S)("hello")
+
+    assert [sign("ann"), sign("bob")] == [1, 2]
+    assert library_state(library, "Guestbook/keyed") == Guestbook(["ann: hello", "bob: hello"])
+
+
+@stored("library")
+def test_a_restricted_callers_schedules_and_waiting_calls_run_under_its_name_and_cannot_park_the_actor(library):
+    until(lambda: len(library_state(library, "Guestbook/scheduled").entries) >= 2, "the schedules have fired")
+    assert library_state(library, "Guestbook/scheduled") == Guestbook(["ann: now", "ann: later"])
+    library.command("handlers", "resume", "library", "Guestbook/paused")
+    assert library_state(library, "Guestbook/paused", after=3) == Guestbook(["ann: before", "ann: after"])
+
+
+@stored("library")
+def test_the_catalogue_protects_a_class_whose_workers_have_not_run_since(opened):
+    with member(opened, "ann") as ann:
+        with pytest.raises(Forbidden):
+            ann.actor(Vault, "main").credit.send(1)
+        with pytest.raises(Forbidden):
+            ann.send("Vault/main", b"not a call")
+        assert ann.actor(Vault, "main").look.send().seq == 1
+
+
+@stored("library")
+@pytest.mark.parametrize("id", ["passed", "paused"])
+def test_cancelled_calls_never_run_and_their_callers_learn_why(library, id):
+    if id == "paused":
+        library.command("handlers", "resume", "library", "Tally/paused")
+    assert result(library, Tally, id, "add", 4) == 11
+    for seq, type_name in ((2, "CallTimeout"), (3, "CallCancelled")):
+        with pytest.raises(CallFailed) as failed:
+            result(library, Tally, id, "add", seq)
+        assert failed.value.type_name == type_name
+
+
+@stored("library")
+def test_an_interrupted_call_gets_the_outcomes_of_its_awaited_calls_and_repeats_none(library):
+    library.command("handlers", "resume", "library", "Tally/second")
+    assert result(library, Errand, "crashed", "visit", 1) == [100, 102]
+    assert library.client.heads(["Tally/first", "Tally/second"]) == {"Tally/first": 1, "Tally/second": 2}
+
+
+@stored("library")
+def test_an_actor_that_forgot_itself_has_only_the_later_call_and_its_key(library):
+    assert [one.seq for one in library.client.history("Tally/reborn")] == [3]
+    assert call(library, Tally, "reborn", "add", 1, key="new") == 1
+    assert call(library, Tally, "reborn", "add", 5, key="old") == 6
+
+
+@stored("library")
+def test_a_worker_resumes_from_the_checkpoints_of_two_workers_that_divided_the_partitions(library):
+    assert [library_state(library, f"Tally/shared-{k}", after=2) for k in range(16)] == [Tally(2)] * 16

@@ -4,9 +4,11 @@ No system runs: the history checker's own parser reads the journals. A failure h
 `test_golden.py` can show only by its effects.
 """
 
+import zlib
 from collections import defaultdict
 from types import SimpleNamespace
 
+import msgpack
 import pytest
 
 import golden
@@ -14,7 +16,10 @@ from history_checker import read_store
 from trilogue.client.calls.call_messages import pack_call, unpack_call
 from trilogue.client.calls.outcomes import failure_in
 from trilogue.client.calls.schedules import schedule_of
+from trilogue.client.durable.checkpoints import checkpoint_of
 from trilogue.client.durable.commits import commit_of
+from trilogue.client.durable.state_log import manifest_of
+from trilogue.client.values.value_format import split
 
 RUN, KEYED_RUN = 1, 6
 HOUR_US = 3_600_000_000
@@ -38,6 +43,11 @@ def log(request, tmp_path_factory):
 def newest_commit(log, group, session):
     [commits] = [bodies for name, bodies in log.items() if name.startswith(f"$trilogue/commits/{group}/{session}~")]
     return commit_of(commits[max(commits)])
+
+
+def is_of_0_2(log):
+    """Only the later releases have stored the library."""
+    return "Shelf/main" not in log
 
 
 def assert_fields(value, **expected):
@@ -87,15 +97,18 @@ def test_a_commit_with_results_is_read_in_the_stored_form(log):
 
 def test_a_commit_with_timers_is_read_in_the_stored_form(log):
     commit = newest_commit(log, "alarms", "Alarm/set")
-    assert [*commit.timers["ring:cron"]] == [WRITTEN_AT_US + 3 * HOUR_US // 2, log["Alarm/set"][6]]
+    call = log["Alarm/set"][6]
+    body = call if is_of_0_2(log) else msgpack.packb([*msgpack.unpackb(call), ["customer", False]])
+    assert [*commit.timers["ring:cron"]] == [WRITTEN_AT_US + 3 * HOUR_US // 2, body]
     assert commit.alarm_us == min(due_us for due_us, _ in commit.timers.values())
 
 
 def test_a_commit_with_a_send_is_read_in_the_stored_form(log):
     commit = newest_commit(log, "shop", "relay-1")
-    assert_fields(commit, identity=1, next_n={"relayed": 2})
-    assert [[*send] for send in commit.sends] == [["relayed", 1, 1, [b"delivered"]]]
-    assert [[*one] for one in commit.headers] == [["relayed", 1, 1, [b"\x82\xa3via\xa7relay-1\xa2to\xa7relayed"]]]
+    identity = 1 if is_of_0_2(log) else 1 << 62
+    assert_fields(commit, identity=identity, next_n={"relayed": 2})
+    assert [[*send] for send in commit.sends] == [["relayed", identity, 1, [b"delivered"]]]
+    assert [[*one] for one in commit.headers] == [["relayed", identity, 1, [b"\x82\xa3via\xa7relay-1\xa2to\xa7relayed"]]]
 
 
 def test_a_commit_of_an_unfinished_call_is_read_in_the_stored_form(log):
@@ -112,3 +125,59 @@ def test_the_commits_of_waiting_actors_are_read_in_the_stored_form(log):
     assert_fields(parked, seq=2, timer="", is_paused=False, attempts=1, retry_us=0)
     assert_fields(paused, seq=1, is_paused=True, attempts=0)
     assert WRITTEN_AT_US < retrying.since_us < retrying.retry_us < WRITTEN_AT_US + 2 * HOUR_US
+
+
+# ------------------------------------------------------------------ change logs, restricted callers and cancelled calls
+
+with_library = pytest.mark.parametrize("log", golden.releases_with("library"), indirect=True)
+
+
+def internal_sessions(log, name):
+    """Return the {seq: body} of this internal session in each partition."""
+    return [bodies for session, bodies in log.items() if session.startswith(f"$trilogue/{name}~")]
+
+
+@with_library
+@pytest.mark.parametrize(("session", "ranges"), [("Shelf/main", [[2, 3]]), ("Index/main", [[1, 1]])])
+def test_a_manifest_is_read_in_the_stored_form(log, session, ranges):
+    """The shelf's first chunk is missing because a snapshot has replaced it."""
+    manifest = manifest_of(newest_commit(log, "library", session).state)
+    [chunks], [[first, last]] = internal_sessions(log, f"states/library/{session}"), ranges
+    assert_fields(manifest, ranges=ranges, crc=zlib.crc32(b"".join(chunks[seq] for seq in range(first, last + 1))))
+    assert manifest.tail_commits > 0
+    assert manifest.tail
+
+
+@with_library
+def test_a_checkpoint_with_shares_is_read_in_the_stored_form(log):
+    checkpoints = [checkpoint_of(bodies[max(bodies)], 0) for bodies in internal_sessions(log, "checkpoints/library")]
+    assert len(checkpoints) == golden.PARTITIONS
+    for checkpoint in checkpoints:
+        one, other = (int.from_bytes(part.shares, "little") for part in checkpoint.parts)
+        assert (one & other, one | other) == (0, 2**256 - 1)
+        assert checkpoint.frame == min(part.frame for part in checkpoint.parts)
+
+
+@with_library
+def test_a_restricted_callers_schedule_is_read_in_the_stored_form(log):
+    commit = newest_commit(log, "library", "Guestbook/scheduled")
+    assert {*commit.timers} == {"sign:failing\nann", "sign:later\nann"}
+    assert msgpack.unpackb(commit.timer_body("sign:later\nann"))[5] == ["ann", True]
+
+
+@with_library
+def test_commits_with_cancelled_and_awaited_calls_are_read_in_the_stored_form(log):
+    assert_fields(newest_commit(log, "library", "Tally/paused"), cursor=1, cancelled={2: 1, 3: 2})
+    assert_fields(newest_commit(log, "library", "Tally/passed"), cursor=4, cancelled={})
+    assert "\0awaited calls" in newest_commit(log, "library", "Errand/crashed").steps
+    assert_fields(unpack_call(log["Tally/second"][2]), kind=1, detail=["Errand/crashed"])
+
+
+@with_library
+def test_the_marks_of_values_and_arguments_are_read_in_the_stored_form(log):
+    _, (_, _, fields) = split(newest_commit(log, "library", "Desk/full").state)
+    things = {0: ["ndarray", ["<i2", [2, 3]], None], 1: ["declared", ["golden_library:Label", None], None]}
+    assert fields["things"] == [None, None, [None, things]]
+    assert fields["parcel"] == [None, None, {-1: [None, [[], {"to": [["street", "floor"], {}]}], None]}]
+    assert split(unpack_call(log["Desk/paused"][2]).arguments["words"]) == ("two words", ["input", None, None])
+    assert unpack_call(log["Desk/paused"][3]).arguments["card"] == '{ "name":"ann", "phone":"12"}'

@@ -89,7 +89,7 @@ def releases_with(*features: str) -> list[str]:
 
 
 def unpack(release: str, root: Path, parts: Iterable[str] = ("data", "outbox", "export")) -> Golden:
-    """Unpack these parts ("data", "outbox", "export", "backup") of a release's files into `root`."""
+    """Unpack these archives, such as "data" or "backup", of a release's files into `root`."""
     for part in parts:
         with tarfile.open(FOLDER / release / f"{part}.tar.xz", "r:xz") as archive:
             for member in archive:

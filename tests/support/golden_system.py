@@ -10,6 +10,15 @@ import golden
 from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from trilogue.client import SyncClient
 
+IN_PROCESS = """
+import sys
+from trilogue.cluster import launch
+
+with launch(in_process=True, data=sys.argv[1], timeout_s=float(sys.argv[2])):
+    print("up", flush=True)
+    sys.stdin.read()
+"""
+
 
 class Opened:
     """A running system and its files. `heads` holds each session's head before any test appended to it."""
@@ -61,13 +70,27 @@ class Opened:
 
 
 @contextmanager
-def started(release, directory, *other_parts):
-    """Unpack these parts of a release's files, and start a system on `directory` with its clock at `SOON_AFTER_S`."""
+def _in_one_process(system):
+    command = [sys.executable, "-c", IN_PROCESS, str(system.data), str(COMMAND_TIMEOUT_S)]
+    with subprocess.Popen(command, env=system.environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as program:
+        assert program.stdout.readline() == b"up\n"
+        yield
+
+
+@contextmanager
+def started(release, directory, *other_parts, in_process=False, up=()):
+    """Unpack these parts of a release's files, and start a system on `directory` with its clock at `SOON_AFTER_S`.
+
+    It runs in one process, or else on Ray with the options `up`.
+    """
     with ExitStack() as cleanup:
         system = LocalSystem(golden.PARTITIONS)
         cleanup.callback(system.end)
         files = golden.unpack(release, system.root, (directory, *other_parts))
         system.data = system.root / directory
         system.environment["PYTHONPATH"] += f"{os.pathsep}{golden.clock(system.root / 'clock')}"
-        system.up()
+        if in_process:
+            cleanup.enter_context(_in_one_process(system))
+        else:
+            system.up(*up)
         yield Opened(system, files, cleanup)

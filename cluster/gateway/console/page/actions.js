@@ -11,7 +11,7 @@ const ACTIONS = {
   pause: { label: "Pause" },
   resume: { label: "Resume" },
   skip: { label: "Skip", verb: "Skip", consequence: "The actor continues without it. Its finished steps are not undone." },
-  cancel: { label: "Cancel call", verb: "Cancel", consequence: "It will never run, and its caller gets an error that says so." },
+  cancel: { label: "Cancel call", verb: "Cancel", consequence: "It will never run, and its caller gets an error." },
   unschedule: { label: "Cancel schedule", verb: "Cancel", consequence: "It makes no further calls, unless it is set again." },
 }
 const underWay = new Set()

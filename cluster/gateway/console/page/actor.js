@@ -21,17 +21,19 @@ const scheduleRow = (one, actor) => h("li", { key: one.key },
   actor.may_operate && actionButton("unschedule", actor, ["the schedule of ", named(one.method)], { key: one.key }))
 
 const schedules = actor => card("Schedules", null,
-  actor.schedules.length > 0 ? h("ul.rows.schedules", actor.schedules.map(one => scheduleRow(one, actor))) : empty("Nothing is scheduled."),
+  actor.schedules.length === 0 && empty("Nothing is scheduled."),
+  h("ul.rows.schedules", actor.schedules.map(one => scheduleRow(one, actor))),
   actor.schedules_more > 0 && h("footer.faint", `${count(actor.schedules_more)} more are due later.`))
 
-/** The state is fetched only when the timeline reports a new version. A large one is fetched only on request, and then kept. */
+/** The state is fetched when the timeline reports a new version. A large one is fetched only on request, and then kept. */
 function stateOf(actor, timeline) {
   let wantsLarge = false
   const feed = new Feed(async previous => {
     const { has_internals: mayRead, state_version: wanted } = timeline.data ?? {}, large = wantsLarge || null
     if (!mayRead || (!large && previous && (previous.large || previous.wanted === wanted))) return previous
+    const state = await get("api/state", { ...actor, large })
     wantsLarge = false
-    return { ...await get("api/state", { ...actor, large }), wanted, large }
+    return { ...state, wanted, large }
   }, () => feed.data || timeline.data ? 500 : 100, { isMinor: true })
 
   function loadLarge() {
@@ -41,14 +43,15 @@ function stateOf(actor, timeline) {
 
   function content({ state, abridged, large, wanted }) {
     if (state === null) return empty("No call has stored a state yet.")
-    const isOutdated = large && wanted !== timeline.data.state_version
+    const isOutdated = (large || feed.error) && wanted !== timeline.data.state_version
     return h("div.padded",
       isOmitted(state) ? h("p.faint", large ? "This state is too large to show." : "This state is large.") : json(state.json),
       abridged && h("p.faint", "Long collections show only their last items."),
       isOutdated && h("p.faint", "The state has changed since."),
       (isOutdated || (isOmitted(state) && !large)) && h("div.buttons", button("Load the state", loadLarge)))
   }
-  return { feed, draw: () => card("State", feed.data?.state && h("span.faint", size(feed.data.size_bytes)), loaded(feed, content)) }
+  const draw = () => card("State", feed.data?.state && h("span.faint", size(feed.data.size_bytes)), loaded(feed, content))
+  return { feed, draw }
 }
 
 function heading(actor, data) {
@@ -61,7 +64,7 @@ function heading(actor, data) {
       h("div.buttons",
         // Without an entry that is parked, the timeline has no button for it.
         data.may_operate && data.status === "parked" && data.reason && actionButton("retry", data),
-        data.may_operate && actionButton(data.status === "paused" ? "resume" : "pause", data),
+        data.may_operate && data.status !== "parked" && actionButton(data.status === "paused" ? "resume" : "pause", data),
         h("a.button", { href: linkTo("session", { name: data.session }) }, "Messages")),
     ])
 }
@@ -69,15 +72,17 @@ function heading(actor, data) {
 export function actorView(route, me) {
   const actor = { class: route.query.class ?? "", id: route.query.id ?? "" }
   const timeline = timelineOf(route), state = stateOf(actor, timeline.feed), callForm = callFormOf(actor, me.tokens)
-  const catalogue = new Feed(() => get("api/classes"), () => 10_000, { isMinor: true })
+  const catalogue = new Feed(() => get("api/classes"), () => 5000, { isMinor: true })
   const draw = () => [
     heading(actor, timeline.feed.data),
     loaded(timeline.feed, data => [
       data.reason && warning(sentence(data.reason)),
-      !data.has_worker && warning("No worker of the app ", named(data.group), " is running. Calls are stored, and wait for one."),
+      data.has_worker === false &&
+        warning("No worker of the app ", named(data.group), " is running. Calls are stored, and wait for one."),
       h("div.actor", timeline.draw(data), h("div.side",
         data.has_internals ? [state.draw(), schedules(data)] : card("State", null,
-          empty("States, schedules, steps and tracebacks need the right to read ", h("code", `$trilogue/commits/${data.group}/*`), ".")),
+          empty("States, schedules, steps and tracebacks need the right to read ",
+            h("code", `$trilogue/commits/${data.group}/*`), ".")),
         data.may_operate && card("Call a method", null,
           loaded(catalogue, ({ classes }) => callForm(classes.find(one => one.name === actor.class)))))),
     ]),

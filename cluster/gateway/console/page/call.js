@@ -76,15 +76,16 @@ export function callFormOf(actor, isMember) {
     const name = names.includes(chosen) ? chosen : names[0], method = described.methods[name]
     const fields = Object.entries(method.parameters).map(([key, schema]) =>
       fieldOf(key, schema, method.required.includes(key), described.definitions))
-    const options = names.map(one =>
-      h("option", { key: one, value: one, selected: one === name }, one, described.methods[one].is_read_only && " (read-only)"))
+    const options = names.map(one => h("option", { key: one, value: one, selected: one === name },
+      one, described.methods[one].is_read_only && " (read-only)"))
     const raw = h("label.field", h("b", "Arguments"), h("textarea", { name: "json", rows: 4, spellcheck: "false" }, "{}"))
     return h("form.padded", { onsubmit: event => submit(event, name, fields) },
       h("label.field", h("b", "Method"), h("select", { onchange: choose }, options)),
       method.doc && h("p.faint.text", method.doc),
       method.problem ? h("p.error", `This method cannot be called with JSON. ${sentence(method.problem)}`) : [
         h("div.fields", { key: name }, isRaw && fields.length > 0 ? raw : fields.map(field => field.element)),
-        h("div.buttons", h("button.strong", { "aria-disabled": isSending && "true" }, unanswered && !isSending ? "Send again" : "Call"),
+        h("div.buttons",
+          h("button.strong", { "aria-disabled": isSending && "true" }, unanswered && !isSending ? "Send again" : "Call"),
           fields.length > 0 && toggle("Write JSON", isRaw, setRaw)),
       ],
       h("div.answer", { role: "status" }, outcome))

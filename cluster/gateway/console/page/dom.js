@@ -16,11 +16,12 @@ class Description {
   }
 }
 
-/** Describes an element: h("a.button", { href }, "text"). The attributes are optional, and `key` identifies an item of a list. */
+/** Describes an element: h("a.button", { href }, "text"). The attributes are optional; `key` identifies an item of a list. */
 export function h(selector, ...children) {
   const [tag, ...classes] = selector.split(".")
   const attributes = children[0]?.constructor === Object ? children.shift() : {}
-  return new Description(tag, { ...attributes, class: [...classes, attributes.class].filter(Boolean).join(" ") || null }, children)
+  const names = [...classes, attributes.class].filter(Boolean).join(" ")
+  return new Description(tag, { ...attributes, class: names || null }, children)
 }
 
 /** Yields [key, child]. An absent child keeps its position, so that its siblings keep their keys when it appears. */

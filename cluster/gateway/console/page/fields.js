@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js"
 import { oneLine } from "./json.js"
-import { named } from "./parts.js"
+import { VERBATIM, named } from "./parts.js"
 
 const NUMBER = "-?(0|[1-9][0-9]*)(\\.[0-9]+)?([eE][+\\-]?[0-9]+)?"
 
@@ -49,9 +49,10 @@ function kindOf(name, schema) {
 export function fieldOf(name, declared, isRequired, definitions) {
   const schema = resolved(declared, definitions), kind = kindOf(name, schema)
   const shown = value => typeof value === "string" ? value : oneLine(value)
-  const fallback = isRequired ? schema.isNullable && "null" : "default" in schema ? `default: ${oneLine(schema.default)}` : "default"
+  const byDefault = "default" in schema ? `default: ${oneLine(schema.default)}` : "default"
+  const fallback = isRequired ? schema.isNullable && "null" : byDefault
   const common = { name: `argument ${name}`, required: !fallback && !kind.mayBeEmpty }
-  const typed = { ...common, placeholder: fallback || kind.example, autocomplete: "off", autocapitalize: "none", spellcheck: "false" }
+  const typed = { ...common, ...VERBATIM, placeholder: fallback || kind.example }
   const options = kind.choices?.map(choice => h("option", { value: oneLine(choice) }, shown(choice)))
   const control = options ? h("select", common, h("option", { value: "" }, fallback || "Choose…"), options)
     : kind.input ? h("input", { ...typed, ...kind.input }) : h("textarea", { ...typed, rows: 2 })
@@ -62,6 +63,6 @@ export function fieldOf(name, declared, isRequired, definitions) {
     return kind.encode(text)
   }
   const hint = h("span.faint", ` ${kind.hint}`, !isRequired && ", optional")
-  const element = h("label.field", { key: name }, h("span", h("b", named(name)), hint), control, declared.description && h("span.faint", declared.description))
-  return { name, element, read }
+  const help = declared.description && h("span.faint", declared.description)
+  return { name, read, element: h("label.field", { key: name }, h("span", h("b", named(name)), hint), control, help) }
 }

@@ -1,4 +1,4 @@
-// Chooses the view from the address, and draws the frame around it: the navigation, the sign-in form, and the note on stale data.
+// Chooses the view from the address, and draws its frame: the navigation, the sign-in form, and the note on stale data.
 //
 // A view is {title, feeds, draw}. It stays while only the page of its list changes, so that its forms keep their text.
 
@@ -24,7 +24,8 @@ const refresh = () => feeds().forEach(feed => feed.start())
 
 function navigate() {
   if (!me.data) return
-  const [, path, search] = location.hash.match(/^#?\/?([^?]*)\??(.*)$/), query = Object.fromEntries(new URLSearchParams(search))
+  const [, path, search] = location.hash.match(/^#?\/?([^?]*)\??(.*)$/)
+  const query = Object.fromEntries(new URLSearchParams(search))
   const name = path || (me.data.watch ? "system" : "actors"), key = JSON.stringify([name, query.class, query.id, query.name])
   const isFirst = !view, isPaged = query.before !== route?.query.before || query.after !== route?.query.after
   if (view && key === route.key) {
@@ -71,9 +72,11 @@ function signInForm(refusal) {
 }
 
 function bar(isSignedIn) {
-  const tab = (name, label) => h("a", { href: linkTo(name), "aria-current": route && name.startsWith(route.view) && "page" }, label)
+  const tab = (name, label) =>
+    h("a", { href: linkTo(name), "aria-current": route && name.startsWith(route.view) && "page" }, label)
   return [
-    h("a.brand", { href: "#/" }, h("img", { src: "icon.svg", alt: "", width: 24, height: 24 }), h("span", "trilogue")),
+    h("a.brand", { href: "#/", "aria-label": "trilogue" },
+      h("img", { src: "icon.svg", alt: "", width: 24, height: 24 }), h("span", "trilogue")),
     isSignedIn && h("nav", me.data.watch && tab("system", "System"), tab("actors", "Actors"), tab("sessions", "Sessions")),
     isSignedIn && me.data.tokens && h("div.member", h("span.faint", named(me.data.name)), button("Sign out", leave)),
   ]
@@ -81,7 +84,8 @@ function bar(isSignedIn) {
 
 function staleNote(feed) {
   const why = feed.error ? sentence(feed.error.message) : "The system is slow to answer."
-  return h("p", h("b", "Not up to date. "), why, feed.data && ` This page shows the data of ${moment(feed.loadedMs)}.`, " Trying again…")
+  const age = feed.data && ` This page shows the data of ${moment(feed.loadedMs)}.`
+  return h("p", h("b", "Not up to date. "), why, age, " Trying again…")
 }
 
 function draw() {

@@ -18,12 +18,14 @@ export const queryOf = values => String(new URLSearchParams(Object.entries(value
 export class Failure extends Error {
   constructor(status, problem) {
     super(problem?.detail ?? (status ? `the gateway answered with status ${status}` : "the gateway does not answer"))
-    Object.assign(this, { status, problem, isTransient: [0, 408, 429, 502, 503, 504].includes(status) })
+    const isFinal = status === 501 || problem?.type === "urn:trilogue:problem:call-failed"
+    Object.assign(this, { status, isTransient: [0, 408, 429].includes(status) || (status >= 500 && !isFinal) })
   }
 }
 
 async function request(path, { headers, body } = {}) {
-  const credentials = hasToken() ? { authorization: `Bearer ${sessionStorage.getItem(TOKEN)}` } : { "trilogue-sender": "console" }
+  const token = sessionStorage.getItem(TOKEN)
+  const credentials = token === null ? { "trilogue-sender": "console" } : { authorization: `Bearer ${token}` }
   let response, text
   try {
     response = await fetch(path, {
@@ -48,17 +50,19 @@ async function request(path, { headers, body } = {}) {
 }
 
 export const get = async (path, query = {}) => (await request(`${path}?${queryOf(query)}`)).json
-export const post = (path, body, headers) => request(path, { body, headers: { "content-type": "application/json", ...headers } })
+export const post = (path, body, headers) =>
+  request(path, { body, headers: { "content-type": "application/json", ...headers } })
 
 /**
- * Data that is loaded every `everyMs()` while the tab is visible. `load` gets the previous data. After a failure, `data` stays as
- * it was, and `error` is set. `isLate` means that a request is taking long. A feed that `isMinor` does not make its view stale.
+ * Data that is loaded every `everyMs()` while the tab is visible. `load` gets the previous data. After a failure, `data` stays
+ * as it was, and `error` is set. `isLate` means that a request takes long. A feed that `isMinor` does not make its view stale.
  */
 export class Feed {
   data = null
   error = null
   loadedMs = null
   isLate = false
+  isLive = true
   #run = null
 
   constructor(load, everyMs, { isMinor = false } = {}) {
@@ -70,17 +74,26 @@ export class Feed {
     this.stop()
     const run = this.#run = new AbortController()
     const late = setTimeout(() => this.#show(run, { isLate: true }), LATE_MS)
-    const outcome = await this.load(this.data).then(data => ({ data, error: null, loadedMs: Date.now() }), error => ({ error }))
+    const outcome = await this.load(this.data)
+      .then(data => ({ data, error: null, loadedMs: Date.now() }), error => ({ error }))
     clearTimeout(late)
     if (run.signal.aborted) return
     this.#show(run, { ...outcome, isLate: false })
-    const waitMs = this.error?.isTransient ? RETRY_MS : Math.max(this.everyMs(), this.error ? RETRY_MS : 0)
+    const everyMs = this.isLive ? this.everyMs() : Infinity
+    const waitMs = this.error?.isTransient ? RETRY_MS : Math.max(everyMs, this.error ? RETRY_MS : 0)
     if (waitMs < Infinity) setTimeout(() => this.#startWhenVisible(run), waitMs)
     if (outcome.error && !(outcome.error instanceof Failure)) throw outcome.error
   }
 
   stop() {
     this.#run?.abort()
+  }
+
+  /** Switches the polling on or off. A request that is late or has failed is still completed, so that its note disappears. */
+  setLive(isLive) {
+    this.isLive = isLive
+    if (isLive) this.start()
+    else if (!this.isLate && !this.error) this.stop()
   }
 
   #show(run, fields) {

@@ -8,19 +8,23 @@ import { queryOf } from "./network.js"
 const SUMMARY_MAX_CHARACTERS = 160
 const COLOURED_MAX_CHARACTERS = 4000
 const JSON_TOKEN = /("(?:[^"\\]|\\.)*":?)/
+const KINDS = { schedule: "sets a schedule", unschedule: "cancels a schedule" }
 const TONES = {
-  good: ["succeeded", "open", "passed", "healthy"],
+  good: ["succeeded", "open", "passed", "up"],
   bad: ["failing", "failed", "parked", "hung", "full", "no worker"],
   busy: ["running"],
   plain: ["idle", "done", "skipped", "cancelled"],
 }
+
+/** The attributes of an input whose text the browser must not correct. */
+export const VERBATIM = { autocomplete: "off", autocapitalize: "none", spellcheck: "false" }
 
 export const linkTo = (view, query = {}) => `#/${view}?${queryOf(query)}`.replace(/\?$/, "")
 export const linkToActor = actor => linkTo("actor", { class: actor.class, id: actor.id })
 
 /** A name that a user chose. It cannot change the direction of the text around it. */
 export const named = text => h("bdi", text.replace(/[\n\t]/g, codeOf))
-export const time = ms => h("time", moment(ms))
+export const time = ms => h("time", ms === null ? "–" : moment(ms))
 export const empty = (...text) => h("p.empty", text)
 export const warning = (...text) => h("p.warning", text)
 export const button = (label, onclick, attributes) => h("button", { type: "button", onclick, ...attributes }, label)
@@ -28,6 +32,8 @@ export const shortened = text => text.length > SUMMARY_MAX_CHARACTERS ? `${text.
 
 export const badge = status =>
   h("span.badge", { class: Object.keys(TONES).find(tone => TONES[tone].includes(status)) ?? "wary" }, status)
+
+export const kindTag = ({ kind }) => h("span.tag", KINDS[kind] ?? kind)
 
 export const card = (title, extra, ...content) =>
   h("section.card", { "aria-label": title }, h("header", h("h2", title), extra), content)
@@ -41,7 +47,7 @@ export function loaded(feed, draw) {
   return feed.data ? draw(feed.data) : empty(feed.error ? "Waiting for an answer…" : "Loading…")
 }
 
-/** `columns` maps each heading to a function that draws a row's cell. A heading that starts with "#" is aligned as a number. */
+/** `columns` maps each heading to a function that draws a row's cell. A heading that starts with "#" has numbers. */
 export function table(rows, keyOf, columns) {
   const aligned = heading => ({ class: heading.startsWith("#") && "number" }), headings = Object.keys(columns)
   return h("div.table", h("table",
@@ -58,7 +64,8 @@ export function pager(links) {
 export function json(value) {
   const text = indented(value)
   if (text.length > COLOURED_MAX_CHARACTERS) return h("pre", text)
-  return h("pre", text.split(JSON_TOKEN).map((part, k) => k % 2 ? h(part.endsWith(":") ? "span.key" : "span.string", part) : part))
+  const coloured = token => h(token.endsWith(":") ? "span.key" : "span.string", token)
+  return h("pre", text.split(JSON_TOKEN).map((part, k) => k % 2 ? coloured(part) : part))
 }
 
 /** The API gives a value as {json}, or as {omitted_bytes} if it is too large. */

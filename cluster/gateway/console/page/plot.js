@@ -22,12 +22,13 @@ function pathOf(samples, field, nowMs, top) {
   }).join("")
 }
 
-/** `lines` maps each label to a field of the samples. `format` gives a value with its unit. The axis reaches at least `least`. */
+/** `lines` maps each label to a field of the samples. `format` gives a value with its unit. The axis reaches `least`. */
 export function plot({ title, lines, format, least }, activity, nowMs) {
   const samples = activity.filter(sample => nowMs - sample.at_ms <= SPAN_MS), fields = Object.values(lines)
   const top = ceiling(Math.max(least, ...samples.flatMap(sample => fields.map(field => sample[field] ?? 0))))
   const newest = field => (samples.at(-1)?.[field] ?? null) === null ? "–" : format(samples.at(-1)[field])
-  const legend = Object.entries(lines).map(([label, field], k) => h(`span.legend.line-${k}`, `${label} `, h("b", newest(field))))
+  const legend = Object.entries(lines).map(([label, field], k) =>
+    h(`span.legend.line-${k}`, `${label} `, h("b", newest(field))))
   return h("section.card", { "aria-label": title },
     h("header", h("h2", title), h("span", legend)),
     h("div.plot", h("svg", { role: "img", "aria-label": `${title} in the last ${SPAN_MINUTES} minutes, up to ${format(top)}` },
@@ -36,7 +37,8 @@ export function plot({ title, lines, format, least }, activity, nowMs) {
         h("text", { x: -8, y: `${y}%`, dy: 4, "text-anchor": "end" }, y === 100 ? "0" : format(top * (1 - y / 100))),
       ]),
       Array.from({ length: SPAN_MINUTES + 1 }, (_, ago) =>
-        h("text", { x: `${100 - 100 * ago / SPAN_MINUTES}%`, y: "100%", dy: 18, "text-anchor": "middle" }, ago ? `−${ago} min` : "now")),
+        h("text", { x: `${100 - 100 * ago / SPAN_MINUTES}%`, y: "100%", dy: 18, "text-anchor": "middle" },
+          ago ? `−${ago} min` : "now")),
       h("svg", { viewBox: "0 0 100 100", preserveAspectRatio: "none" },
         fields.map((field, k) => h(`path.line-${k}`, { d: pathOf(samples, field, nowMs, top) }))))))
 }

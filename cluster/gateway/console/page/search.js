@@ -3,7 +3,7 @@
 import { h } from "./dom.js"
 import { count, counted, fromNow } from "./format.js"
 import { Feed, get } from "./network.js"
-import { card, empty, linkTo, linkToActor, loaded, named, pager, table, time } from "./parts.js"
+import { VERBATIM, card, empty, linkTo, linkToActor, loaded, named, pager, table, time } from "./parts.js"
 
 const PAGE_SESSIONS = 50
 const literal = text => text.replace(/[[?]/g, "[$&]")
@@ -22,13 +22,14 @@ function listing(route, prefix) {
 function searchForm(route, label) {
   function onsubmit(event) {
     event.preventDefault()
-    location.hash = linkTo(route.view, { class: route.query.class, q: event.target.elements.q.value })
-    dispatchEvent(new Event("refresh"))
+    const hash = linkTo(route.view, { class: route.query.class, q: event.target.elements.q.value })
+    if (hash === location.hash) dispatchEvent(new Event("refresh"))
+    else location.hash = hash
   }
   return h("form.search", { role: "search", onsubmit },
     h("input", {
-      name: "q", type: "search", value: route.query.q, "aria-label": label, placeholder: `${label}: its start, or a pattern with *`,
-      autocomplete: "off", autocapitalize: "none", spellcheck: "false",
+      name: "q", type: "search", value: route.query.q, "aria-label": label,
+      placeholder: `${label}, its start, or *pattern*`, ...VERBATIM,
     }),
     h("button", "Search"))
 }
@@ -70,7 +71,7 @@ function actorsOf(route, name, page) {
   const { q, after } = route.query, idOf = one => one.session.slice(page.start.length)
   const link = id => h("a", { href: linkToActor({ class: name, id }) }, named(id))
   const none = q && !q.includes("*")
-    ? empty("No id starts with this text. An actor exists from its first call, which you can make on the page of ", link(q), ".")
+    ? empty("No id starts with this text. An actor exists from its first call, so you can still open ", link(q), ".")
     : empty(q || after ? "No id matches." : "This class has no actors yet. An actor exists from its first call.")
   return [page.sessions.length === 0 && none, results(route, page, "Id", one => link(idOf(one)))]
 }
@@ -86,7 +87,7 @@ export function actorsView(route) {
     const name = chosenOf({ classes }), doc = classes.find(one => one.name === name)?.doc
     if (name === undefined) {
       return h("section.card", empty("There is no actor class that you may read. Classes appear once their app runs, as with ",
-        h("code", "trilogue dev MODULE:APP"), ". Other data is under ", h("a", { href: linkTo("sessions") }, "Sessions"), "."))
+        h("code", "trilogue dev MODULE:APP"), ". See also the ", h("a", { href: linkTo("sessions") }, "sessions"), "."))
     }
     return h("div.browser", classList(classes, name),
       h("section.card", { "aria-label": "Actors of the class" },
@@ -94,5 +95,6 @@ export function actorsView(route) {
         searchForm(route, "Actor id"),
         loaded(found, page => page.start ? actorsOf(route, name, page) : empty("Loading…"))))
   }
-  return { title: "Actors", feeds: [catalogue, found], draw: () => [h("div.heading", h("h1", "Actors")), loaded(catalogue, drawClasses)] }
+  const draw = () => [h("div.heading", h("h1", "Actors")), loaded(catalogue, drawClasses)]
+  return { title: "Actors", feeds: [catalogue, found], draw }
 }

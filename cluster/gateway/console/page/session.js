@@ -1,9 +1,11 @@
 // A session's messages, newest first.
 
 import { h } from "./dom.js"
-import { count, size } from "./format.js"
+import { counted, size } from "./format.js"
 import { Feed, get } from "./network.js"
-import { argumentsOf, card, empty, json, linkTo, linkToActor, loaded, named, pager, signature, time, toggle } from "./parts.js"
+import {
+  argumentsOf, badge, card, empty, isOmitted, json, kindTag, linkTo, linkToActor, loaded, named, pager, signature, time, toggle,
+} from "./parts.js"
 
 const PAGE_MESSAGES = 50
 const SHOWN_MAX_MESSAGES = 200
@@ -11,55 +13,57 @@ const SHOWN_MAX_MESSAGES = 200
 function bodyOf(message) {
   const { call } = message
   if (call) {
-    const kind = h("span.tag", call.kind), summary = [call.method !== null && signature(call), kind, h("span.faint", call.detail)]
-    const all = argumentsOf(call)
+    const summary = [signature(call), kindTag(call), h("span.faint", call.detail)], all = argumentsOf(call)
     return all ? h("details", h("summary.call", summary), all) : h("div.call", summary)
   }
   if ("json" in message) return json(message.json)
   if ("base64" in message) return h("pre", h("span.tag", "base64"), " ", message.base64)
-  return message.text ? h("p.text", message.text) : h("p.faint", "empty")
+  return message.text ? h("p.text", message.text) : message.edit !== "erased" && h("p.faint", "empty")
 }
 
-const messageRow = message => h("li", { key: message.seq },
-  h("div.about", h("span.seq", `#${message.seq}`), h("b", named(message.sender)), time(message.at_ms),
-    Object.entries(message.headers).map(([name, value]) => h("span.tag", named(name), ": ", named(value)))),
-  bodyOf(message),
-  message.is_cut && h("p.faint", `This is the start of ${size(message.size_bytes)}.`))
+/** A page with a single message has more of its body. */
+function messageRow(message, name, isAlone) {
+  const isCut = message.is_cut || Object.values(message.call?.arguments ?? {}).some(isOmitted)
+  const more = h("a", { href: linkTo("session", { name, before: message.seq + 1, alone: true }) }, "Show more")
+  return h("li", { key: message.seq },
+    h("div.about", h("span.seq", `#${message.seq}`), h("b", named(message.sender)), time(message.at_ms),
+      message.edit && badge(message.edit),
+      Object.entries(message.headers).map(([header, value]) => h("span.tag", named(header), ": ", named(value)))),
+    bodyOf(message),
+    isCut && h("p.faint", `This is a part of ${size(message.size_bytes)}. `, !isAlone && more))
+}
 
 export function sessionView(route) {
   const { name = "" } = route.query
-  let follows = true
 
   async function load(previous) {
-    const { before } = route.query, page = query => get("api/messages", { session: name, limit: PAGE_MESSAGES, ...query })
+    const { before, alone } = route.query
+    const page = query => get("api/messages", { session: name, limit: PAGE_MESSAGES, ...query })
     const after = !before && !previous?.before && previous?.messages.at(-1)?.seq
-    if (!after) return { ...await page({ before }), before }
+    if (!after) return { ...await page(alone ? { before, limit: 1 } : { before }), before, alone }
     const news = await page({ after })
     if ((news.messages.at(-1)?.seq ?? after) !== news.last_seq) return page()  // Following has fallen behind.
     const messages = [...previous.messages, ...news.messages].filter(one => one.seq >= news.first_seq)
     return { ...news, messages: messages.slice(-SHOWN_MAX_MESSAGES) }
   }
-  const feed = new Feed(load, () => follows && !route.query.before ? 1000 : Infinity)
+  const feed = new Feed(load, () => route.query.before ? Infinity : 1000)
 
-  function follow(isOn) {
-    follows = isOn
-    if (isOn) feed.start()
-    else feed.stop()
-  }
-
-  function messages({ messages, first_seq: first, last_seq: last, before }) {
-    const oldest = messages[0]?.seq
-    const none = last === 0 ? "This session has no messages yet. They appear here as they arrive." : "These messages are no longer stored."
-    return card("Messages", !before && toggle("Follow", follows, follow),
-      messages.length > 0 ? h("ol.rows.messages", messages.toReversed().map(messageRow)) : empty(none),
-      pager({ "Newest": before && linkTo("session", { name }), "Older": oldest > first && linkTo("session", { name, before: oldest }) }))
+  function messages({ messages, first_seq: first, last_seq: last, before, alone }) {
+    const oldest = messages[0]?.seq, rows = messages.toReversed().map(one => messageRow(one, name, alone))
+    const none = last === 0 ? "This session has no messages yet." : "These messages are no longer stored."
+    return card("Messages", !before && toggle("Follow", feed.isLive, isOn => feed.setLive(isOn)),
+      rows.length > 0 ? h("ol.rows.messages", rows) : empty(none),
+      pager({
+        "Newest": before && linkTo("session", { name }),
+        "Older": oldest > first && linkTo("session", { name, before: oldest }),
+      }))
   }
 
   function draw() {
     const { data } = feed
     return [
       h("div.heading", h("h1", h("a.crumb", { href: linkTo("sessions") }, "Sessions"), " / ", named(name)),
-        data?.last_seq >= data?.first_seq && data.last_seq > 0 && h("span.faint", `seqs ${count(data.first_seq)} to ${count(data.last_seq)}`),
+        data?.messages.length > 0 && h("span.faint", counted(data.last_seq - data.first_seq + 1, "message")),
         data?.class && h("div.buttons", h("a.button", { href: linkToActor(data) }, "Open the actor"))),
       loaded(feed, messages),
     ]

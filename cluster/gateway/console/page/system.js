@@ -7,6 +7,7 @@ import { Feed, get } from "./network.js"
 import { badge, card, empty, linkTo, linkToActor, loaded, named, table, warning } from "./parts.js"
 import { plot } from "./plot.js"
 
+const SNAPSHOT_AGE_MAX_MS = 20_000
 const RATE = { title: "Stored messages", lines: { now: "per_s" }, format: perS => `${figure(perS)}/s`, least: 2 }
 const LATENCY = { title: "Latency of acks", lines: { median: "p50_s", p99: "p99_s" }, format: latency, least: 0.002 }
 
@@ -36,6 +37,14 @@ function attention({ attention, attention_more: more, groups }) {
     more > 0 && h("footer.faint", `${count(more)} more are not shown.`))
 }
 
+const lacksWorker = group => Object.keys(group.workers).length === 0
+
+function problems(system) {
+  const unserved = (system.groups ?? []).filter(one => lacksWorker(one) && one.behind.messages > 0)
+  const all = [...system.problems, ...unserved.map(one => `the app ${one.group} has no worker, so its messages wait`)]
+  return all.length > 0 && card("Problems", null, all.map(text => warning(text)))
+}
+
 const partitions = system => card("Partitions", h("span.faint", system.copies),
   table(system.partitions.toSorted((a, b) => (a.state === "open") - (b.state === "open")), one => one.partition, {
     "Partition": one => one.partition,
@@ -57,19 +66,20 @@ function backlog({ sessions, messages, exact, oldest, oldest_s: oldestS }) {
   if (!messages) return "none"
   return [
     `${exact ? "" : "at least "}${counted(messages, "message")} in ${counted(sessions, "session")}`,
-    h("div.faint", `oldest ${duration(oldestS)}`, oldest && [", in ", h("a", { href: linkTo("session", { name: oldest }) }, named(oldest))]),
+    h("div.faint", `oldest ${duration(oldestS)}`,
+      oldest && [", in ", h("a", { href: linkTo("session", { name: oldest }) }, named(oldest))]),
   ]
 }
 
 function workers({ groups }) {
   if (!groups?.length) {
-    const advice = ["No app has run here yet. Start one with ", h("code", "trilogue dev MODULE:APP"), " or ", h("code", "app.run()"), "."]
+    const advice = ["No app has run here yet. Start one with ", h("code", "app.run()"), "."]
     return card("Workers", null, empty(groups ? advice : "Asking the workers…"))
   }
   return card("Workers", null,
     table(groups, one => one.group, {
       "App": one => named(one.group),
-      "State": one => badge(Object.keys(one.workers).length === 0 ? "no worker" : one.warnings.length ? "warning" : "healthy"),
+      "State": one => badge(lacksWorker(one) ? "no worker" : one.warnings.length ? "warning" : "up"),
       "Workers": one => Object.entries(one.workers).map(([name, held]) =>
         h("div", named(name), h("span.faint", ` · ${counted(held.length, "partition")}`))),
       "Backlog": one => backlog(one.behind),
@@ -78,7 +88,9 @@ function workers({ groups }) {
 }
 
 const findingRow = one => h("li", badge(one.advice ? "warning" : "passed"),
-  h("div.what", h("span", h("b", one.topic), one.where && ` (${one.where})`, `: ${one.found}`), one.advice && h("span.faint", sentence(one.advice))))
+  h("div.what",
+    h("span", h("b", one.topic), one.where && ` (${one.where})`, `: ${one.found}`),
+    one.advice && h("span.faint", sentence(one.advice))))
 
 function doctor(feed) {
   return card("Doctor", feed.data && h("span.faint", `checked ${moment(feed.data.at_ms)}`), loaded(feed, ({ findings }) => {
@@ -90,14 +102,23 @@ function doctor(feed) {
   }))
 }
 
+/** While the system is slow to answer, the gateway repeats its last snapshot. */
+async function loadStatus(previous) {
+  const system = await get("api/system")
+  return { ...system, seenMs: system.at_ms === previous?.at_ms ? previous.seenMs : Date.now() }
+}
+
 export function systemView() {
-  const status = new Feed(() => get("api/system"), () => 2000)
+  const status = new Feed(loadStatus, () => 2000)
   const findings = new Feed(() => get("api/doctor"), () => 60_000, { isMinor: true })
   const draw = () => [
-    h("div.heading", h("h1", "System"), status.data && h("span.faint", named(status.data.name), ` · trilogue ${status.data.version}`)),
+    h("div.heading", h("h1", "System"),
+      status.data && h("span.faint", named(status.data.name), ` · trilogue ${status.data.version}`)),
     loaded(status, system => [
+      status.loadedMs - system.seenMs > SNAPSHOT_AGE_MAX_MS &&
+        warning(`The system is slow to answer. This is its status of ${moment(system.at_ms)}.`),
       attention(system),
-      system.problems.length > 0 && card("Problems", null, system.problems.map(text => warning(text))),
+      problems(system),
       h("div.pair", [RATE, LATENCY].map(one => plot(one, system.activity, system.at_ms))),
       h("div.pair", partitions(system), stores(system)),
       workers(system),

@@ -5,7 +5,8 @@ import { h, redraw } from "./dom.js"
 import { counted, duration, fromNow, sentence } from "./format.js"
 import { Feed, get } from "./network.js"
 import {
-  argumentsOf, badge, button, card, empty, facts, isOmitted, linkTo, named, pager, shortened, signature, time, toggle, valueBlock, valueLine,
+  argumentsOf, badge, button, card, empty, facts, isOmitted, kindTag, linkTo, named, pager, shortened, signature, time, toggle,
+  valueBlock, valueLine,
 } from "./parts.js"
 
 const PAGE_ENTRIES = 50
@@ -13,12 +14,14 @@ const KEPT_MAX_ENTRIES = 5
 const STUCK = ["failing", "parked", "hung"]
 const UNFINISHED = [...STUCK, "waiting", "running"]
 
+const isStuck = ({ status }) => STUCK.includes(status)
 const errorLine = error => [error.type, error.message].filter(Boolean).join(": ")
 const valuesOf = entry => [entry.result, ...Object.values(entry.arguments), ...entry.steps.map(step => step.result)]
 
 function outcomeLine(entry) {
   if (entry.result) return `→ ${valueLine(entry.result)}`
-  return entry.error && entry.status !== "succeeded" ? shortened(errorLine(entry.error)) : entry.method !== null && entry.detail
+  if (entry.error && entry.status !== "succeeded") return shortened(errorLine(entry.error))
+  return entry.method === null ? "" : entry.detail
 }
 
 function attemptsOf({ attempts, retry_ms: retryMs, running_s: runningS, status }) {
@@ -34,27 +37,36 @@ function attemptsOf({ attempts, retry_ms: retryMs, running_s: runningS, status }
 const stepRow = step => h("li", badge(step.status), h("b", named(step.name)),
   step.result && h("code", `→ ${valueLine(step.result)}`), step.error && h("code.reason", step.error))
 
+const summaryOf = entry => h("summary",
+  h("span.seq", entry.seq === null ? "–" : `#${entry.seq}`),
+  badge(entry.status),
+  h("span.what",
+    h("span.call", entry.method === null ? named(shortened(entry.detail)) : signature(entry),
+      entry.kind !== "call" && kindTag(entry)),
+    h("code.outcome", named(outcomeLine(entry)))),
+  h("span.when", time(entry.at_ms), named(entry.caller)))
+
 function buttonsOf(entry, actor) {
-  const what = [entry.seq === null ? "the scheduled call " : `#${entry.seq} `, named(entry.method ?? "")], { seq, status } = entry
-  const isNext = actor.status === "paused" && status === "waiting" && seq === actor.handled_seq + 1
+  const { seq, status } = entry, what = [seq === null ? "the scheduled call " : `#${seq} `, named(entry.method ?? "")]
+  const isInterrupted = actor.status === "paused" && status === "waiting" && !entry.may_cancel
   return [
     ["failing", "parked"].includes(status) && actionButton("retry", actor),
-    (STUCK.includes(status) || (isNext && !entry.may_cancel)) && actionButton("skip", actor, what, { seq }),
+    (isStuck(entry) || isInterrupted) && actionButton("skip", actor, what, { seq }),
     entry.may_cancel && actionButton("cancel", actor, what, { seq }),
   ]
 }
 
 function detailsOf(entry, actor, showAll) {
-  const { error, steps } = entry
+  const { error, steps } = entry, errorTerm = ["succeeded", "running"].includes(entry.status) ? "Earlier error" : "Error"
   return h("div.details",
     facts([
       ["Progress", attemptsOf(entry)],
-      ["Caller", named(entry.caller)],
+      ["Caller", entry.caller && named(entry.caller)],
       ["Details", entry.detail && h("p.text", entry.detail)],
       ["Arguments", argumentsOf(entry)],
       ["Steps", steps.length > 0 && h("ol.steps", steps.map(stepRow))],
       ["Result", entry.result && valueBlock(entry.result)],
-      [entry.status === "succeeded" ? "Earlier error" : "Error", error && h("pre.traceback", error.traceback || errorLine(error))],
+      [errorTerm, error && h("pre.traceback", error.traceback || errorLine(error))],
     ]),
     h("div.buttons", actor.may_operate && buttonsOf(entry, actor), showAll && button("Show large values", showAll)))
 }
@@ -63,10 +75,11 @@ function detailsOf(entry, actor, showAll) {
 export function timelineOf(route) {
   const actor = { class: route.query.class, id: route.query.id }
   const opened = new Set(), enlarged = new Map()  // by the keys of entries
-  const entryAt = async seq => (await get("api/timeline", { ...actor, before: seq + 1, limit: 1 })).entries.find(one => one.seq === seq)
-  let isLive = true, firstKey = null
+  const entryAt = async seq =>
+    (await get("api/timeline", { ...actor, before: seq + 1, limit: 1 })).entries.find(one => one.seq === seq)
+  let firstKey = null
 
-  /** Besides its page, the timeline keeps the call that holds up the actor, and open entries that newer ones have pushed out. */
+  /** Besides its page, this keeps the call that holds up the actor, and open entries that newer ones have pushed out. */
   async function load(previous) {
     const { before } = route.query, page = await get("api/timeline", { ...actor, before, limit: PAGE_ENTRIES })
     if (before || page.older === null) return { ...page, before, kept: [] }
@@ -74,17 +87,12 @@ export function timelineOf(route) {
     const shown = previous && !previous.before ? [...previous.entries, ...previous.kept] : []
     const kept = shown.filter(one => opened.has(one.key) && isBeyond(one.seq)).slice(0, KEPT_MAX_ENTRIES)
     const changing = kept.filter(one => UNFINISHED.includes(one.status)).map(one => one.seq), next = page.handled_seq + 1
-    if (STUCK.includes(page.status) && isBeyond(next) && !page.entries.some(one => STUCK.includes(one.status))) changing.push(next)
+    if (isStuck(page) && isBeyond(next) && !page.entries.some(isStuck)) changing.push(next)
     const current = (await Promise.all([...new Set(changing)].map(entryAt))).filter(Boolean)
-    return { ...page, kept: [...new Map([...kept, ...current].map(one => [one.key, one])).values()].sort((a, b) => b.seq - a.seq) }
+    const byKey = new Map([...kept, ...current].map(one => [one.key, one]))
+    return { ...page, kept: [...byKey.values()].sort((a, b) => b.seq - a.seq) }
   }
-  const feed = new Feed(load, () => isLive ? 1000 : Infinity)
-
-  function setLive(isOn) {
-    isLive = isOn
-    if (isOn) feed.start()
-    else feed.stop()
-  }
+  const feed = new Feed(load, () => 1000)
 
   async function enlarge(entry) {
     enlarged.clear()
@@ -93,31 +101,26 @@ export function timelineOf(route) {
   }
 
   function entryRow(entry, page) {
-    const large = enlarged.get(entry.key), isLarge = large?.status === entry.status, isStuck = STUCK.includes(entry.status)
+    const large = enlarged.get(entry.key), isLarge = large?.status === entry.status
+    const isOpen = isStuck(entry) || opened.has(entry.key)
     const showAll = !isLarge && entry.seq !== null && valuesOf(entry).some(isOmitted) && (() => enlarge(entry))
     const values = isLarge && { arguments: large.arguments, result: large.result }
     function ontoggle(event) {
       opened[event.target.open ? "add" : "delete"](entry.key)
       redraw()
     }
-    return h("li", { key: entry.key, class: isStuck && "stuck" }, h("details", { open: isStuck || opened.has(entry.key), ontoggle },
-      h("summary",
-        h("span.seq", entry.seq === null ? "–" : `#${entry.seq}`),
-        badge(entry.status),
-        h("span.what",
-          h("span.call", entry.method === null ? named(shortened(entry.detail)) : signature(entry), entry.kind !== "call" && h("span.tag", entry.kind)),
-          h("code.outcome", named(outcomeLine(entry) || ""))),
-        h("span.when", time(entry.at_ms), named(entry.caller))),
-      (isStuck || opened.has(entry.key)) && [detailsOf({ ...entry, ...values }, page, showAll), large?.problem && h("p.error", large.problem)]))
+    return h("li", { key: entry.key, class: isStuck(entry) && "stuck" }, h("details", { open: isOpen, ontoggle },
+      summaryOf(entry),
+      isOpen && [detailsOf({ ...entry, ...values }, page, showAll), large?.problem && h("p.error", large.problem)]))
   }
 
   function draw(page) {
-    // The call that holds up the actor comes first, however many wait behind it. It stays there when it ends, to show its outcome.
+    // The call that holds up the actor comes first, however many wait behind it. It stays there to show its outcome.
     const all = [...page.entries, ...page.kept]
-    firstKey = all.find(one => STUCK.includes(one.status))?.key ?? (opened.has(firstKey) ? firstKey : null)
+    firstKey = all.find(isStuck)?.key ?? (opened.has(firstKey) ? firstKey : null)
     const rows = all.toSorted((a, b) => (b.key === firstKey) - (a.key === firstKey)).map(one => entryRow(one, page))
     const none = page.last_seq === 0 ? "This actor has had no calls yet." : "These calls are no longer stored."
-    return card("Timeline", toggle("Live", isLive, setLive),
+    return card("Timeline", toggle("Live", feed.isLive, isOn => feed.setLive(isOn)),
       rows.length > 0 ? h("ol.rows.timeline", rows) : empty(none),
       pager({
         "Newest": page.before && linkTo("actor", actor),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import sys
+from datetime import timedelta
 from decimal import Decimal
 from pathlib import Path
 from types import ModuleType
@@ -50,6 +51,25 @@ def test_an_account_transfers_only_what_it_has(system):
     with pytest.raises(TerminalError, match="not enough money"):
         ann.transfer("bob", Decimal(8))
     assert (ann.statement(), state(system, "Account/bob").balance) == (7, 3)
+
+
+def test_a_deposit_is_taken_back_only_while_it_waits(system):
+    async def take_back(handle):
+        async with system.async_client() as client:
+            return await page.take_back_deposit(client, "ann", handle.seq)
+
+    ann = system.client.actor(page.Account, "ann")
+    first = ann.deposit.start(Decimal(1))
+    system.settle()
+    system.stop(page.app)
+    second = ann.deposit.start(Decimal(20))
+    assert (first.done(), second.done()) == (True, False)
+    assert (asyncio.run(take_back(first)), asyncio.run(take_back(second))) == (False, True)
+    with pytest.raises(TerminalError) as cancelled:
+        second.result()
+    assert cancelled.value.type_name == "CallCancelled"
+    system.start(page.app)
+    assert ann.deposit(Decimal(300)) == 301
 
 
 def test_the_mailer_gives_up_after_its_methods_attempts_and_leaves_a_dead_letter(system):
@@ -115,6 +135,8 @@ def test_a_trial_expires_after_thirty_days_without_a_subscription(system):
     for name in ("ann", "bob"):
         system.client.actor(page.Trial, name).begin()
     system.advance(days=29)
+    [expiry] = system.client.actor(page.Trial, "ann").expire.schedules()
+    assert round((expiry.due - system.now) / timedelta(hours=1)) == 24
     system.client.actor(page.Trial, "bob").subscribe()
     assert state(system, "Trial/ann").is_active
     system.advance(days=2)

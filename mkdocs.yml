@@ -58,6 +58,7 @@ plugins:
 
 nav:
   - Overview: index.md
+  - Tutorial: tutorial.md
   - Installation: install.md
   - Guarantees: guarantees.md
   - Comparison: comparison.md

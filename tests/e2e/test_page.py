@@ -15,11 +15,10 @@ import pytest
 from playwright.sync_api import Browser, BrowserContext, Locator, Page, Playwright, expect, sync_playwright
 
 from local_system.bare import TOKEN, BareSystem, serving
+from local_system.browser import chromium
 from local_system.gateway import LocalGateway, token_of
 from local_system.proxy import BadHttpNetwork
 from local_system.waiting import eventually
-from redis_server import missing
-from trilogue.bench.harness.redis_process import find_server
 from trilogue.client import SyncClient
 
 DEADLINE_S = 180
@@ -87,13 +86,6 @@ class Device:
 
     def go_online(self) -> None:
         self.network.down = False
-
-
-def chromium() -> dict[str, Any]:
-    """Return Chromium's launch options. If it is not installed, skip the test, or fail in CI."""
-    if not (path := find_server("chromium")):
-        missing("chromium")
-    return {"executable_path": path, "args": ["--no-proxy-server", "--disable-gpu"]}
 
 
 @pytest.fixture(scope="module")

@@ -39,6 +39,7 @@ WITH_A_SYSTEM = {
     ),
     "the quick start: commands, actors, export": ("e2e/test_readme.py::TestWhileTheSystemIsUp",),
     "the gateway and its page": ("e2e/test_page.py::test_messages_written_offline_are_sent_later",),
+    "the console": ("e2e/test_console.py::test_a_failing_call_is_found_and_retried",),
     "failover": ("fault/test_batches_under_kills.py", "fault/test_following_under_kills.py"),
     "workers on Ray": ("integration/test_handlers_on_ray.py",),
     "one process, and its reloads": ("integration/test_in_process.py", "e2e/test_dev.py::test_code_is_reloaded"),

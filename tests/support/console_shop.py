@@ -1,0 +1,75 @@
+"""The app that the console's tests operate. Its worker runs in the test's process, so a test can repair the bank."""
+
+import enum
+from dataclasses import dataclass, field
+from datetime import datetime
+from decimal import Decimal
+
+from trilogue.cluster import App, Context, RetryPolicy, TerminalError, read_only
+
+app = App("shop")
+repaired: set[str] = set()
+"""The ids of the orders whose charges succeed."""
+
+
+class Speed(enum.Enum):
+    SLOW = "slow"
+    FAST = "fast"
+
+
+@dataclass
+class Address:
+    street: str
+    floor: int = 0
+
+
+async def charge_card(order: str, complaint: str) -> str:
+    if order not in repaired:
+        raise ConnectionError(complaint)
+    return "receipt-1"
+
+
+async def reserve_stock() -> str:
+    return "shelf-4"
+
+
+@app.actor(retry=RetryPolicy(attempts=1))
+@dataclass
+class Order:
+    notes: list[str] = field(default_factory=list)
+    receipt: str = ""
+
+    def note(self, text: str) -> str:
+        self.notes.append(text)
+        return text
+
+    def refuse(self, why: str) -> None:
+        raise TerminalError(why)
+
+    async def pay(self, ctx: Context, complaint: str = "the bank is down") -> None:
+        await ctx.once("reserve", reserve_stock)
+        self.receipt = await ctx.once("charge", charge_card, ctx.id, complaint)
+
+    def ship(
+        self,
+        parcels: int,
+        price: Decimal,
+        weight: float,
+        speed: Speed,
+        is_gift: bool,
+        at: datetime,
+        to: Address,
+        label: str = "none",
+        limit: int | None = 7,
+    ) -> int:
+        self.notes.append(f"{parcels} {price} {weight} {speed.name} {is_gift} {at.isoformat()} {to.floor} {label} {limit}")
+        return parcels + 2
+
+    @read_only
+    def all_notes(self) -> list[str]:
+        return self.notes
+
+
+@app.on("inbox-*", retry=RetryPolicy(attempts=1))
+def read_mail(event, ctx) -> None:
+    raise ValueError("unreadable mail")

@@ -78,15 +78,23 @@ def holder_of(path: str | os.PathLike[str]) -> str:
     try:
         seen = os.stat(path)
         place = f"{os.major(seen.st_dev):02x}:{os.minor(seen.st_dev):02x}:{seen.st_ino}"
-        locks = [line.split() for line in Path("/proc/locks").read_text().splitlines()]
+        # The kernel lists locks a page at a time, so one reading can miss a lock while others are being released.
+        locks = [line.split() for _ in range(2) for line in Path("/proc/locks").read_text().splitlines()]
         for pid in (pid for _, kind, _, _, pid, locked, *_ in locks if kind != "->" and locked == place):  # "->" marks a waiter
             # Check that this process has the file open. The listed PID may have exited, leaving the lock to a child, and may
             # now belong to an unrelated process.
-            if any(os.path.samestat(seen, opened.stat()) for opened in os.scandir(f"/proc/{pid}/fd")):
+            if any(_is_same_file(seen, opened) for opened in os.scandir(f"/proc/{pid}/fd")):
                 return f"process {pid}"
     except (OSError, ValueError):
         pass
     return "another process"
+
+
+def _is_same_file(seen: os.stat_result, descriptor: os.DirEntry[str]) -> bool:
+    try:
+        return os.path.samestat(seen, descriptor.stat())
+    except OSError:  # The process has closed this descriptor meanwhile.
+        return False
 
 
 def filesystem_of(path: str | os.PathLike[str]) -> str:

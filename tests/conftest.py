@@ -39,7 +39,7 @@ WHERE = "Ray is not allowed on this test level: move the test to tests/integrati
 SLOWEST_GROUPS = [
     "e2e/test_cli", "fault/test_gateway_under_kills", "e2e/test_gateway", "fault/test_kills", "e2e/test_guarded_system",
     "compat/test_golden", "e2e/test_readme", "fault/test_infrastructure_faults", "e2e/test_page", "ray",
-    "e2e/test_tutorial", "e2e/test_handlers_cli", "integration/test_rescue", "integration/test_test_system",
+    "e2e/test_console", "e2e/test_tutorial", "e2e/test_handlers_cli", "integration/test_rescue", "integration/test_test_system",
 ]  # fmt: skip
 """With `--dist loadgroup`, these start first, so that no process is left with a slow group at the end.
 

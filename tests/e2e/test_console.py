@@ -15,7 +15,7 @@ import pytest
 from playwright.sync_api import expect, sync_playwright
 
 import console_shop
-from console_shop import Order
+from console_shop import Order, Register
 from local_system.bare import TOKEN, serving
 from local_system.browser import chromium
 from local_system.gateway import LocalGateway, token_of
@@ -204,6 +204,7 @@ class TestRights:
         sign_in(page, token_of("mallory", secret="another secret, which is long enough"))
         expect(page.get_by_role("alert")).to_contain_text("not signed with this gateway's key")
         assert "a secret" not in page.content()
+        expect(page.get_by_label("Token")).to_be_focused()
 
         sign_in(page, token := token_of("ann"))
         expect(entry(page, 1)).to_contain_text("a secret")
@@ -470,6 +471,13 @@ def test_a_large_value_is_shown_on_request(page, gateway, order, order_id):
     link(page, "Messages").click()
     link(page, "Show more").click()
     expect(card(page, "Messages")).to_contain_text("xthe end")
+
+
+def test_a_large_state_is_loaded_on_request_and_abridged(page, gateway, client):
+    client.actor(Register, "main").fill(1200)
+    visit(page, gateway, "actor", **{"class": "Register", "id": "main"})
+    button(page, "Load the state").click()
+    expect(card(page, "State")).to_contain_text(re.compile("earlier items.*line 1199", re.S))
 
 
 def test_actors_are_searched_by_prefix_or_pattern_in_pages(page, gateway, client, order_id):

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from decimal import Decimal
 
+from trilogue.client import DurableList
 from trilogue.cluster import App, Context, RetryPolicy, TerminalError, read_only
 
 app = App("shop")
@@ -68,6 +69,15 @@ class Order:
     @read_only
     def all_notes(self) -> list[str]:
         return self.notes
+
+
+@app.actor
+@dataclass
+class Register:
+    lines: DurableList[str] = field(default_factory=DurableList)
+
+    def fill(self, count: int) -> None:
+        self.lines.extend(f"{'.' * 500} line {k}" for k in range(count))
 
 
 @app.on("inbox-*", retry=RetryPolicy(attempts=1))

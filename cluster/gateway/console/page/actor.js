@@ -5,7 +5,7 @@ import { callFormOf } from "./call.js"
 import { h } from "./dom.js"
 import { count, counted, duration, fromNow, sentence, size } from "./format.js"
 import { Feed, get } from "./network.js"
-import { badge, button, card, empty, isOmitted, json, linkTo, loaded, named, signature, time, warning } from "./parts.js"
+import { badge, button, card, empty, isOmitted, linkTo, loaded, named, signature, time, valueBlock, warning } from "./parts.js"
 import { timelineOf } from "./timeline.js"
 
 function rhythmOf({ cron, timezone, every_s: everyS }) {
@@ -45,7 +45,7 @@ function stateOf(actor, timeline) {
     if (state === null) return empty("No call has stored a state yet.")
     const isOutdated = (large || feed.error) && wanted !== timeline.data.state_version
     return h("div.padded",
-      isOmitted(state) ? h("p.faint", large ? "This state is too large to show." : "This state is large.") : json(state.json),
+      isOmitted(state) ? h("p.faint", large ? "This state is too large to show." : "This state is large.") : valueBlock(state),
       abridged && h("p.faint", "Long collections show only their last items."),
       isOutdated && h("p.faint", "The state has changed since."),
       (isOutdated || (isOmitted(state) && !large)) && h("div.buttons", button("Load the state", loadLarge)))

@@ -43,8 +43,9 @@ function update(node, child) {
     if (node.data !== child) node.data = child
     return
   }
-  const before = node.described ?? {}
-  node.described = child.attributes
+  if (node.description === child) return
+  const before = node.description?.attributes ?? {}
+  node.description = child
   for (const name of Object.keys({ ...before, ...child.attributes })) {
     const value = child.attributes[name] ?? false
     if (name === "key" || value === (before[name] ?? false)) continue

@@ -23,6 +23,7 @@ const feeds = () => view?.feeds ?? [me]
 const refresh = () => feeds().forEach(feed => feed.start())
 
 function navigate() {
+  $("confirm").close()  // Its question was about the previous page.
   if (!me.data) return
   const [, path, search] = location.hash.match(/^#?\/?([^?]*)\??(.*)$/)
   const query = Object.fromEntries(new URLSearchParams(search))
@@ -66,7 +67,7 @@ function signInForm(refusal) {
     h("h1", "Sign in"),
     h("p.faint", "This gateway needs a token that was signed with its key. The console keeps it only in this tab."),
     h("label.field", h("b", "Token"),
-      h("input", { name: "token", type: "password", required: true, pattern: " *[!-~]+ *", autocomplete: "off", autofocus: true })),
+      h("input", { name: "token", type: "password", required: true, pattern: " *[!-~]+ *", autocomplete: "off" })),
     hasToken() && h("p.error", { role: "alert" }, sentence(refusal.message)),
     h("div.buttons", h("button.strong", "Sign in")))
 }
@@ -96,8 +97,12 @@ function draw() {
   document.title = `${visible(refusal ? "Sign in" : view?.title ?? "Console")} · trilogue`
   render($("bar"), bar(Boolean(me.data) && !refusal))
   render($("stale"), stale && staleNote(stale))
-  if (refusal) render($("view"), signInForm(refusal))
-  else render($("view"), view ? h("div.view", { key: route.key, class: stale && "stale" }, view.draw()) : loaded(me))
+  if (refusal) {
+    render($("view"), signInForm(refusal))
+    $("view").querySelector("input").focus()
+  } else {
+    render($("view"), view ? h("div.view", { key: route.key, class: stale && "stale" }, view.draw()) : loaded(me))
+  }
 }
 
 addEventListener("hashchange", navigate)

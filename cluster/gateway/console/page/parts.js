@@ -71,7 +71,10 @@ export function json(value) {
 /** The API gives a value as {json}, or as {omitted_bytes} if it is too large. */
 export const isOmitted = value => Boolean(value) && !("json" in value)
 export const valueLine = value => isOmitted(value) ? `(${size(value.omitted_bytes)})` : shortened(oneLine(value.json))
-export const valueBlock = value => isOmitted(value) ? h("p.faint", `${size(value.omitted_bytes)}, not shown`) : json(value.json)
+
+/** A value may have megabytes, so it is printed only once. */
+export const valueBlock = value =>
+  value.block ??= isOmitted(value) ? h("p.faint", `${size(value.omitted_bytes)}, not shown`) : json(value.json)
 
 export function signature(call) {
   const pairs = Object.entries(call.arguments).map(([name, value]) => `${name}=${valueLine(value)}`)

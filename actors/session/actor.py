@@ -41,6 +41,7 @@ from trilogue.actors.session.inheritance import Inheritance
 from trilogue.actors.session.open_partition import read_log_end
 from trilogue.actors.session.router import MessageRouter, NotHere, UnknownShape
 from trilogue.actors.session.services import PartitionServices
+from trilogue.actors.session.worker_feed import blocking_calls_in
 from trilogue.actors.status import SessionActorStatus
 
 logger = logging.getLogger(__name__)
@@ -156,7 +157,7 @@ class SessionActor:
             "subscriptions": services.readers.count if services else 0,
             "workers": services.partition.feeds.workers if services else {},
             "outdated_groups": services.partition.feeds.outdated_groups if services else [],
-            "blocking_calls": services.partition.feeds.blocking_calls(services.partition.now_ms()) if services else {},
+            "blocking_calls": blocking_calls_in(services.partition) if services else {},
             "waiting_bytes": services.partition.sequencer.waiting_bytes if services else 0,
             "floor": services.retention.floor if services else 0,
             "retention_waits_for": services.retention.waits_for if services else [],

@@ -13,8 +13,18 @@ from trilogue.actors.runtime.process import aligned_delay_s, guarded
 from trilogue.actors.runtime.tasks import Timer
 from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.actors.session.router import UnknownShape
+from trilogue.actors.status import BlockingCall
 
 _FEED_TYPES = [[above, str, str, int, int] for above in (int, type(None))]
+
+
+def blocking_calls_in(partition: OpenPartition) -> dict[str, list[BlockingCall]]:
+    """Return the calls that block the partition's workers, by group, for status output."""
+    found: dict[str, list[BlockingCall]] = {}
+    for slot, session, since_ms in partition.feeds.blocking_calls:
+        call = BlockingCall(worker=slot.worker, session=session, for_s=(partition.now_ms() - since_ms) / 1000)
+        found.setdefault(slot.group, []).append(call)
+    return found
 
 
 class WorkerFeed:

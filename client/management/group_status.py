@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
+from itertools import islice
 from typing import Final, NotRequired, TypedDict
 
 from trilogue.actors.protocol.errors import UsageError
@@ -25,6 +26,8 @@ HUNG_S: Final = 10
 """A call that has been running for this long is reported as hung."""
 ENTRIES_PER_PARKED_MAX: Final = 10
 """A bounded status reads at most this many entries per wanted session, because listed sessions may have resumed."""
+SCAN_RUNS: Final = 4_000
+"""A bounded status aims at this many runs in each read of the log, so that decoding them does not block the event loop."""
 
 
 class Backlog(TypedDict):
@@ -80,7 +83,7 @@ async def status(client: Client, group: str, *, parked_max: int | None = None) -
     """Return the group's status.
 
     With `parked_max`, the cost does not grow with the number of parked sessions. Each partition then reports about that many,
-    half of them the oldest and half the newest. The others are not counted in `behind`.
+    half of them the oldest and half the newest. Less of a large backlog is read too. `behind` then has lower bounds.
     """
     if parked_max is not None and parked_max < 1:
         raise UsageError(f"parked_max must be at least 1, not {parked_max}")
@@ -141,7 +144,8 @@ class _PartitionSurvey:
         """Look at the unfinished sessions, and at those in the list of parked sessions."""
         self.workers, blocking = await self._access.workers_and_blocking_calls(self._names.group)
         self._blocking = {call["session"]: call for call in sorted(blocking, key=lambda call: call["for_s"])}
-        self._begins_after, self.behind["exact"] = await unfinished(self._access, self._names)
+        sessions_max = parked_max and max(self._access.limits.checkpoint_sessions_max, ENTRIES_PER_PARKED_MAX * parked_max)
+        self._begins_after, self.behind["exact"] = await unfinished(self._access, self._names, sessions_max)
         sessions = [*self._blocking, *self._begins_after]
         for at in range(0, len(sessions), PAGE_SESSIONS):
             await self._look_at(sessions[at : at + PAGE_SESSIONS])
@@ -235,10 +239,13 @@ def _parked_session(session: str, parked: Parked, cursor: int, waiting: int, now
     )
 
 
-async def unfinished(access: PartitionAccess, names: GroupSessionNames) -> tuple[dict[str, int | None], bool]:
+async def unfinished(
+    access: PartitionAccess, names: GroupSessionNames, sessions_max: int | None = None
+) -> tuple[dict[str, int | None], bool]:
     """Return the sessions that a new worker would check, and whether that list is complete.
 
-    As in `Checkpoint.busy`, each session maps to the seq just before the first message that was seen in it.
+    As in `Checkpoint.busy`, each session maps to the seq just before the first message that was seen in it. With
+    `sessions_max`, the log is read in small steps, and only that many sessions are returned, the busy ones first.
     """
     [(_, body)] = await access.newest([names.checkpoints])
     checkpoint, upto = checkpoint_of(body, wall_us()), await access.committed()
@@ -246,10 +253,16 @@ async def unfinished(access: PartitionAccess, names: GroupSessionNames) -> tuple
     frame = checkpoint.frame
     clock = asyncio.get_running_loop().time
     end_s = clock() + access.limits.status_ms / 1000
-    while frame < upto and len(found) < access.limits.status_sessions_max and clock() < end_s:
-        frame, runs = await access.frames(frame, upto)
+    most = min(sessions_max or access.limits.status_sessions_max, access.limits.status_sessions_max)
+    step = 4 if sessions_max else upto
+    while frame < upto and len(found) < most and clock() < end_s:
+        frame, runs = await access.frames(frame, min(upto, frame + step))
+        if sessions_max:
+            step = max(1, min(4 * step, step * SCAN_RUNS // (len(runs) + 1), upto))
         for _, session, _, _, first_seq, *_ in runs:
             is_new = found.get(session) is None and not session.startswith(HIDDEN)
             if is_new and any(matches(session, pattern) for pattern in checkpoint.patterns):
                 found[session] = first_seq - 1
+    if sessions_max and len(found) > sessions_max:
+        return dict(islice(found.items(), sessions_max)), False
     return found, frame >= upto and body is not None

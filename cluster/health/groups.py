@@ -89,7 +89,7 @@ def stuck_sessions(group: GroupStatus) -> Iterator[StuckSessions]:
                 group=group["group"],
                 kind=kind,
                 count=len(sessions),
-                exact=kind in ("blocking", "hung") or "parked_more" not in group,
+                exact=kind == "blocking" or (group["behind"]["exact"] if kind == "hung" else "parked_more" not in group),
                 sessions=[one["session"] for one in sessions[:SESSIONS_NAMED_MAX]],
                 for_s=sessions[0]["for_s"],
             )

@@ -38,7 +38,6 @@ from trilogue.actors.protocol.format.handler_sessions import ALARMS as ALARMS
 from trilogue.actors.protocol.format.records import SESSION, Run, pack_records, unpack_items
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.status import BlockingCall
 
 PAGE_OVERHEAD_BYTES: Final = 128
 COMMITS_BEHIND_MAX: Final = 4096
@@ -273,16 +272,10 @@ class Feeds:
         """Return the groups that have a worker of an earlier release."""
         return [group for group, followers in self.groups.items() if not all(one.is_current for one in followers.values())]
 
-    def blocking_calls(self, now_ms: int) -> dict[str, list[BlockingCall]]:
-        """Return the calls that block workers, by group, for status output."""
-        found: dict[str, list[BlockingCall]] = {}
-        for group, followers in self.groups.items():
-            for one in followers.values():
-                if one.blocking is not None:
-                    session, since_ms = one.blocking
-                    call = BlockingCall(worker=one.slot.worker, session=session, for_s=(now_ms - since_ms) / 1000)
-                    found.setdefault(group, []).append(call)
-        return found
+    @property
+    def blocking_calls(self) -> list[tuple[WorkerSlot, str, int]]:
+        """Return each blocked worker with the session whose call blocks it, and the time in ms of its first report."""
+        return [(one.slot, *one.blocking) for followers in self.groups.values() for one in followers.values() if one.blocking]
 
     def _keep(self, committed: int) -> None:
         if not self.is_kept:

@@ -153,9 +153,12 @@ def _choices(command: Any, parameter: str) -> list[str]:
 
 def _routes() -> Iterator[str]:
     from trilogue.cluster.gateway import Gateway
+    from trilogue.cluster.gateway.static_files import static_file
 
     for path, methods in Gateway()._routes.items():
-        yield from (f"route {method} /v1/{path}" for method in methods)
+        if not path.startswith("/console/api/"):  # These routes are private to the console's page.
+            yield from (f"route {method} /v1/{path}" for method in methods)
+    yield from (f"route GET {path}" for path in ("/", "/console", "/console/") if static_file(path))
     source = inspect.getsource(Gateway)
     yield from (f"route GET {path}" for path in re.findall(r'\bpath == "(/[\w/]*)"', source))
 

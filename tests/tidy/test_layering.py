@@ -59,7 +59,7 @@ def test_every_package_of_the_tree_is_declared() -> None:
     """A package that is missing from `packages` works in an editable install and is silently absent from the wheel."""
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"]
     in_tree = {"trilogue." + ".".join(path.parent.relative_to(ROOT).parts) for path in MODULES}
-    assert in_tree | {"trilogue.cluster.gateway.page"} == set(declared)
+    assert in_tree | {"trilogue.cluster.gateway.page", "trilogue.cluster.gateway.console.page"} == set(declared)
 
 
 def test_there_is_no_import_cycle() -> None:

@@ -19,18 +19,16 @@ import threading
 import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from importlib.machinery import PathFinder
-from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.printable import printable_block
-from trilogue.actors.protocol.errors import LaunchError, TrilogueError, UsageError
+from trilogue.actors.protocol.errors import LaunchError, TrilogueError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.loop_thread import LoopThread
 from trilogue.client.connection import discovery
 from trilogue.client.connection.discovery import OwnSystem
-from trilogue.cluster.admin.handler_groups import load_group
+from trilogue.cluster.admin.handler_groups import check_module, load_group
 from trilogue.cluster.app import Workers, start_workers
 from trilogue.cluster.files import writable_user_run_file, write_whole
 from trilogue.cluster.locate import LocatedSystem, locate
@@ -46,7 +44,7 @@ READY: Final = b"!"
 
 def develop(target: str, data: Path | None, gateway: GatewayOptions | None, say: Callable[[str], object]) -> None:
     """Run until interrupted. Raises the errors of `launch`, and `UsageError` if the module does not exist."""
-    _check_module(target)
+    check_module(target)
     with contextlib.ExitStack() as stack:
         cluster = stack.enter_context(launch(data=data, in_process=True))
         if (users := writable_user_run_file()) is not None:
@@ -58,14 +56,6 @@ def develop(target: str, data: Path | None, gateway: GatewayOptions | None, say:
             say(f"HTTP and the chat page are at {url}")
             say(f"the console is at {url}/console/")
         _reload_on_changes(target, cluster.data, say)
-
-
-def _check_module(target: str) -> None:
-    top, _, below = target.partition(":")[0].removesuffix(".py").partition(".")
-    found = (PathFinder.find_spec(top, [os.getcwd()]) or find_spec(top)) if top.isidentifier() else None
-    # Any folder is a namespace package, which has no origin. It can contain the module, but cannot be it.
-    if found is None or not (found.origin or below):
-        raise UsageError(f"there is no module {top!r}: write MODULE:APP, in the folder of MODULE.py")
 
 
 @contextlib.contextmanager

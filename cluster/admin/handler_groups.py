@@ -7,7 +7,10 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import os
 from collections.abc import Sequence
+from importlib.machinery import PathFinder
+from importlib.util import find_spec
 
 from trilogue.actors.protocol.errors import LaunchError, Unavailable, UsageError
 from trilogue.client import Client
@@ -19,6 +22,15 @@ from trilogue.cluster.app import App
 from trilogue.cluster.locate import LocatedSystem, client_of, stop_workers
 from trilogue.cluster.on_ray.worker_homes import join_system
 from trilogue.cluster.terminal import run
+
+
+def check_module(target: str) -> None:
+    """Raise `UsageError` if the top-level module of `MODULE:APP` does not exist. This runs none of its code."""
+    top, _, below = target.partition(":")[0].removesuffix(".py").partition(".")
+    found = (PathFinder.find_spec(top, [os.getcwd()]) or find_spec(top)) if top.isidentifier() else None
+    # Any folder is a namespace package, which has no origin. It can contain the module, but cannot be it.
+    if found is None or not (found.origin or below):
+        raise UsageError(f"there is no module {top!r}: write MODULE:APP, in the folder of MODULE.py")
 
 
 def load_group(target: str) -> Group:

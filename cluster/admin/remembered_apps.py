@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import DirectoryUnusable, LaunchError, TrilogueError, UsageError
 from trilogue.actors.text_files import read_text
-from trilogue.cluster.admin.handler_groups import load_group
+from trilogue.cluster.admin.handler_groups import check_module, load_group
 from trilogue.cluster.app import start_workers
 from trilogue.cluster.files import RunFile, find_run_file, read_record, write_whole
 from trilogue.cluster.locate import LocatedSystem, locate
@@ -44,7 +44,10 @@ def parse_apps(targets: Sequence[str] | None, workers: int | None) -> list[Remem
         return None
     if NONE in targets and len(targets) > 1:
         raise UsageError(f"--app {NONE} forgets all apps: give it alone")
-    return [RememberedApp(target, os.getcwd(), workers or 1) for target in dict.fromkeys(targets) if target != NONE]
+    apps = [RememberedApp(target, os.getcwd(), workers or 1) for target in dict.fromkeys(targets) if target != NONE]
+    for app in apps:
+        check_module(app.target)
+    return apps
 
 
 def check_deployable(data: Path) -> None:

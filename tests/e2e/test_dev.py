@@ -71,10 +71,10 @@ def test_code_is_reloaded_and_states_survive_edits_mistakes_and_restarts(scripts
     eventually(lambda: not any(alive(one.pid) for one in workers), DEADLINE_S, "the worker ends with the command")
 
 
-@pytest.mark.parametrize("module", ["bnak", "project"])
-def test_a_misspelled_module_or_a_mere_folder_is_refused_before_anything_starts(scripts, module):
+@pytest.mark.parametrize(("command", "module"), [("dev", "bnak"), ("dev", "project"), ("up --app", "bnak")])
+def test_a_misspelled_module_or_a_mere_folder_is_refused_before_anything_starts(scripts, command, module):
     (scripts.folder / "project").mkdir()
-    assert f"there is no module '{module}'" in scripts.command("dev", f"{module}:app").finish(2)
+    assert f"there is no module '{module}'" in scripts.command(*command.split(), f"{module}:app").finish(2)
     assert not (scripts.folder / "share").exists()
 
 
@@ -118,7 +118,7 @@ def test_up_remembers_an_app_and_programs_start_workers_on_any_ray(scripts):
             other.environment = scripts.environment
             other.command("up", "--timeout", DEADLINE_S).finish()
         assert "balance 1" in scripts.start(call, deposit).finish()
-        assert "no_such cannot be imported" in scripts.command("up", "--app", "no_such").finish(1)
+        assert "no App named 'no_such'" in scripts.command("up", "--app", "bank:no_such").finish(1)
         scripts.command("handlers", "stop", "bank").finish()
         own_ray = 'import ray; ray.init("local", include_dashboard=False, _node_ip_address="127.0.0.1")'
         for balance, first in ((2, own_ray), (3, "import ray")):

@@ -86,6 +86,7 @@ nav:
       - Sizing: sizing.md
       - Exports: exports.md
       - Importing: importing.md
+      - Console: console.md
       - Monitoring: watching.md
       - Security: security.md
       - Benchmarks: benchmarks.md

@@ -565,6 +565,19 @@ def test_the_page_says_that_it_is_stale_until_the_gateway_is_back(page, gateway,
     assert page.evaluate("window.wasNotReloaded")
 
 
+def test_a_dead_store_is_listed_until_it_is_back(page, gateway, system):
+    visit(page, gateway)
+    row = card(page, "Stores").get_by_role("row").filter(has_text="store-3")
+    expect(row).to_contain_text("open")
+    system.kill("store-3")
+    try:
+        expect(row).to_contain_text("silent")
+        expect(card(page, "Problems")).to_contain_text("not responding: store-3")
+    finally:
+        system.start("store-3")
+    expect(row).to_contain_text("open")
+
+
 def test_an_actors_page_continues_through_a_failover(page, gateway, system, order, order_id):
     order.note("before")
     visit_order(page, gateway, order_id)

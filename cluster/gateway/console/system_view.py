@@ -120,6 +120,7 @@ class SystemView:
             "problems": problems_in_words(status),
             "partitions": status["partitions"],
             "stores": status["stores"],
+            "silent_stores": [name for name in status["missing"] if name.startswith("store-")],
             "activity": [one for one in self._samples if one["at_ms"] > self._status.at_ms - SAMPLES_AGE_MS_MAX],
             "groups": None if groups is None else [_group(one, rights) for one in groups],
             "attention": [_for_member(one, rights, self._has_keys, classes, partitions) for one in troubled[:ATTENTION_MAX]],

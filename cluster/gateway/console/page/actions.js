@@ -10,7 +10,7 @@ const ACTIONS = {
   retry: { label: "Retry now" },
   pause: { label: "Pause" },
   resume: { label: "Resume" },
-  skip: { label: "Skip", verb: "Skip", consequence: "The actor continues without it. Its finished steps are not undone." },
+  skip: { label: "Skip", verb: "Skip", consequence: "The actor continues without it. Its finished steps keep their effects." },
   cancel: { label: "Cancel call", verb: "Cancel", consequence: "It will never run, and its caller gets an error." },
   unschedule: { label: "Cancel schedule", verb: "Cancel", consequence: "It makes no further calls, unless it is set again." },
 }

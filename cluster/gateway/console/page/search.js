@@ -29,7 +29,7 @@ function searchForm(route, label) {
   return h("form.search", { role: "search", onsubmit },
     h("input", {
       name: "q", type: "search", value: route.query.q, "aria-label": label,
-      placeholder: `${label}, its start, or *pattern*`, ...VERBATIM,
+      placeholder: `${label} or *pattern*`, ...VERBATIM,
     }),
     h("button", "Search"))
 }

@@ -8,6 +8,7 @@ import { badge, card, empty, linkTo, linkToActor, loaded, named, table, warning 
 import { plot } from "./plot.js"
 
 const SNAPSHOT_AGE_MAX_MS = 20_000
+const UNKNOWN = "Not known: the system has not answered yet."
 const RATE = { title: "Stored messages", lines: { now: "per_s" }, format: perS => `${figure(perS)}/s`, least: 2 }
 const LATENCY = { title: "Latency of acks", lines: { median: "p50_s", p99: "p99_s" }, format: latency, least: 0.002 }
 
@@ -20,7 +21,7 @@ function attentionRow(one) {
   const href = one.class === null ? linkTo("session", { name: one.session }) : linkToActor(one)
   return h("li", { key: JSON.stringify([one.group, one.session]) },
     badge(one.status),
-    h("div.what", h("a", { href }, named(one.session)), one.error && h("code.reason", named(one.error))),
+    h("div.what", h("a", { href }, named(one.session)), one.status !== "paused" && one.error && h("code.reason", named(one.error))),
     h("span.faint", notes.filter(Boolean).join(" · ")),
     // A plain handler's session has no actor's page, so its actions are here.
     one.class === null && one.may_operate && h("div.buttons",
@@ -31,7 +32,7 @@ function attentionRow(one) {
 }
 
 function attention({ attention, attention_more: more, groups }) {
-  const none = groups === null ? "Asking the workers…" : "No actor is failing, hung, parked or paused."
+  const none = groups === null ? UNKNOWN : "No actor is failing, hung, parked or paused."
   return card("Needs attention", attention.length > 0 && h("span.faint", count(attention.length + more)),
     attention.length > 0 ? h("ul.rows.attention", attention.map(attentionRow)) : empty(none),
     more > 0 && h("footer.faint", `${count(more)} more are not shown.`))
@@ -45,21 +46,26 @@ function problems(system) {
   return all.length > 0 && card("Problems", null, all.map(text => warning(text)))
 }
 
+/** A state may be a whole sentence, which is also among the problems. */
+const stateBadge = (state, otherwise) => badge(state.match(/^\w+(?=$|:)/)?.[0] ?? otherwise)
+
 const partitions = system => card("Partitions", h("span.faint", system.copies),
   table(system.partitions.toSorted((a, b) => (a.state === "open") - (b.state === "open")), one => one.partition, {
     "Partition": one => one.partition,
-    "State": one => badge(one.state),
+    "State": one => stateBadge(one.state, "not served"),
     "Writer": one => one.actor ?? "none",
     "Stores": one => one.stores.join(", ") || "–",
     "#Failovers": one => one.failovers ?? "–",
   }))
 
+const sizeIfKnown = bytes => Number.isInteger(bytes) ? size(bytes) : "–"
+
 const stores = system => card("Stores", null,
-  table(system.stores, one => one.name, {
+  table([...system.silent_stores.map(name => ({ name, state: "silent" })), ...system.stores], one => one.name, {
     "Store": one => one.name,
-    "State": one => badge(one.full ? "full" : one.state),
-    "#Size": one => size(one.bytes),
-    "#Free disk": one => one.disk_bytes_free === null ? "–" : size(one.disk_bytes_free),
+    "State": one => one.full ? badge("full") : stateBadge(one.state, "not open"),
+    "#Size": one => sizeIfKnown(one.bytes),
+    "#Free disk": one => sizeIfKnown(one.disk_bytes_free),
   }))
 
 function backlog({ sessions, messages, exact, oldest, oldest_s: oldestS }) {
@@ -74,7 +80,7 @@ function backlog({ sessions, messages, exact, oldest, oldest_s: oldestS }) {
 function workers({ groups }) {
   if (!groups?.length) {
     const advice = ["No app has run here yet. Start one with ", h("code", "app.run()"), "."]
-    return card("Workers", null, empty(groups ? advice : "Asking the workers…"))
+    return card("Workers", null, empty(groups ? advice : UNKNOWN))
   }
   return card("Workers", null,
     table(groups, one => one.group, {
@@ -87,10 +93,12 @@ function workers({ groups }) {
     groups.map(one => one.warnings.map(text => warning(named(one.group), ": ", text))))
 }
 
+const withCode = text => text.split("`").map((part, k) => k % 2 ? h("code", part) : part)
+
 const findingRow = one => h("li", badge(one.advice ? "warning" : "passed"),
   h("div.what",
     h("span", h("b", one.topic), one.where && ` (${one.where})`, `: ${one.found}`),
-    one.advice && h("span.faint", sentence(one.advice))))
+    one.advice && h("span.faint", withCode(sentence(one.advice)))))
 
 function doctor(feed) {
   return card("Doctor", feed.data && h("span.faint", `checked ${moment(feed.data.at_ms)}`), loaded(feed, ({ findings }) => {

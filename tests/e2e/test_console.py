@@ -240,7 +240,7 @@ class TestRights:
         order.pay.send()
         visit(page, keyed_gateway)
         sign_in(page, watcher := token_of("wanda", read=ALL_AND_COMMITS, watch=True))
-        link(page, f"Order/{order_id}").click()
+        link(card(page, "Needs attention"), f"Order/{order_id}").click()
         expect(entry(page, 1).locator(".traceback")).to_contain_text("charge_card")
         expect(page.get_by_role("button", name=ACTIONS)).to_have_count(0)
         with keyed_gateway.http(watcher) as http:
@@ -315,7 +315,7 @@ def test_markup_and_invisible_characters_stay_text(page, gateway, system, order_
 
     visit(page, gateway)
     shows(card(page, "Needs attention"), "complaint")
-    link(page, f"Order/{odd_id}").click()
+    link(card(page, "Needs attention"), f"Order/{odd_id}").click()
     expect(page.get_by_role("heading", level=1)).to_have_text(f"Order / {odd_id}")
     entry(page, 1).locator("summary").click()
     expect(entry(page, 1).locator(".details")).to_contain_text(f"note {MARKUP}⟨U+202E⟩")
@@ -518,7 +518,7 @@ def test_a_session_is_found_read_and_followed(page, gateway, client, order_id):
 def test_a_keyboard_is_enough_to_find_and_skip_a_failing_call(page, gateway, order, order_id):
     order.pay.send()
     visit(page, gateway)
-    tab_to(page, link(page, f"Order/{order_id}"))
+    tab_to(page, link(card(page, "Needs attention"), f"Order/{order_id}"))
     page.keyboard.press("Enter")
     tab_to(page, button(entry(page, 1), "Skip"))
     page.keyboard.press("Enter")
@@ -584,7 +584,8 @@ def test_an_actors_page_continues_through_a_failover(page, gateway, system, orde
     expect(status_of(entry(page, 1))).to_have_text("succeeded")
 
     with ThreadPoolExecutor(1) as thread:  # The system's methods run an event loop of their own.
-        epoch = thread.submit(system.status, "session-0").result()["epoch"]
+        # A store that returns starts a new epoch.
+        epoch = thread.submit(system.until, "session-0", state="open", members=lambda names: len(names) == 3).result()["epoch"]
         system.kill("session-0")
         try:
             expect(page.locator("#stale")).to_contain_text("Not up to date")

@@ -13,7 +13,7 @@ import math
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage, unpack_call
 from trilogue.client.calls.outcomes import JSON
 from trilogue.client.calls.schedules import NAME_CHARACTERS_MAX, UNSET, schedule_of
@@ -63,12 +63,20 @@ def schedule_text(call: CallMessage) -> str:
         return "an invalid schedule"
     parts = (
         schedule.name and f"name {schedule.name}",
-        schedule.after_us != UNSET and f"after {schedule.after_us / 1e6:.15g} s",
+        schedule.after_us != UNSET and f"after {duration_text(schedule.after_us / 1e6)}",
         at and f"at {at:%F %T} UTC",
-        schedule.every_us and f"every {schedule.every_us / 1e6:.15g} s",
+        schedule.every_us and f"every {duration_text(schedule.every_us / 1e6)}",
         schedule.cron and f"cron {schedule.cron} ({schedule.timezone})",
     )
     return ", ".join(part for part in parts if isinstance(part, str) and part)
+
+
+def duration_text(seconds: float) -> str:
+    """Return a duration exactly, in the largest unit that divides it."""
+    for unit, unit_s in (("day", 86_400), ("hour", 3_600), ("minute", 60)):
+        if seconds and not seconds % unit_s:
+            return counted(int(seconds // unit_s), unit)
+    return f"{seconds:.15g} s"
 
 
 def _readable(data: Any, mark: Mark) -> Any:

@@ -6,6 +6,7 @@ import json
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from trilogue.client.catalogue.readable import duration_text
 from trilogue.client.management.timeline.building import Entry, ScheduleEntry, Timeline
 from trilogue.client.management.timeline.values import Value
 from trilogue.cluster.commands.sessions import local_time
@@ -69,7 +70,7 @@ def _outcome_text(entry: Entry) -> str:
 def _schedule_line(schedule: ScheduleEntry) -> str:
     parts = (
         schedule["name"] and f"name {schedule['name']}",
-        schedule["every_s"] and f"every {schedule['every_s']:.15g} s",
+        schedule["every_s"] and f"every {duration_text(schedule['every_s'])}",
         schedule["cron"] and f"cron {schedule['cron']} ({schedule['timezone']})",
     )
     call = _call_text(schedule["method"], schedule["arguments"])

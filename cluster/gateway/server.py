@@ -49,6 +49,8 @@ def bind(host: str, port: int) -> socket.socket:
     except OSError as error:
         why = str(error.strerror).partition(" (")[0]
         raise LaunchError(f"the gateway cannot listen at {join_address(host, port)}: {why}; name another port") from None
+    # Connections inherit this. Unlike uvloop, asyncio does not set it for this socket, and a body would wait 40 ms for an ack.
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     if sys.platform == "linux":  # Disconnect a peer that accepts no bytes for `http_idle_ms`.
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, DEFAULT_LIMITS.http_idle_ms)
     return listener

@@ -143,3 +143,8 @@ def test_one_file_from_windows_may_hold_both_parts_and_an_expired_certificate_ca
     assert "has expired" in caplog.text
     with pytest.raises(UsageError, match="also pass --http PORT"):
         parse_up_http_options(None, None, None, None, None, None, both)
+
+
+def test_a_connection_sends_a_responses_body_without_waiting_for_an_ack():
+    with server.bind("127.0.0.1", 0) as listener, socket.create_connection(listener.getsockname()), listener.accept()[0] as one:
+        assert one.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)

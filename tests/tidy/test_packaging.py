@@ -26,6 +26,7 @@ CLIENT_NAMES = {
     "SyncActorMethod",
     "CallHandle",
     "SyncCallHandle",
+    "ScheduledCall",
     "DurableList",
     "DurableDict",
     "RetentionPolicy",

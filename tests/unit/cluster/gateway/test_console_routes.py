@@ -203,6 +203,8 @@ async def test_a_repeating_schedule_shows_each_run_once_and_a_trimmed_actor_what
         await system.client.trim("Order/17", before=3)
         assert await console.outcomes() == runs
         assert (await console.actor())["older"] is None
+        await order.add.schedule(after=259_200, every=90, name="slow")()
+        assert (await console.actor())["entries"][0]["detail"] == "name slow, after 3 days, every 90 s"
 
 
 @in_system

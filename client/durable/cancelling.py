@@ -14,6 +14,7 @@ from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import NoResult, Overloaded, Unavailable, UsageError, VersionMismatch
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.client.calls.cancellations import Cancellation, is_cancellation
+from trilogue.client.connection.queries import History
 from trilogue.client.durable.commits import GroupSessionNames, pack
 from trilogue.client.durable.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.durable.trails import with_timer
@@ -35,12 +36,17 @@ async def cancel_calls(
     return {*seqs} & (changed if is_stored else commit).cancelled.keys()
 
 
+async def check_call_exists(history: History, session: str, seq: int) -> None:
+    """Raise `UsageError` if the session has no message with this seq yet."""
+    if seq > (await history.heads([session]))[session]:
+        raise UsageError(f"{session!r} has no call {seq}")
+
+
 async def cancel_call(parts: ClientParts, group: str, session: str, seq: int) -> bool:
     """Implement `CallHandle.cancel`."""
 
     async def once(access: PartitionAccess, names: GroupSessionNames) -> bool:
-        if seq > (await access.heads([session]))[session]:
-            raise UsageError(f"{session!r} has no call {seq}")
+        await check_call_exists(access.history, session, seq)
         if await access.links.ask(
             access.log, lambda status: group in status.get("outdated_groups", [group]), MessageType.STATUS
         ):

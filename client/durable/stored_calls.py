@@ -6,10 +6,10 @@ import contextlib
 from itertools import starmap
 from typing import Final
 
-from trilogue.actors.protocol.errors import CallTimeout, NoResult, UsageError
+from trilogue.actors.protocol.errors import CallTimeout, NoResult
 from trilogue.client.calls.call_messages import SCHEDULE, unpack_call
 from trilogue.client.calls.pending_schedules import PendingSchedule, by_due_time, method_of, pending_schedule
-from trilogue.client.durable.cancelling import cancel_call
+from trilogue.client.durable.cancelling import cancel_call, check_call_exists
 from trilogue.client.durable.commits import HandlerCommit
 from trilogue.client.durable.partition_io import with_partition_for
 from trilogue.client.parts import ClientParts
@@ -27,7 +27,7 @@ class CommittedCalls:
 
     async def is_done(self, group: str, session: str, seq: int) -> bool:
         """See `StoredCalls`."""
-        await self._check_exists(session, seq)
+        await check_call_exists(self._parts.history, session, seq)
         if self._parts.links.routes.trust.rights is None:
             commit = await self._commit(group, session)
             return seq <= commit.cursor or seq in commit.cancelled
@@ -56,10 +56,6 @@ class CommittedCalls:
             commit = await self._commit(group, session)
         timers = {name: timer for name, timer in commit.timers.items() if method_of(name) == method}
         return [*filter(None, starmap(pending_schedule, by_due_time(timers)))]
-
-    async def _check_exists(self, session: str, seq: int) -> None:
-        if seq > (await self._parts.history.heads([session]))[session]:
-            raise UsageError(f"{session!r} has no call {seq}")
 
     async def _commit(self, group: str, session: str) -> HandlerCommit:
         _, commit = await with_partition_for(

@@ -21,7 +21,7 @@ from .test_readme import DEADLINE_S, ROOT, Newcomer, free_port, new_user
 BLOCK = re.compile(r'^```(\w+)(?: title="(.*?)")?\n(.*?)^```', re.MULTILINE | re.DOTALL)
 EXAMPLE_PID = "12345"
 STAYS_RUNNING = ("trilogue dev ", "python ")
-"""The reader goes on while these commands run."""
+"""The reader continues while these commands run."""
 OBSERVES = ("trilogue state ", "trilogue timeline ", "trilogue handlers status")
 """These commands change nothing, and show what happens in the background. They are repeated until their output is as shown."""
 

@@ -27,7 +27,7 @@ from trilogue.cluster import App, TerminalError
 
 app = App("shop")
 BURST = 1_000
-SNAPSHOT_AGE_S = 1.1  # The system's view is computed anew after this time.
+SNAPSHOT_AGE_S = 1.1  # The system's view is computed again after this time.
 
 
 @app.actor

@@ -42,7 +42,7 @@ class EventRecord:
     ending: Ending | None = None
     steps: Mapping[str, bytes] = field(default_factory=dict)
     reason: str = ""  # The traceback of the last failed attempt.
-    failures: dict[int, int] = field(default_factory=dict)  # By the time of the first, since an operator's retry counts anew.
+    failures: dict[int, int] = field(default_factory=dict)  # By the first one's time, because a retry command resets the count.
     cursor: int = 0
     body: bytes = b""
 

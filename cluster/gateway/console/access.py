@@ -9,15 +9,15 @@
 
 from __future__ import annotations
 
-from trilogue.actors.protocol.format.handler_sessions import COMMITS, name_in_partition, plain_name
 from trilogue.actors.protocol.ids import HIDDEN, partition_of
 from trilogue.actors.protocol.rights import Rights
+from trilogue.client.durable.commits import GroupSessionNames
 from trilogue.cluster.gateway.responses import BadRequest
 
 
 def may_read_commits(rights: Rights, has_keys: bool, group: str, session: str, partitions: int) -> bool:
     """Apply rule 2. A gateway without keys serves only its own machine, and hides nothing."""
-    name = name_in_partition(f"{COMMITS}{group}/{plain_name(session)}", partition_of(session, partitions), partitions)
+    name = GroupSessionNames(group, partition_of(session, partitions), partitions).commits(session)
     return not has_keys or bool(rights.may("read")(name))
 
 

@@ -338,9 +338,9 @@ async def test_each_token_sees_only_what_it_may_read(system: System) -> None:
         await asyncio.sleep(60)
         actor = {"class": "Order", "id": "17"}
         queries = {"me": {}, "system": {}, "doctor": {}, "timeline": actor, "state": actor, "messages": {"session": "Order/17"}}
-        stranger, reader = console.member(read=["Other/*"]), console.member(read=["Order/17"])
+        other, reader = console.member(read=["Other/*"]), console.member(read=["Order/17"])
         assert {(await console.get(route, **query)).status for route, query in queries.items()} == {401}
-        for member, allowed in ((stranger, {"me"}), (reader, {"me", "timeline", "messages"})):
+        for member, allowed in ((other, {"me"}), (reader, {"me", "timeline", "messages"})):
             statuses = {route: (await member.get(route, **query)).status for route, query in queries.items()}
             assert statuses == {route: 200 if route in allowed else 403 for route in queries}
             assert len((await member.get("classes")).json["classes"]) == (member is reader)

@@ -140,8 +140,8 @@ async def _later_commit_with(client: Client, name: str, number: int, seq: int) -
 async def order(client: Client, group: str, session: str, what: Order, seq: int | None = None) -> bool:
     """Retry, skip, pause or resume a session, and return whether it changed.
 
-    With `seq`, nothing changes unless the session's next event is that message, or a timer if `seq` is 0. Raises `UsageError`
-    if the command cannot be applied.
+    With `seq`, nothing changes unless that message holds up the session, or something other than a message if `seq` is 0.
+    Raises `UsageError` if the command cannot be applied.
     """
     parts, seen = parts_of(client), list[tuple[object, ...]]()
     await parts.links.layout()
@@ -153,7 +153,7 @@ async def order(client: Client, group: str, session: str, what: Order, seq: int 
         head = (await access.heads([session]))[session]
         seen.append(_obstacle(commit))
         is_same = what == "pause" or seen[-1] == seen[0]  # Repeating a `skip` must not skip a second message.
-        is_meant = seq in (None, 0 if commit.unfinished_timer else commit.cursor + 1)
+        is_meant = seq is None or _is_next(commit, seq)
         changed = _changed(commit, what, head) if is_same and is_meant else None
         is_stored = changed is None or await access.write_next(name, number + 1, pack(changed))
         await access.wake(names, session)
@@ -173,6 +173,14 @@ async def _beginning(access: PartitionAccess, names: GroupSessionNames, session:
     if begins_after is None:
         raise UsageError(f"{names.group} has seen no message of session {session!r}: see `trilogue handlers status`")
     return HandlerCommit(begins_after)
+
+
+def _is_next(commit: HandlerCommit, seq: int) -> bool:
+    """Return whether `seq` names what holds up the session: its next message, deleted ones, a timer, or refused sends."""
+    parked = commit.parked
+    if seq == 0:
+        return bool(commit.unfinished_timer or (parked and parked.refused))
+    return not commit.unfinished_timer and commit.cursor < seq <= max(commit.cursor + 1, parked.seq if parked else 0)
 
 
 def _obstacle(commit: HandlerCommit) -> tuple[object, ...]:

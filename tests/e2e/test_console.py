@@ -197,6 +197,20 @@ def test_a_parked_session_of_a_plain_handler_is_skipped_from_the_first_page(page
     expect(row).to_have_count(0)
 
 
+def test_the_deleted_messages_of_a_plain_handler_are_skipped_from_the_first_page(page, gateway, client, order_id):
+    for _ in range(3):
+        client.send(f"inbox-{order_id}", b"?")
+    visit(page, gateway)
+    row = card(page, "Needs attention").get_by_role("listitem").filter(has_text=f"inbox-{order_id}")
+    expect(row).to_contain_text("unreadable mail")
+    client.trim(f"inbox-{order_id}", before=4)
+    button(row, "Retry now").click()
+    expect(row).to_contain_text("1 to 3 were trimmed")
+    button(row, "Skip").click()
+    confirm(page, "Skip")
+    expect(row).to_have_count(0)
+
+
 class TestRights:
     def test_without_a_valid_token_there_is_only_a_form(self, page, keyed_gateway, order, order_id):
         order.note("a secret")
@@ -392,6 +406,26 @@ def test_a_waiting_call_is_cancelled_and_a_parked_one_skipped(page, gateway, ord
     assert wanted.result() == "wanted"
     expect(status_of(entry(page, 1))).to_have_text("skipped")
     assert order.all_notes() == ["wanted"]
+
+
+def test_an_actor_continues_after_its_unhandled_calls_were_deleted(page, gateway, client, order, order_id):
+    order.pay.send()
+    order.note.send("deleted")
+    order.note.send("deleted too")
+    kept = order.note.start("kept")
+    visit_order(page, gateway, order_id)
+    expect(status_of(entry(page, 1))).to_have_text("parked")
+    client.trim(f"Order/{order_id}", before=4)
+    expect(entry(page, 1).locator(".tag")).to_have_text("deleted")
+    expect(entry(page, 1).locator(".traceback")).to_contain_text("the bank is down")
+    button(entry(page, 1), "Skip").click()
+    confirm(page, "Skip")
+
+    expect(page.get_by_role("main")).to_contain_text("2 to 3 were trimmed")
+    button(page.get_by_role("main"), "Skip").click()
+    confirm(page, "Skip")
+    assert kept.result() == "kept"
+    assert order.all_notes() == ["kept"]
 
 
 def test_a_schedule_is_cancelled_only_after_a_confirmation(page, gateway, order, order_id):

@@ -163,6 +163,8 @@ class _Entries:
             timers.setdefault(after_seq, []).append(self._of_timer(firing, record))
         if not page.messages or page.messages[0].seq == page.first_seq:
             yield from timers.get(page.first_seq - 1, ())
+            if isinstance(self._current, int) and self._current < page.first_seq:
+                yield self._of_deleted(self._current)
         for message in page.messages:
             yield self._of_message(message)
             yield from timers.get(message.seq, ())
@@ -173,12 +175,18 @@ class _Entries:
             summary = summary_of(call, self._bytes_max)
         else:
             text = message.body[: 4 * TEXT_CHARACTERS_MAX].decode(errors="replace")[:TEXT_CHARACTERS_MAX]
-            summary = CallSummary(kind="message", method=None, arguments={}, detail=text)
+            kind = "erased" if message.edit == "erased" else "message"
+            summary = CallSummary(kind=kind, method=None, arguments={}, detail=text)
         record = self._evidence.of_message(seq)
         outcome = cancelled_outcome(commit.cancelled[seq]) if seq in commit.cancelled else self._past.outcomes.get(seq)
         entry = self._entry(seq, record, summary, message.sender, message.stored_at_us, outcome)
         entry["may_cancel"] = outcome is None and not commit.has_begun(seq) and seq != self._current
         return entry
+
+    def _of_deleted(self, seq: int) -> Entry:
+        """Describe the unfinished call from its commit alone. It holds up the actor although its message is deleted."""
+        summary = CallSummary(kind="deleted", method=None, arguments={}, detail="")
+        return self._entry(seq, self._evidence.of_message(seq), summary, "", 0, None)
 
     def _of_timer(self, firing: Firing, record: EventRecord) -> Entry:
         schedule = pending_schedule(firing.timer, firing.due_us, record.body)

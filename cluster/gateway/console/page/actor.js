@@ -63,7 +63,10 @@ function heading(actor, data) {
       h("span.faint", "app ", named(data.group), waiting > 0 && ` · ${counted(waiting, "call")} not finished`),
       h("div.buttons",
         // Without an entry that is parked, the timeline has no button for it.
-        data.may_operate && data.status === "parked" && data.reason && actionButton("retry", data),
+        data.may_operate && data.status === "parked" && data.reason && [
+          actionButton("retry", data),
+          actionButton("skip", data, ["what holds up the actor (", named(data.reason), ")"], { seq: data.handled_seq + 1 }),
+        ],
         data.may_operate && data.status !== "parked" && actionButton(data.status === "paused" ? "resume" : "pause", data),
         h("a.button", { href: linkTo("session", { name: data.session }) }, "Messages")),
     ])

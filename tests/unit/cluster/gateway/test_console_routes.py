@@ -208,6 +208,23 @@ async def test_a_repeating_schedule_shows_each_run_once_and_a_trimmed_actor_what
 
 
 @in_system
+async def test_an_unfinished_call_stays_in_the_timeline_when_its_message_is_deleted(system: System) -> None:
+    order = system.client.actor(Order, "17")
+    async with serving(system) as console:
+        await order.refuse.send()
+        for _ in range(3):
+            await order.add.send()
+        await asyncio.sleep(1)
+        await system.client.trim("Order/17", before=3)
+        await system.client.erase("Order/17", 4)
+        assert await console.outcomes() == [(1, None, "parked"), (3, "add", "waiting"), (4, None, "waiting")]
+        erased, _, deleted = (await console.actor())["entries"]
+        assert (erased["kind"], deleted["kind"], deleted["error"]["message"]) == ("erased", "deleted", "no")
+        assert await console.outcomes(limit=1) == [(4, None, "waiting")]
+        assert await console.outcomes(before=2, limit=1) == [(1, None, "parked")]
+
+
+@in_system
 async def test_a_callers_text_cannot_pass_for_a_dead_letter(system: System) -> None:
     order = system.client.actor(Order, "17")
     async with serving(system) as console:

@@ -14,6 +14,8 @@ PREVIOUS = "8c22d5b"
 """The last release without durable actors, headers, batches, patterns, imports and retention rules."""
 V0_2 = "df470a4"
 """The last release without change logs, shares, divisions, cancelled calls and the rules for restricted callers."""
+V0_3 = "59baefb"
+"""The commit that wrote the golden files of version 0.3.0."""
 LATEST = V0_2
 """The newest release with a lower version than the current code's. Change it together with `RELEASE`."""
 PROGRAMS = {
@@ -29,6 +31,15 @@ PROGRAMS = {
         "stored_states",
         "local_system.steady_sender",
         "local_system.steady_caller",
+    ),
+    V0_3: (
+        "golden_scenario",
+        "golden_app",
+        "golden_actor_scenario",
+        "golden_dataset",
+        "golden_thread",
+        "golden_library_scenario",
+        "golden_division_scenario",
     ),
 }
 """The test programs that run on each release's code. They may import only what that release and the current code both have.

@@ -15,7 +15,8 @@ from trilogue.actors.protocol.errors import NoResult, Overloaded, Unavailable, U
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.client.calls.cancellations import Cancellation, is_cancellation
 from trilogue.client.connection.queries import History
-from trilogue.client.durable.commits import GroupSessionNames, pack
+from trilogue.client.durable.amending import CommitConflict, NumberedCommit, amend_commit
+from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.durable.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.durable.trails import with_timer
 from trilogue.client.parts import ClientParts
@@ -28,12 +29,18 @@ async def cancel_calls(
     access: PartitionAccess, names: GroupSessionNames, session: str, seqs: Collection[int], why: Cancellation
 ) -> set[int]:
     """Try once to cancel these calls, and return those that are now certain never to run. Raises `Unavailable`."""
-    number, commit = await access.newest_commit(names, session)
-    waiting = [seq for seq in seqs if seq not in commit.cancelled and not commit.has_begun(seq)]
-    added = dict.fromkeys(waiting[: max(0, CANCELLED_CALLS_MAX - len(commit.cancelled))], int(why))
-    changed = commit._replace(cancelled={**commit.cancelled, **added})
-    is_stored = bool(added) and await access.write_next(names.commits(session), number + 1, pack(changed))
-    return {*seqs} & (changed if is_stored else commit).cancelled.keys()
+
+    async def change(newest: NumberedCommit) -> HandlerCommit | None:
+        commit = newest.commit
+        waiting = [seq for seq in seqs if seq not in commit.cancelled and not commit.has_begun(seq)]
+        added = dict.fromkeys(waiting[: max(0, CANCELLED_CALLS_MAX - len(commit.cancelled))], int(why))
+        return commit._replace(cancelled={**commit.cancelled, **added}) if added else None
+
+    try:
+        commit = (await amend_commit(access, names, session, change, wakes=False)).commit
+    except CommitConflict:
+        _, commit = await access.newest_commit(names, session)
+    return {*seqs} & commit.cancelled.keys()
 
 
 async def check_call_exists(history: History, session: str, seq: int) -> None:
@@ -77,23 +84,19 @@ async def _has_passed_cancelled(parts: ClientParts, group: str, session: str, se
 async def cancel_timer(parts: ClientParts, group: str, session: str, name: str) -> bool:
     """Remove a timer, and return whether it existed. Raises `UsageError` if its event has begun, or if any event is running."""
 
-    async def once(access: PartitionAccess, names: GroupSessionNames) -> bool:
-        number, commit = await access.newest_commit(names, session)
+    async def change(newest: NumberedCommit) -> HandlerCommit | None:
+        commit = newest.commit
         if name not in commit.timers:
-            return False
+            return None
         if commit.unfinished_timer == name:
             raise UsageError("this scheduled call has begun: skip it instead")
         if commit.claim is not None:  # A new commit would make the running event start again.
             raise UsageError(f"{session!r} is running a call: wait for its end, or pause the actor first")
-        changed = commit._replace(
+        return commit._replace(
             timers={other: timer for other, timer in commit.timers.items() if other != name},
             steps_timer=commit.steps_timer if commit.steps else "",
             trail=with_timer(commit.trail, commit.cursor, name, 0),
         )
-        is_stored = await access.write_next(names.commits(session), number + 1, pack(changed))
-        await access.wake(names, session)
-        if not is_stored:
-            raise Unavailable(f"a worker kept changing {session!r} concurrently: try again")
-        return True
 
-    return await retry_until(parts.links.deadline(), partial(with_partition_for, parts, group, session, once))
+    once = partial(with_partition_for, parts, group, session, partial(amend_commit, session=session, change=change))
+    return (await retry_until(parts.links.deadline(), once)).has_changed

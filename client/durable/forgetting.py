@@ -25,7 +25,8 @@ from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, check_writable, s
 from trilogue.actors.protocol.sequencing.conditional_writes import Written
 from trilogue.actors.protocol.sequencing.mutations import ANY, MutationOutcome
 from trilogue.actors.runtime.clocks import wall_us
-from trilogue.client.durable.commits import FORGETTING, GroupSessionNames, HandlerCommit, Parked, Send, commit_of, pack
+from trilogue.client.durable.amending import NumberedCommit, amend_commit
+from trilogue.client.durable.commits import FORGETTING, GroupSessionNames, HandlerCommit, Parked, Send
 from trilogue.client.durable.partition_io import PartitionAccess, access_to
 from trilogue.client.durable.state_log import states_of
 from trilogue.client.parts import ClientParts
@@ -99,9 +100,7 @@ class _Forgetting:
             await self._delete_chunks(states_of(one, session), may_grow=group in holds)
             await self._delete(one.commits(session), holds.get(group, ANY))
         for group, number in holds.items():
-            if not await access.write_next(names[group].commits(session), number + 1, pack(HandlerCommit(upto))):
-                raise Unavailable(f"{group} changed the session concurrently")
-            await access.wake(names[group], session)
+            await amend_commit(access, names[group], session, partial(_end_hold, group, number, upto))
         if await access.groups() != groups:
             raise Unavailable("a group of handlers was started or removed concurrently")
         return upto
@@ -110,23 +109,19 @@ class _Forgetting:
         """Write the group's hold (rules 1 and 2), and return its number."""
         access = self.access
         session = self._session
-        name = names.commits(self._session)
-        [(number, body)] = await access.newest([name])
-        if body is not None:
-            commit = commit_of(body).renamed(names)
+
+        async def change(newest: NumberedCommit) -> HandlerCommit:
+            commit = newest.commit.renamed(names)
             sends = [*commit.writes(names, session), *(commit.parked.refused if commit.parked is not None else ())]
             sends = [(*numbers, contents) for (*numbers, _), contents in zip(sends, commit.contents_of(sends), strict=True)]
             await asyncio.gather(*(self._send(names.sender(session), send) for send in sends))
-        head = (await access.heads([session]))[session]
-        hold = HandlerCommit(head, parked=Parked(FORGETTING, wall_us(), head, is_paused=True))
-        is_stored = await access.write_next(name, number + 1, pack(hold))
-        # The wake-up cancels a running call and delays the worker, so that our next attempt is more likely to succeed.
-        await access.wake(names, session)
-        if not is_stored:
-            raise Unavailable(f"a worker of {names.group} kept changing the session concurrently")
+            head = (await access.heads([session]))[session]
+            return HandlerCommit(head, parked=Parked(FORGETTING, wall_us(), head, is_paused=True))
+
+        hold = await amend_commit(access, names, session, change)  # Its wake-up cancels a running call.
         # List the session as parked, so that the group's status shows the hold if forgetting is interrupted.
         await access.note(names.parked, session.encode())
-        return number + 1
+        return hold.number
 
     async def _delete_chunks(self, states: str, *, may_grow: bool) -> None:
         access = self.access
@@ -151,6 +146,13 @@ class _Forgetting:
         if result.outcome not in (MutationOutcome.DONE, MutationOutcome.MISSING):
             raise Unavailable(f"session {session!r} was changed concurrently")
         return result.properties.after
+
+
+async def _end_hold(group: str, hold: int, upto: int, newest: NumberedCommit) -> HandlerCommit:
+    """Return the commit that follows the commit number `hold` (rules 4 and 5)."""
+    if newest.number != hold:
+        raise Unavailable(f"{group} changed the session concurrently")
+    return HandlerCommit(upto)
 
 
 def _resolve(future: asyncio.Future[Written | TrilogueError], outcome: Written | TrilogueError) -> None:

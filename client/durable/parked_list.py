@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from trilogue.actors.protocol.errors import HistoryTrimmed
 from trilogue.actors.runtime.clocks import wall_us
-from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit, Parked, commit_of, pack
+from trilogue.client.durable.amending import CommitConflict, NumberedCommit, amend_commit
+from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit, Parked, commit_of
 from trilogue.client.durable.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange
 
@@ -94,7 +97,9 @@ async def retry_parked(access: PartitionAccess, names: GroupSessionNames, is_wan
     noted = [*await noted_as_parked(access, names)]
     for session, parked in (await _parked_among(access, names, noted)).items():
         if is_wanted(parked.reason):
-            [(number, body)] = await access.newest([names.commits(session)])
-            if body is not None and (commit := commit_of(body)).parked == parked:
-                await access.write_next(names.commits(session), number + 1, pack(commit.retried()))
-                await access.wake(names, session)
+            with suppress(CommitConflict):
+                await amend_commit(access, names, session, partial(_retried, parked))
+
+
+async def _retried(parked: Parked, newest: NumberedCommit) -> HandlerCommit | None:
+    return newest.commit.retried() if newest.commit.parked == parked else None

@@ -17,13 +17,13 @@ from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.catalogue.publishing import free_class_names
 from trilogue.client.client import Client, parts_of
+from trilogue.client.durable.amending import NumberedCommit, amend_commit
 from trilogue.client.durable.commits import (
     FORGETTING,
     REMOVED,
     GroupSessionNames,
     HandlerCommit,
     commit_of,
-    pack,
 )
 from trilogue.client.durable.parked_list import review_parked
 from trilogue.client.durable.partition_io import (
@@ -146,20 +146,19 @@ async def order(client: Client, group: str, session: str, what: Order, seq: int 
     parts, seen = parts_of(client), list[tuple[object, ...]]()
     await parts.links.layout()
 
-    async def once(access: PartitionAccess, names: GroupSessionNames) -> bool:
-        name = names.commits(session)
-        [(number, body)] = await access.newest([name])
-        commit = commit_of(body) if body is not None else await _beginning(access, names, session)
+    async def change(access: PartitionAccess, names: GroupSessionNames, newest: NumberedCommit) -> HandlerCommit | None:
+        commit = newest.commit if newest.size_bytes else await _beginning(access, names, session)
         head = (await access.heads([session]))[session]
         seen.append(_obstacle(commit))
         is_same = what == "pause" or seen[-1] == seen[0]  # Repeating a `skip` must not skip a second message.
         is_meant = seq is None or _is_next(commit, seq)
-        changed = _changed(commit, what, head) if is_same and is_meant else None
-        is_stored = changed is None or await access.write_next(name, number + 1, pack(changed))
-        await access.wake(names, session)
-        if not is_stored:
-            raise Unavailable(f"a worker kept changing session {session!r} concurrently: try again")
-        return changed is not None
+        return _changed(commit, what, head) if is_same and is_meant else None
+
+    async def once(access: PartitionAccess, names: GroupSessionNames) -> bool:
+        amendment = await amend_commit(access, names, session, partial(change, access, names))
+        if not amendment.has_changed:  # An earlier command may have been interrupted before its wake-up.
+            await access.wake(names, session)
+        return amendment.has_changed
 
     has_changed = await retry_until(parts.links.deadline(), partial(with_partition_for, parts, group, session, once))
     if what == "pause":

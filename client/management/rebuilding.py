@@ -18,7 +18,8 @@ from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.client.client import Client, parts_of
 from trilogue.client.connection.routes import Divided
-from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit, commit_of, pack
+from trilogue.client.durable.amending import CommitConflict, NumberedCommit, amend_commit
+from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit, pack
 from trilogue.client.durable.partition_io import PartitionAccess, with_partition_for, workers_of
 from trilogue.client.durable.state_io import read_state, write_chunks
 from trilogue.client.durable.state_log import (
@@ -120,6 +121,7 @@ class _SessionRebuild:
         self._handled = HandledSession(session, names.commits(session), names.sender(session), handler)
         self._sent = sent
         self._replay: Replay | ActorReplay | None = None
+        self._obsolete_before = 0  # Once the new commit is stored, the state's chunks before this seq can be trimmed.
 
     async def run(self) -> bool:
         """Return whether the state has changed. Raises `Refusal`."""
@@ -131,11 +133,21 @@ class _SessionRebuild:
             raise Refusal(f"{busy}: try again later, or pause the session first") from None
 
     async def _attempt(self) -> bool:
+        session = self._handled.session
+        try:
+            amendment = await amend_commit(self._access, self._names, session, self._rebuilt)
+        except CommitConflict:
+            raise _Busy("a worker keeps committing it") from None
+        if amendment.has_changed and self._obsolete_before:
+            await self._access.history.trim(states_of(self._names, session), self._obsolete_before)
+        return amendment.has_changed
+
+    async def _rebuilt(self, newest: NumberedCommit) -> HandlerCommit | None:
+        """Return the commit with the replayed state, or None if the state stays."""
         access, handled = self._access, self._handled
-        [(number, body)] = await access.newest([handled.name])
-        commit = commit_of(body) if body is not None else HandlerCommit(0)
+        number, commit = newest.number, newest.commit
         if not commit.state:  # The session was forgotten meanwhile.
-            return False
+            return None
         if commit.trail is None:
             raise Refusal("an earlier release has handled it, which did not record its timers and skipped messages")
         after = trail_of(commit.trail).after
@@ -148,20 +160,15 @@ class _SessionRebuild:
         else:
             state = await self._replay.advance(commit, number)
         if state is stored.state or are_same(handled.handler.state, state, stored.state):
-            return False
+            return None
         if commit.claim is not None and commit.claim.worker in await workers_of(access, self._names):
             raise _Busy("its handler is running")
         new = await self._stored_form(state, commit, number)
-        rebuilt = pack(commit._replace(state=new.packed))
-        if len(rebuilt) > max(access.limits.commit_bytes_max, len(body or b"")):
-            raise Refusal(f"its commit would take {len(rebuilt):,} bytes with the new state, which is too many")
-        is_stored = await access.write_next(handled.name, number + 1, rebuilt)
-        await access.wake(self._names, handled.session)
-        if not is_stored:
-            raise _Busy("a worker keeps committing it")
-        if seq := trimmed_before(manifest_of(commit.state), new.manifest):
-            await access.history.trim(states_of(self._names, handled.session), seq)
-        return True
+        rebuilt = commit._replace(state=new.packed)
+        if (size_bytes := len(pack(rebuilt))) > max(access.limits.commit_bytes_max, newest.size_bytes):
+            raise Refusal(f"its commit would take {size_bytes:,} bytes with the new state, which is too many")
+        self._obsolete_before = trimmed_before(manifest_of(commit.state), new.manifest)
+        return rebuilt
 
     async def _stored_form(self, state: State, commit: HandlerCommit, number: int) -> StoredState:
         """Write the new state's chunks, if it needs any. Only workers know when they may begin a session's first change log."""

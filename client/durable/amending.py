@@ -1,0 +1,60 @@
+"""The one path by which anything but a session's worker changes its commit. No worker is needed.
+
+An *amendment* is the session's next commit. A worker that makes progress must write that same commit number, so exactly one of
+the two succeeds, whatever the clocks say.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple
+
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit, commit_of, pack
+from trilogue.client.durable.partition_io import PartitionAccess
+
+
+class CommitConflict(Unavailable):
+    """Another writer has stored the session's next commit first."""
+
+
+class NumberedCommit(NamedTuple):
+    """A session's commit with its number. If the session has none, `commit` is empty and `size_bytes` is 0."""
+
+    number: int
+    commit: HandlerCommit
+    size_bytes: int
+
+
+class Amendment(NamedTuple):
+    """The session's newest commit after `amend_commit`, and whether that call has written it."""
+
+    number: int
+    commit: HandlerCommit
+    has_changed: bool
+
+
+Change = Callable[[NumberedCommit], Awaitable[HandlerCommit | None]]
+"""Returns the successor of the newest commit, or None to leave the session as it is."""
+
+
+async def amend_commit(
+    access: PartitionAccess, names: GroupSessionNames, session: str, change: Change, *, wakes: bool = True
+) -> Amendment:
+    """Try once to apply `change` to the session's newest commit. Raises `CommitConflict`, or another `Unavailable`.
+
+    With `wakes`, a wake-up follows the write. It makes the worker reload the session. After a conflict, it pauses the session
+    briefly, so that the next attempt wins.
+    """
+    name = names.commits(session)
+    [(number, body)] = await access.newest([name])
+    commit = commit_of(body) if body else HandlerCommit(0)
+    changed = await change(NumberedCommit(number, commit, len(body or b"")))
+    if changed is None:
+        return Amendment(number, commit, has_changed=False)
+    is_stored = await access.write_next(name, number + 1, pack(changed))
+    if wakes:
+        await access.wake(names, session)
+    if not is_stored:
+        raise CommitConflict(f"a worker of {names.group} kept changing session {session!r} concurrently: try again")
+    return Amendment(number + 1, changed, has_changed=True)

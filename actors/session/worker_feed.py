@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from trilogue.actors.net.connection import Connection
-from trilogue.actors.protocol.delivery.feeds import FeedResponse, WorkerSlot
+from trilogue.actors.protocol.delivery.feeds import LOWEST_VERSION_SINCE, FeedResponse, WorkerSlot
 from trilogue.actors.protocol.delivery.shares import SHARES_SINCE, pack_shares
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.runtime.process import aligned_delay_s, guarded
@@ -44,9 +44,8 @@ class WorkerFeed:
             raise UnknownShape
         partition = self._partition
         slot = WorkerSlot(group, worker, place, places)
-        is_current = connection.version >= SHARES_SINCE
         self._respond(
-            self._feeds.ask(connection, request, slot, above, partition.log.committed, partition.now_ms(), is_current)
+            self._feeds.ask(connection, request, slot, above, partition.log.committed, partition.now_ms(), connection.version)
         )
 
     def dismiss(self, connection: Connection, request: int, arguments: list[Any]) -> None:
@@ -79,8 +78,12 @@ class WorkerFeed:
         self._respond(self._feeds.tick(self._partition.now_ms()))
 
     def _respond(self, responses: list[FeedResponse]) -> None:
-        for connection, request, turn, upto, pages, shares, has_outdated in responses:
-            more = (pack_shares(shares), has_outdated) if connection.version >= SHARES_SINCE else ()
-            connection.reply(request, [turn, upto, pages, *more])
+        for connection, request, turn, upto, pages, shares, lowest_version in responses:
+            response: list[object] = [turn, upto, pages]
+            if connection.version >= SHARES_SINCE:
+                response += pack_shares(shares), lowest_version < SHARES_SINCE
+            if connection.version >= LOWEST_VERSION_SINCE:
+                response.append(lowest_version)
+            connection.reply(request, response)
         if self._feeds.is_kept and not self._timer.is_set:
             self._timer.after(aligned_delay_s(self._partition.limits.feed_tick_ms / 1000))

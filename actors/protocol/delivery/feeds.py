@@ -3,9 +3,9 @@
 Pure. In each group, one worker *owns* each of the partition's shares (``shares``), and gets the runs of its sessions. Ownership
 only decides which worker does the work, so two simultaneous owners duplicate work but cause no harm. Rules:
 
-1. The shares are divided among the responsive workers. A worker of an earlier release may be unable to load the states, so it
-   owns nothing while a current one is connected. Otherwise one of them owns all shares. Each has a numbered slot (`place`), and
-   partition p belongs to slot `p % slots`, or to the next one that has a worker.
+1. The shares are divided among the responsive workers of the newest wire version, because an older worker may be unable to load
+   what they have stored. If all are older than `SHARES_SINCE`, one of them owns all shares. Each has a numbered slot (`place`),
+   and partition p belongs to slot `p % slots`, or to the next one that has a worker.
 2. After a response, a worker must send its next request within `feed_silent_ms`, or it cannot be the owner. A worker that has
    lost a share is always notified of the loss before it owns that share again, because its in-memory state is stale. A worker
    that reports a blocking call keeps that call's share for another `feed_silent_ms`. Otherwise the call would block each worker
@@ -33,12 +33,16 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgpack
 
 from trilogue.actors.protocol.delivery.pattern_pages import Chunk, PageBuilder, chunks_of
-from trilogue.actors.protocol.delivery.shares import ALL_SHARES, divide, share_of
+from trilogue.actors.protocol.delivery.shares import ALL_SHARES, SHARES_SINCE, divide, share_of
 from trilogue.actors.protocol.format.handler_sessions import ALARMS as ALARMS
 from trilogue.actors.protocol.format.records import SESSION, Run, pack_records, unpack_items
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.limits import Limits
 
+BEFORE_SHARES: Final = SHARES_SINCE - 1
+"""Stands for any wire version before `SHARES_SINCE`, and for an unknown one."""
+LOWEST_VERSION_SINCE: Final = 10
+"""The first wire version in which a worker learns its group's lowest version."""
 PAGE_OVERHEAD_BYTES: Final = 128
 COMMITS_BEHIND_MAX: Final = 4096
 """A pattern reader must read from a store if it lags by more than this many batches of committed frames."""
@@ -74,7 +78,7 @@ class FeedResponse(NamedTuple):
     upto: int
     pages: list[bytes] | None
     shares: int = 0  # Those that the worker owns.
-    has_outdated: bool = False  # Whether the group has a worker of an earlier release.
+    lowest_version: int = BEFORE_SHARES  # Among the connections of the group's workers.
 
 
 class _Commit(NamedTuple):
@@ -111,16 +115,20 @@ class _Follower:
     since_ms: int = 0  # the time of its last request or response
     request: int | None = None
     above: int | None = None
-    is_current: bool = False  # False for a worker of an earlier release
+    version: int = BEFORE_SHARES  # the wire version of its connection
     assigned: int = 0  # the shares that it should own
     shares: int = 0  # the shares that it believes to own
     lost: int = 0  # those of them that it has lost since
     blocked: int = 0  # the share of the call that blocks it
     blocked_ms: int = 0  # the time at which it last reported that call
     blocking: tuple[str, int] | None = None  # that call's session and the time of its first report, until the next request
-    knows_outdated: bool = False  # whether it believes that the group has a worker of an earlier release
+    known_version: int = BEFORE_SHARES  # what it believes to be the group's lowest version
     has_skipped: bool = False  # whether `above` has passed runs of other shares during this request
     ends: bool = False
+
+
+def _lowest_version(followers: Iterable[_Follower]) -> int:
+    return min([one.version for one in followers])
 
 
 def in_feed(runs: Iterable[Record]) -> list[Record]:
@@ -162,14 +170,14 @@ class Feeds:
         above: int | None,
         committed: int,
         now_ms: int,
-        is_current: bool = False,
+        version: int = BEFORE_SHARES,
     ) -> list[FeedResponse]:
         """Handle a worker's request for the runs after frame `above`. If `above` is None, the worker only awaits ownership."""
         self._keep(committed)
         followers = self.groups.setdefault(slot.group, {})
         one = followers.get(source) or followers.setdefault(source, _Follower(source, slot, committed))
         one.request = request
-        one.is_current = is_current
+        one.version = version
         one.above = above
         one.has_skipped = False
         one.blocked = 0
@@ -269,8 +277,8 @@ class Feeds:
 
     @property
     def outdated_groups(self) -> list[str]:
-        """Return the groups that have a worker of an earlier release."""
-        return [group for group, followers in self.groups.items() if not all(one.is_current for one in followers.values())]
+        """Return the groups that have a worker before `SHARES_SINCE`."""
+        return [group for group, followers in self.groups.items() if _lowest_version(followers.values()) < SHARES_SINCE]
 
     @property
     def blocking_calls(self) -> list[tuple[WorkerSlot, str, int]]:
@@ -285,7 +293,8 @@ class Feeds:
 
     def _answers(self, group: str, now_ms: int) -> list[FeedResponse]:
         followers = [*self.groups[group].values()]
-        has_outdated = self._assign(group, followers, now_ms)
+        self._assign(group, followers, now_ms)
+        lowest_version = _lowest_version(followers)
         answers: list[FeedResponse] = []
         blocked = 0
         for one in followers:
@@ -300,22 +309,23 @@ class Feeds:
             shares = 0 if one.ends else assigned & ~one.lost
             upto, pages = self._above(one, shares) if shares else (0, [])
             has_update = (shares and (one.above is None or pages != [])) or (
-                one.is_current and has_outdated != one.knows_outdated
+                one.version >= SHARES_SINCE and lowest_version != one.known_version
             )
             if has_update or shares != one.shares or one.ends or now_ms - one.since_ms >= self._limits.feed_wait_ms:
                 turn = FeedOwnership.ON if shares else FeedOwnership.END if one.ends else FeedOwnership.OFF
                 # An empty page makes the worker record its progress, so that the group's checkpoint does not fall behind.
                 pages = [_NO_RUNS] if pages == [] and one.has_skipped else pages
-                answers.append(FeedResponse(one.source, one.request, turn, upto, pages, shares, has_outdated))
+                answers.append(FeedResponse(one.source, one.request, turn, upto, pages, shares, lowest_version))
                 one.request = None
                 one.since_ms = now_ms
                 one.shares, one.lost = shares, 0
-                one.knows_outdated = has_outdated
+                one.known_version = lowest_version
         return answers
 
-    def _assign(self, group: str, followers: list[_Follower], now_ms: int) -> bool:
-        """Set each worker's `assigned` shares (rules 1 and 2). Return whether any worker is of an earlier release."""
-        current = [one for one in followers if one.is_current and not one.ends]
+    def _assign(self, group: str, followers: list[_Follower], now_ms: int) -> None:
+        """Set each worker's `assigned` shares (rules 1 and 2)."""
+        newest = max([SHARES_SINCE, *[one.version for one in followers if not one.ends]])
+        current = [one for one in followers if one.version == newest and not one.ends]
         silent_ms = now_ms - self._limits.feed_silent_ms
         owners = [one for one in current if one.request is not None or one.since_ms > silent_ms]
         owners = owners or current or [self._first(followers, now_ms)]
@@ -326,7 +336,6 @@ class Feeds:
             owners.sort(key=lambda one: one.slot.worker)
             for one, shares in zip(owners, divide([one.slot.worker for one in owners], self._partition), strict=True):
                 one.assigned = shares
-        return not all(one.is_current for one in followers)
 
     def _first(self, followers: list[_Follower], now_ms: int) -> _Follower:
         """Return the worker of an earlier release that should own the partition (rules 1 and 2)."""

@@ -24,17 +24,17 @@ class Group:
 
     def __init__(self, *names):
         self.feeds, self.now_ms, self.frame = Feeds(0, DEFAULT_LIMITS), 0, 0
-        self.shares, self.runs, self.has_outdated, self.stalled = {}, {}, {}, set()
+        self.shares, self.runs, self.lowest, self.stalled = {}, {}, {}, set()
         for name in names:
             self.ask(name)
 
     def ask(self, name):
         slot = WorkerSlot("g", name, 0, 1)
-        self.take(self.feeds.ask(name, 1, slot, self.frame, self.frame, self.now_ms, not name.startswith("old")))
+        self.take(self.feeds.ask(name, 1, slot, self.frame, self.frame, self.now_ms, {"old": 8, "nine": 9}.get(name, 10)))
 
     def take(self, responses):
         for fed in responses:
-            self.shares[fed.source], self.has_outdated[fed.source] = fed.shares, fed.has_outdated
+            self.shares[fed.source], self.lowest[fed.source] = fed.shares, fed.lowest_version
             self.runs.setdefault(fed.source, []).extend(run for page in fed.pages for run in msgpack.unpackb(page))
         for fed in responses:
             if fed.source not in self.stalled:
@@ -90,10 +90,13 @@ def test_each_run_and_its_alarm_reach_only_the_owner_of_the_session() -> None:
 def test_a_worker_of_an_earlier_release_owns_all_shares_or_none() -> None:
     group = Group("old")
     assert group.shares == {"old": ALL_SHARES}
+    group.ask("nine")
     group.ask("a")
-    assert (group.shares, group.has_outdated["a"]) == ({"old": 0, "a": ALL_SHARES}, True)
+    assert (group.shares, group.lowest["a"]) == ({"old": 0, "nine": 0, "a": ALL_SHARES}, 8)
     group.take(group.feeds.lost("old", 0))
-    assert not group.has_outdated["a"]
+    assert (group.lowest["a"], group.lowest["nine"]) == (9, 9)
+    group.take(group.feeds.lost("nine", 0))
+    assert group.lowest["a"] == 10
 
 
 def test_a_blocked_worker_keeps_only_the_share_of_its_call_while_it_reports_that_call() -> None:

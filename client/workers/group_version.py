@@ -1,0 +1,31 @@
+"""Tracks the lowest wire version among a group's workers and the SessionActors. It decides which stored forms are safe."""
+
+from __future__ import annotations
+
+from trilogue.actors.protocol.delivery.feeds import BEFORE_SHARES
+from trilogue.actors.protocol.delivery.shares import ALL_SHARES, SHARES_SINCE, unpack_shares
+
+
+class GroupVersion:
+    """`lowest` is `BEFORE_SHARES` until every partition has reported. It falls when an older worker connects."""
+
+    def __init__(self) -> None:
+        self.lowest = BEFORE_SHARES
+        self._by_partition: list[int] = []
+
+    def reset(self, partitions: int) -> None:
+        """Await a report from each partition of a new layout."""
+        self._by_partition = [BEFORE_SHARES] * partitions
+        self.lowest = BEFORE_SHARES
+
+    def report(self, partition: int, version: int) -> None:
+        """Note the lowest version that a partition knows."""
+        if self._by_partition[partition] != version:
+            self._by_partition[partition] = version
+            self.lowest = min(self._by_partition)
+
+
+def shares_and_version(packed: bytes | None = None, has_outdated: bool = True, version: int = 0, *_: object) -> tuple[int, int]:
+    """Read the end of a FEED response. A SessionActor before `SHARES_SINCE` sends none, and assigns only whole partitions."""
+    shares = ALL_SHARES if packed is None else unpack_shares(packed)
+    return shares, version or (BEFORE_SHARES if has_outdated else SHARES_SINCE)

@@ -148,7 +148,7 @@ class ActorRunner:
             self._decode(running, call, party.is_restricted)
         running.is_refused = party.is_restricted
         before_bytes = timers.size_bytes
-        scheduled_calls.apply(timers, call, party, at_us, at_us)
+        scheduled_calls.apply(timers, call, party, scheduled_calls.SetAt(at_us, at_us, at_us))
         # The other half is kept free, because a full commit would make the calls of all other parties fail.
         bytes_max = (running.limits.commit_bytes_max - commit_bytes_of(running.committed_state, running.limits)) // 2
         if party.is_restricted and timers.size_bytes > max(bytes_max, before_bytes):
@@ -197,7 +197,10 @@ class ActorRunner:
         """Apply a SCHEDULE or UNSCHEDULE message that the running actor sends to itself. It is part of the current event."""
         call = unpack_call(body)
         assert call is not None
-        scheduled_calls.apply(running.timers, call, OWN, running.now_us(), running.event.at_us)
+        event, now_us = running.event, running.now_us()
+        # A scheduled call that keeps scheduling itself for a past time must let the waiting calls run.
+        set_at = scheduled_calls.SetAt(event.at_us, now_us, now_us if event.timer else event.at_us)
+        scheduled_calls.apply(running.timers, call, OWN, set_at)
 
     # ------------------------------------------------------------------ failures, for the dispatcher
 

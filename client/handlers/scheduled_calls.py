@@ -8,11 +8,15 @@ An occurrence has its own timer, so that the schedule continues if the occurrenc
 Each body also names the party that has set the schedule. The timers of a restricted party end with a line feed and its name. So
 it can replace and cancel only its own schedules, and cannot occupy another party's name. All other parties share their names,
 and also replace and cancel the schedules that restricted parties have under the same name.
+
+A time (`at`, `cron`) is compared with the time of the event that sets it, so it does not depend on when a worker gets there. A
+delay (`after`, `every`) counts from the moment at which it is set. Otherwise a late actor would not wait at all.
 """
 
 from __future__ import annotations
 
 from itertools import count
+from typing import NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.call_messages import SEND, UNSCHEDULE, CallMessage, unpack_call
@@ -21,28 +25,37 @@ from trilogue.client.calls.schedules import UNSET, Schedule, check_schedule_name
 from trilogue.client.handlers.timer_table import VARIANT, TimerTable
 
 
-def apply(timers: TimerTable, call: CallMessage, party: Party, stored_at_us: int, event_us: int) -> None:
+class SetAt(NamedTuple):
+    """When a schedule is set. For a stored SCHEDULE message, all three are the time of that message."""
+
+    event_us: int  # The time of the current event.
+    now_us: int  # Delays count from here.
+    soonest_us: int  # When a call is due whose time had passed by `event_us`.
+
+
+def apply(timers: TimerTable, call: CallMessage, party: Party, set_at: SetAt) -> None:
     """Apply a party's SCHEDULE or UNSCHEDULE message. Raises `UsageError` if the message is invalid.
 
-    `event_us` is the time of the current event. If the scheduled call has no name, its timer's name is derived from this time,
-    so that a replay of the event produces the same name.
+    If the scheduled call has no name, its timer's name is derived from the event's time, so that a replay of the event produces
+    the same name.
     """
     if call.kind == UNSCHEDULE:
         _unschedule(timers, call, party)
         return
     schedule = schedule_of(call.detail)
     name = f"{call.method}:{schedule.name}"
-    if (due_us := schedule.first_us(stored_at_us)) is None:
+    if (due_us := schedule.first_us(set_at.event_us if schedule.cron else set_at.now_us)) is None:
         raise UsageError(f"cron={schedule.cron!r} matches no future time")
     if not schedule.repeats and not schedule.name:  # The tab avoids collisions, because a user's name cannot contain one.
-        names = (f"{name}\t{event_us}.{k}" for k in count(len(timers)))
+        names = (f"{name}\t{set_at.event_us}.{k}" for k in count(len(timers)))
         name = next(unused for unused in names if timers.get(_name_for(party, unused)) is None)
     elif not party.is_restricted:
         timers.drop_variants(name)
     if not schedule.repeats:
-        timers.set(_name_for(party, name), max(due_us, stored_at_us), _occurrence(call, party))
+        due_us = due_us if due_us > set_at.event_us else set_at.soonest_us
+        timers.set(_name_for(party, name), due_us, _occurrence(call, party))
     elif not (party.is_restricted and _is_set_by_earlier_release(timers, name, call)):
-        _set_repeating(timers, _name_for(party, name), call, party, schedule, due_us, stored_at_us)
+        _set_repeating(timers, _name_for(party, name), call, party, schedule, due_us, set_at.soonest_us)
 
 
 def split_occurrence(timers: TimerTable, name: str, call: CallMessage, body: bytes, due_us: int, now_us: int) -> None:
@@ -77,7 +90,7 @@ def _is_set_by_earlier_release(timers: TimerTable, name: str, call: CallMessage)
 
 
 def _set_repeating(
-    timers: TimerTable, name: str, call: CallMessage, party: Party, schedule: Schedule, due_us: int, stored_at_us: int
+    timers: TimerTable, name: str, call: CallMessage, party: Party, schedule: Schedule, due_us: int, soonest_us: int
 ) -> None:
     body = pack_timer(call, party)
     if (replaced := timers.get(name)) is not None:
@@ -87,7 +100,7 @@ def _set_repeating(
                 timers.set(name, replaced_us, body, keeps_place=True)
             return
         # The times that have passed belong to the replaced schedule, except for one that it has not run yet.
-        if due_us <= (passed_us := min(stored_at_us, replaced_us - 1)) and schedule.at_us != UNSET:
+        if due_us <= (passed_us := min(soonest_us, replaced_us - 1)) and (schedule.at_us != UNSET or schedule.cron):
             due_us = schedule.next_us(due_us, passed_us) or due_us
     timers.set(name, max(due_us, 1), body)
 

@@ -28,7 +28,7 @@ from trilogue.actors.protocol.format.handler_sessions import (
     results_in_commit,
 )
 from trilogue.actors.protocol.format.records import Run, run_of
-from trilogue.actors.protocol.format.wire_messages import RETURNED
+from trilogue.actors.protocol.format.wire_messages import AWAIT_AGAIN_SINCE, RETURNED, MessageType
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.open_partition import OpenPartition
@@ -83,6 +83,8 @@ class CallResults:
                     lookups += self.waiters.wait_late(connection, group, session, [seq])
                 case _:
                     raise ProtocolError("an item of an AWAIT message has an unknown shape, or is not in this partition")
+        if self.waiters.is_full(connection):
+            _ask_to_repeat(connection)
         if lookups:
             self._look_up(connection, lookups)
 
@@ -133,7 +135,8 @@ class CallResults:
                 connection.send([RETURNED, [(session, seq, newest.get(seq) or older.get(seq))]])
                 await connection.drained()
         except (Unavailable, Refused):
-            self.waiters.found(lookup, seqs)  # Drop the failed lookup. The client will repeat its request.
+            self.waiters.found(lookup, seqs)  # Drop the failed lookup.
+            _ask_to_repeat(connection)
 
     def _holds(self, lookup: ResultLookup, cursor: int, results: Results) -> bool:
         """Hold the results of a commit that forgets its actor, and return True. Return False if the messages are deleted."""
@@ -194,6 +197,12 @@ class CallResults:
                 high = at - 1
             at = (low + high) // 2
         return found
+
+
+def _ask_to_repeat(connection: Connection) -> None:
+    """Make a client repeat AWAIT. A client of an earlier release does so periodically."""
+    if connection.version >= AWAIT_AGAIN_SINCE:
+        connection.send([MessageType.AWAIT_AGAIN])
 
 
 def _merged(lookups: list[ResultLookup]) -> list[ResultLookup]:

@@ -3,7 +3,8 @@
 1. A call is an ordinary message, so the outbox makes it count exactly once.
 2. Before the client submits a call on a connection, it declares there which actor classes it calls (LISTEN). The SessionActor
    then sends each result without a further request.
-3. On a new connection, and every `REMIND_S`, the client sends the list of acked calls that it still waits for (AWAIT).
+3. On a new connection, the client lists the acked calls that it still waits for (AWAIT). It also lists each call once when that
+   has waited for `REMIND_S`. It repeats the whole list only if the SessionActor has dropped a wait, or is too old to say so.
 4. A timeout or a cancellation only ends the wait. The call is still stored and run.
 """
 
@@ -19,7 +20,7 @@ from typing import Any, Final, Protocol, cast
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import CallTimeout, ClientClosed, ConflictingKey, Forbidden, NoResult, Unavailable
 from trilogue.actors.protocol.format.headers import Content, HeadedBody
-from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
+from trilogue.actors.protocol.format.wire_messages import AWAIT_AGAIN_SINCE, SINCE, MessageType
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.sequencing.restricted_calls import CALLERS_SINCE, marked
@@ -61,7 +62,19 @@ class StoredCalls(Protocol):
 class _Wait:
     """One caller that waits for a call's outcome, or only for the call's ack. The outbox uses it as the message's `Waiter`."""
 
-    __slots__ = ("_caller", "began_s", "future", "group", "queue", "round", "seq", "session", "timeout_s", "wants_outcome")
+    __slots__ = (
+        "_caller",
+        "began_s",
+        "future",
+        "group",
+        "is_listed",
+        "queue",
+        "round",
+        "seq",
+        "session",
+        "timeout_s",
+        "wants_outcome",
+    )
 
     def __init__(self, caller: Caller, group: str, session: str, timeout_s: float | None, wants_outcome: bool) -> None:
         self._caller = caller
@@ -72,6 +85,7 @@ class _Wait:
         self.future: asyncio.Future[Any] = caller.loop.create_future()
         self.began_s = caller.loop.time()
         self.seq = 0
+        self.is_listed = False  # True once a reminder has listed the call (rule 3).
         self.queue: SenderQueue | None = None  # Set if this client has sent the call.
         self.round = 0  # Identifies the group of calls in which the `Pacer` counts this call's result as outstanding.
 
@@ -258,7 +272,8 @@ class Caller:
     def opened(self, link: PartitionLink) -> None:
         """Declare the called classes and the awaited calls on a new connection (rules 2 and 3)."""
         self._send(link, [MessageType.LISTEN, self._groups])
-        self._remind([link], math.inf)
+        link.has_dropped_waits = True
+        self._remind([link], -math.inf)
 
     def divided(self) -> None:
         """Open the new links of the awaited calls, which `opened` then declares there."""
@@ -398,12 +413,16 @@ class Caller:
 
     def _remind(self, links: list[PartitionLink], began_before_s: float) -> None:
         calls = {link.log: list[Any]() for link in links}
+        unsure = {link.log for link in links if _may_have_dropped_waits(link)}
         for (session, seq), waits in self._expected.items():
-            if waits[0].began_s <= began_before_s:
-                calls.get(self._links.known_layout.log_of(session), []).extend(
-                    (session, group, seq) for group in {w.group for w in waits}
-                )
+            is_due = not waits[-1].is_listed and waits[0].began_s <= began_before_s
+            if is_due or unsure:
+                log = self._links.known_layout.log_of(session)
+                if log in calls and (is_due or log in unsure):
+                    waits[-1].is_listed = True
+                    calls[log] += ((session, group, seq) for group in {wait.group for wait in waits})
         for link in links:
+            link.has_dropped_waits = False
             self._send_awaits(link, calls[link.log])
 
     def _announce(self) -> None:
@@ -431,3 +450,9 @@ class Caller:
     def _check_readable(self, session: str) -> None:
         if (rights := self._outbox.rights()) is not None and (refusal := rights.refusal([MessageType.HEADS, 0, [session]])):
             raise Forbidden(f"a call's result needs the right to read: {refusal}")
+
+
+def _may_have_dropped_waits(link: PartitionLink) -> bool:
+    if (connection := link.connection) is None:
+        return False
+    return link.has_dropped_waits or connection.version < AWAIT_AGAIN_SINCE or not link.flow.is_open

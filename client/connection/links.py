@@ -128,6 +128,8 @@ class PartitionLink:
         self.flow = flow
         self.callers: ResultListener | None = None
         self.on_asked: Callable[[Connection, int, str, int, bytes], None] | None = None  # Runs a read-only call on a worker.
+        self.on_contested: Callable[[Connection, list[Any]], None] | None = None  # Makes a worker answer these questions.
+        self.has_dropped_waits = False  # True from an AWAIT_AGAIN until the caller has repeated its waits.
         self.on_granted: Callable[[str, int], None] | None = None  # Passes newly granted permits to a worker.
         self.log = flow.log
         self.partition = partition_number(flow.log)
@@ -496,6 +498,11 @@ class PartitionLink:
             case MessageType.GRANTED if self.on_granted is not None:
                 _, name, permits = message
                 self.on_granted(name, permits)
+            case MessageType.CONTESTED if self.on_contested is not None:
+                _, questions = message
+                self.on_contested(connection, questions)
+            case MessageType.AWAIT_AGAIN:
+                self.has_dropped_waits = True
             case MessageType.LIGHT_USER:
                 self._links.bulk.begin_yielding()
             case MessageType.OPEN:

@@ -10,8 +10,8 @@ Pure. A *source* is a client's connection. Rules:
 4. If a commit has handled a call but has no result for it, the wait ends with None. For a late waiter, the lookup is repeated
    instead, because an earlier commit may have the result. A lookup is also used if the source cannot receive at the moment, so
    that its result need not be buffered.
-5. Once a source waits for `WAITERS_MAX` calls, its further requests are ignored. This is safe, because clients repeat their
-   requests periodically.
+5. Once a source waits for `WAITERS_MAX` calls, its further requests are ignored. Its client is then told to repeat them
+   (`is_full`).
 6. The results in a commit that forgets its actor are *held* until the worker has deleted the actor's messages, or has written
    the next commit. A caller that has such a result therefore finds the actor's idempotency keys free.
 7. A wait ends as soon as a commit lists its call as cancelled on request, even if the actor is parked at an earlier call.
@@ -117,6 +117,10 @@ class ResultWaiters:
                     actor.late.add(seq)
                     new.append(seq)
         return [ResultLookup(source, group, session, new)] if new else []
+
+    def is_full(self, source: Hashable) -> bool:
+        """Return whether `wait_late` ignores the source's further calls (rule 5)."""
+        return self._counts[source] >= WAITERS_MAX
 
     def committed(self, runs: Iterable[Sequence[Any]]) -> tuple[Returned, list[ResultLookup]]:
         """Return the awaited results in these newly committed runs, and the lookups that are still needed (rule 4)."""

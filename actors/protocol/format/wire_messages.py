@@ -153,6 +153,16 @@ class MessageType(IntEnum):
     PERMITS = 107
     # [name, permits]: the worker may start this many more calls of that class
     GRANTED = 108
+    # []: the SessionActor has dropped some of this client's waits, so the client must repeat AWAIT. Since version 10
+    AWAIT_AGAIN = 190
+    # [id, group, session, number] -> [`Begun` …]: a client wants to cancel an event after the session's commit `number`, and
+    # asks what the workers have begun (``contests``). Since version 10
+    CONTEST = 191
+    # [[`Question` …]]: a SessionActor passes contests on to a worker. Since version 10
+    CONTESTED = 192
+    # [id, group, worker, [[ticket, *`Begun`] …]] -> [`Question` …]: a worker answers. The watchdog of a blocked worker gets the
+    # open questions in the response. Since version 10
+    BEGUN = 193
 
     # ---------------------------------------------------------------- finding sessions and times. Since version 7
 
@@ -364,8 +374,13 @@ SINCE: Final = {
     MessageType.FRAME_CRC: 9,
     MessageType.DELETED: 9,
     MessageType.HEADS_AT: 9,
+    MessageType.CONTEST: 10,
+    MessageType.BEGUN: 10,
 }
 """Requests that older peers do not support, with the wire version that introduced each."""
+
+AWAIT_AGAIN_SINCE: Final = 10
+"""The first wire version in which a client need not repeat AWAIT periodically."""
 
 LARGE_BODIES_SINCE: Final = 6
 """The first wire version that accepts bodies above `SMALL_BODY_BYTES_MAX`.

@@ -30,6 +30,7 @@ from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.call_results import CallResults
 from trilogue.actors.session.class_names import ClassNames
+from trilogue.actors.session.contested_commits import ContestedCommits
 from trilogue.actors.session.followers import Followers
 from trilogue.actors.session.list_and_seek import SessionSearch
 from trilogue.actors.session.mutation_requests import MutationRequests
@@ -60,7 +61,8 @@ class PartitionServices:
         self._reads = Reads(partition)
         self._search = SessionSearch(partition)
         self._followers = Followers(partition)
-        self._worker_feed = WorkerFeed(partition)
+        self._contested = ContestedCommits(partition, is_takeover=log.epoch > 1 or layout.generation > 0)
+        self._worker_feed = WorkerFeed(partition, self._contested.joined)
         self._results = CallResults(partition, waiters)
         self._read_only_calls = ReadOnlyCalls(partition)
 
@@ -93,6 +95,8 @@ class PartitionServices:
                 MessageType.FEED: self._worker_feed.feed,
                 MessageType.DISMISS: self._worker_feed.dismiss,
                 MessageType.BLOCKED: self._worker_feed.blocked,
+                MessageType.CONTEST: self._contested.contest,
+                MessageType.BEGUN: self._contested.begun,
                 MessageType.QUERY: self._read_only_calls.query,
             },
         )
@@ -111,6 +115,7 @@ class PartitionServices:
         """Forget a closed connection."""
         self.readers.forget(connection)
         self._worker_feed.lost(connection)
+        self._contested.lost(connection)
         self._read_only_calls.review()
 
     def _extend_feed(self, upto: int, effects: list[Effect]) -> None:

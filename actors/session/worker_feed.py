@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from trilogue.actors.net.connection import Connection
@@ -30,7 +30,8 @@ def blocking_calls_in(partition: OpenPartition) -> dict[str, list[BlockingCall]]
 class WorkerFeed:
     """Sends one partition's newly committed runs to the workers that own their shares."""
 
-    def __init__(self, partition: OpenPartition) -> None:
+    def __init__(self, partition: OpenPartition, on_request: Callable[[Connection, WorkerSlot], None]) -> None:
+        self._on_request = on_request
         self._partition = partition
         self._feeds = partition.feeds
         self._timer = Timer(guarded(self._tick))
@@ -44,6 +45,7 @@ class WorkerFeed:
             raise UnknownShape
         partition = self._partition
         slot = WorkerSlot(group, worker, place, places)
+        self._on_request(connection, slot)
         self._respond(
             self._feeds.ask(connection, request, slot, above, partition.log.committed, partition.now_ms(), connection.version)
         )

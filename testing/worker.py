@@ -34,7 +34,9 @@ from trilogue.client.workers.effects import (
     Effect,
     HandledSession,
     LoadAlarmsEffect,
-    WriteRunEffect,
+    SendEffect,
+    WriteCommitEffect,
+    WriteEffect,
 )
 from trilogue.client.workers.pending_events import runs_up_to
 from trilogue.client.workers.worker import HandlerWorker, _PartitionWorker
@@ -163,7 +165,7 @@ class ProbedPartition(_PartitionWorker):
             or dispatcher.progress.due_us <= self.now_us()
         ):
             return False
-        return not any(handled.awaited for handled in dispatcher.busy.values())
+        return not any(handled.is_blocked for handled in dispatcher.busy.values())
 
     @property
     def waits_for_actors(self) -> bool:
@@ -238,9 +240,9 @@ class ProbedPartition(_PartitionWorker):
         if isinstance(effect, CallHandlerEffect):
             runs = runs_up_to(effect.runs, effect.commit.cursor + 1) if seen.plan.is_exploring else effect.runs
             effect = effect._replace(runs=runs)
-        elif isinstance(effect, WriteRunEffect):
+        elif isinstance(effect, WriteEffect):
             self._pass_write(effect, "before_commit", "before_send")
-            if effect.session.startswith(self._names.all_alarms):
+            if isinstance(effect, SendEffect) and effect.session.startswith(self._names.all_alarms):
                 for due_us, _ in map(unpack, effect.bodies):
                     heapq.heappush(seen.alarms_us, due_us)
                     seen.spans.add(due_us // SPAN_US)
@@ -253,12 +255,12 @@ class ProbedPartition(_PartitionWorker):
             found = await retry_forever(partial(self._access.alarms, self._names, span, span))
             self._now().progress.alarms_loaded(effect, *found)
 
-    def _written(self, write: WriteRunEffect, outcome: Written | TrilogueError) -> None:
+    def _written(self, write: WriteEffect, outcome: Written | TrilogueError) -> None:
         if self._has_ended:
             return
         if isinstance(outcome, Written) and not outcome.code:
-            if write.handled is not None and isinstance(write.what, HandlerCommit):
-                self._note(write.handled, write.what)
+            if isinstance(write, WriteCommitEffect):
+                self._note(write.handled, write.commit)
             try:
                 self._pass_write(write, "after_commit", "after_send")
             except Crashed:
@@ -284,13 +286,11 @@ class ProbedPartition(_PartitionWorker):
 
     # ------------------------------------------------------------------ crash points
 
-    def _pass_write(self, write: WriteRunEffect, commit: Moment, send: Moment) -> None:
-        if write.handled is None:
-            return
-        if not isinstance(write.what, HandlerCommit):
+    def _pass_write(self, write: WriteEffect, commit: Moment, send: Moment) -> None:
+        if isinstance(write, SendEffect):
             if not write.session.startswith(RESERVED):
                 self._pass(send, write.handled.session, write.session)
-        elif write.what.claim is None:  # A commit with a claim belongs to a call that is still running.
+        elif isinstance(write, WriteCommitEffect) and write.commit.claim is None:  # With a claim, the call is still running.
             self._pass(commit, write.handled.session)
 
     def _pass(self, at: Moment, session: str, name: str = "") -> None:

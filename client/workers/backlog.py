@@ -18,8 +18,8 @@ A worker reads its feed much faster than it runs handlers. So it reads ahead, an
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Iterator, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Hashable, Iterator, Sequence
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgpack
 
@@ -28,7 +28,10 @@ from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.calls.call_messages import kind_and_method
 from trilogue.client.durable.commits import pack
-from trilogue.client.workers.effects import HandledSession
+from trilogue.client.workers.effects import HandledSession, Party
+
+if TYPE_CHECKING:
+    from trilogue.client.handlers.group import Handler
 
 PROMPT_SESSIONS_MAX: Final = 8
 STARTING_SESSIONS_MAX: Final = 256
@@ -45,19 +48,6 @@ class Arrival(NamedTuple):
     is_unseen: bool
 
 
-class Party:
-    """One party's active sessions and queues (rule 1)."""
-
-    __slots__ = ("active", "is_old", "key", "queues")
-
-    def __init__(self, key: tuple[Any, ...], *, is_old: bool) -> None:
-        self.key = key
-        self.is_old = is_old
-        self.active = 0
-        # By sender, in the order of their turns: (session, size in bytes, `Arrival.above`) for each run.
-        self.queues: OrderedDict[str, deque[tuple[str, int, int]]] = OrderedDict()
-
-
 class Backlog:
     """One partition's queued runs, and the turns of their parties."""
 
@@ -65,7 +55,7 @@ class Backlog:
         # The packed runs of each session. Unlike lists, bytes add nothing to the pauses of the garbage collector.
         self.queued: dict[str, bytearray] = {}
         self.starting: set[HandledSession] = set()
-        self._parties: dict[tuple[Any, ...], Party] = {}
+        self._parties: dict[Hashable, Party] = {}
         self._waiting: OrderedDict[Party, None] = OrderedDict()  # The parties with queues, in the order of their turns.
         self._new_bytes = self._old_bytes = 0
         self._bytes_max = limits.busy_bytes_max // 4
@@ -74,7 +64,7 @@ class Backlog:
 
     # ------------------------------------------------------------------ turns
 
-    def party_of(self, run: Run, handler: Any, *, is_old: bool) -> Party:
+    def party_of(self, run: Run, handler: Handler, *, is_old: bool) -> Party:
         """Return the run's party. Pass it to `begin` or to `add` next."""
         sender_id = run.sender_id
         origin = sender_id.partition("/")[0] if sender_id[0] == "@" else sender_id[-OUTBOX_ID_HEX_DIGITS:]
@@ -103,8 +93,10 @@ class Backlog:
         self.starting.add(handled)
 
     def finish(self, handled: HandledSession) -> None:
-        """Stop counting an active session."""
-        party, handled.party = handled.party, None
+        """Stop counting the session as active, if it is."""
+        if (party := handled.party) is None:
+            return
+        handled.party = None
         handled.is_prompt = False
         party.active -= 1
         self.starting.discard(handled)

@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.durable.forgetting import running_session
 from trilogue.client.handlers.tracebacks import stack_of
-from trilogue.client.workers.dispatcher import DEATHS_MAX
+from trilogue.client.workers.claims import DEATHS_MAX
 from trilogue.client.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
 from trilogue.client.workers.handler_call import HandlerCall, Host
 from trilogue.client.workers.permits import Permit
@@ -51,6 +51,12 @@ class CallHost(Host, Protocol):
 
     def report(self, handled: HandledSession, result: CallResult | None) -> None:
         """Report the result of a finished call to the dispatcher."""
+
+    def call_permitted(self, handled: HandledSession) -> None:
+        """Notify the dispatcher that the session's call has got its first permit."""
+
+    def note_yielding(self, call: HandlerCall) -> None:
+        """Tell the dispatcher whether the call is still running, one iteration of the event loop after it began."""
 
     def still_running(self, handled: HandledSession) -> None:
         """Notify the dispatcher that the session's call is still running."""
@@ -221,7 +227,7 @@ class RunningCalls:
         one.has_permit = True
         try:
             one.lacks_permit = False
-            effect.handled.called_us = self._host.now_us()  # A claim reports how long the call has run, not how long it waited.
+            self._host.call_permitted(effect.handled)
             await self._work(effect, one)
         finally:
             self._release_permit(one)
@@ -249,7 +255,7 @@ class RunningCalls:
             spawned.set(children.add)
             running_session.set(call.session)
             if call.handled.head > call.cursor + 1:
-                self._loop.call_soon(_note_suspension, call)
+                self._loop.call_soon(self._host.note_yielding, call)
             try:
                 await call.run()
             except GeneratorExit:
@@ -298,10 +304,6 @@ class RunningCalls:
                 self._host.still_running(handled)
         if self._running:
             self._sweep_timer.after(SWEEP_S)
-
-
-def _note_suspension(call: HandlerCall) -> None:
-    call.handled.suspends = not call.is_over
 
 
 class Children:

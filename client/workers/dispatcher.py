@@ -1,7 +1,8 @@
 """The state machine of a worker for one group and partition: decides which handlers to call and what to write.
 
 Pure: events are method calls, and outputs accumulate in `effects`. Several dispatchers may believe that they own a share,
-and each of them may stop at any point. Work is then duplicated, but takes effect once. Rules:
+and each of them may stop at any point. Work is then duplicated, but takes effect once. Each session is in one of the
+``phases``. Rules:
 
 *Sessions*
 1. A call takes effect when its result is stored as commit k + 1, where k is the commit that it started from.
@@ -28,19 +29,7 @@ and each of them may stop at any point. Work is then duplicated, but takes effec
 10. When an alarm fires, the commit is reloaded. If timers remain, the session sets a new alarm before it becomes idle.
 
 Rules 11 to 16, about the partition's alarms and checkpoints, are in ``partition_progress``. The ``backlog`` decides when a
-session with new messages begins.
-
-*Claims* prevent duplicate work, and find events that kill workers. No guarantee of rules 1 to 16 depends on them.
-
-17. Every commit that a call makes while it is still running has a claim. The call's last commit has none.
-18. If another worker has claimed a session, the session waits. The wait ends when the commit changes, when that worker is dead,
-    or after `feed_silent_ms`. To prevent this timeout, a worker that has lost the share renews the claims of its running
-    calls.
-19. A claim left by a dead worker counts as one *death* for the session. Any message that the dead worker's call may have
-    received is then handled in a call of its own, which claims the session first. After `DEATHS_MAX` deaths without progress
-    the event has failed permanently.
-20. While `is_careful` is set, every call claims its session before it runs.
-21. A call is cancelled when its commit is outdated. An operator's alarm makes the dispatcher check for a newer commit.
+session with new messages begins. Rules 17 to 21 are in ``claims``.
 
 *Actors*
 22. A message that a commit lists as cancelled never takes effect. If the only change in a newer commit is that it cancels
@@ -57,27 +46,20 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
-from functools import partial
-from itertools import takewhile
-from typing import Any, Final
-from zlib import crc32
+from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, share_of
-from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, Content, unpack_headers
+from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.format.records import REPLACED, Run, headers_of
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, sender_id_of, sender_of
 from trilogue.actors.protocol.invariants import require, violated
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, Written
-from trilogue.actors.protocol.timing.backoff import retry_after_s
 from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
-from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.durable.commits import (
     AT_ONCE,
     SPAN_US,
-    WRITER,
     Claim,
     GroupSessionNames,
     HandlerCommit,
@@ -86,8 +68,9 @@ from trilogue.client.durable.commits import (
     pack,
 )
 from trilogue.client.durable.state_log import INLINE_BYTES_MAX, MANIFEST, StoredState
-from trilogue.client.handlers.retries import DEFAULT_RETRY, DeadLetter
 from trilogue.client.workers.backlog import Arrival, Backlog
+from trilogue.client.workers.claims import DEATHS_MAX, deaths_of, guarded, watch_claim
+from trilogue.client.workers.echoes import count_echo
 from trilogue.client.workers.effects import (
     CallHandlerEffect,
     CallResult,
@@ -103,33 +86,40 @@ from trilogue.client.workers.effects import (
     PendingRun,
     ReadFramesEffect,
     ReadMessagesEffect,
+    RebaseEffect,
     ResumeCallEffect,
+    SearchMessagesEffect,
+    SendEffect,
     TrimSessionEffect,
-    WarnEffect,
+    Waiter,
+    WriteCheckpointEffect,
     WriteChunksEffect,
-    WriteRunEffect,
+    WriteCommitEffect,
     named_run,
 )
+from trilogue.client.workers.failures import Failures
 from trilogue.client.workers.imports import displaced_writes, pause_before
 from trilogue.client.workers.next_commits import commit_after, has_run_cancelled, passing_deleted, starting_after
 from trilogue.client.workers.partition_progress import NEVER, PartitionProgress
-from trilogue.client.workers.pending_events import failed_event, messages_of, next_message, policy_of, runs_after, runs_up_to
+from trilogue.client.workers.pending_events import (
+    messages_of,
+    next_events,
+    next_message,
+    runs_after,
+    runs_up_to,
+)
+from trilogue.client.workers.phases import COMMITTING, IDLE, READY, RUNNING, Phase
+from trilogue.client.workers.state_cache import StateCache
 from trilogue.client.workers.state_keeper import StateKeeper
+from trilogue.client.workers.validation import validate_sessions
+
+if TYPE_CHECKING:
+    from trilogue.client.handlers.group import Handler
 
 RUN_OVERHEAD_BYTES: Final = 400
 MESSAGE_OVERHEAD_BYTES: Final = 48
-DEATHS_MAX: Final = 4
 CLEARED: Final = pack({})
-CLAIMED_MESSAGES_MAX: Final = 256  # Maximum messages for a call that claims its session before it runs.
-CLAIM_POLL_MS: Final = 100
 TURNS_AT_ONCE_MAX: Final = 64
-MEMORY_DELAY_S_MAX: Final = 3  # A longer retry delay is committed instead of kept in memory.
-# Warn after this many consecutive commits in which a handler handles only events that it caused itself.
-ECHOES_MAX: Final = 100
-DUE_AT_ONCE_US: Final = 50_000
-# If the log's time is ahead of this worker's by at most this much, a message waits for the timers that precede it.
-CLOCK_SKEW_US_MAX: Final = 5_000_000
-CLOCK_SKEW_US_IGNORED: Final = 1_000
 # Trim old commits when their total size is about this large, even if there are fewer than `commits_kept_max`.
 SUPERSEDED_BYTES_MAX: Final = 512 * 1024
 _NO_COMMIT: Final = HandlerCommit(0)
@@ -148,13 +138,18 @@ class Dispatcher:
         self,
         names: GroupSessionNames,
         patterns: Sequence[str],
-        handler_of: Callable[[str], Any],
+        handler_of: Callable[[str], Handler | None],
         limits: Limits,
         worker: str,
         token: bytes,
+        cache: StateCache | None = None,
+        may_log: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`handler_of` returns None for a session that has no handler. `worker` and `token` identify this worker's claims."""
-        self.is_careful = False  # If true, calls claim their session first, because an earlier worker died on this backlog.
+        """`handler_of` returns None for a session that has no handler. `worker` and `token` identify this worker's claims.
+
+        A worker's dispatchers share one `cache`. `may_log` returns whether states may have change logs (rule 29).
+        """
+        self._is_careful = False
         self._worker = worker
         self._token = token
         self.now_us = 0
@@ -169,8 +164,13 @@ class Dispatcher:
         self._limits = limits
         self._unseen_after = NEVER  # No worker has seen the frames after this one (rule 7).
         self.backlog = Backlog(limits)
-        self.states = StateKeeper(names, limits)
+        self.states = StateKeeper(names, limits, cache or StateCache(), may_log)
+        self._failures = Failures(names.group, limits)
         self.progress = PartitionProgress(self, names, patterns, limits)
+
+    def validate(self) -> None:
+        """Raise `InvariantBroken` if the state is inconsistent. This visits every session, so only tests call it."""
+        validate_sessions(self, self._idle, self._idle_bytes)
 
     # ------------------------------------------------------------------ the partition
 
@@ -196,13 +196,21 @@ class Dispatcher:
         """
         self._unseen_after = max(frame, self.progress.frame or 0)
 
+    def set_careful(self, is_careful: bool) -> None:
+        """Set whether calls claim their sessions first, because an earlier worker has died on this backlog (rule 20)."""
+        self._is_careful = is_careful
+
     def cached_state(self, session: str, number: int) -> bytes | None:
         """Return the `state` field of the session's commit `number` or a later one, or None if no such commit is in memory."""
         handled = self.busy.get(session) or self._idle.get(session)
         return handled.commit.state if handled is not None and handled.commit is not None and handled.number >= number else None
 
-    def consume_feed(self, above: int, upto: int, runs: Iterable[Sequence[Any]] | None) -> None:
-        """Process the message runs of frames `above` + 1 to `upto`. If `runs` is None, they must be read from a store."""
+    def consume_feed(self, above: int, upto: int, runs: Iterable[Sequence[Any]] | None, has_pages: bool = False) -> None:
+        """Process the message runs of frames `above` + 1 to `upto`. If `runs` is None, they must be read from a store.
+
+        `has_pages` is true if the feed's response had any content, which makes a checkpoint due.
+        """
+        self.progress.has_changed |= has_pages
         if above != self.progress.frame:
             return
         self.progress.frame = upto
@@ -242,12 +250,7 @@ class Dispatcher:
     def _give(self, handled: HandledSession, run: Run, headers: Sequence[bytes], arrival: Arrival) -> None:
         if handled.begins_after is None or run.first_seq <= handled.begins_after:
             handled.begins_after = run.first_seq - 1
-            if (
-                run.first_seq == 1
-                and arrival.is_unseen
-                and handled.commit is None
-                and not (handled.awaited or handled.is_called)
-            ):
+            if run.first_seq == 1 and arrival.is_unseen and handled.commit is None and handled.phase is READY:
                 handled.commit, handled.is_new = _NO_COMMIT, True
         handled.head = max(handled.head, run.first_seq + len(run.bodies) - 1)
         if not arrival.is_old:
@@ -261,7 +264,9 @@ class Dispatcher:
                 return
             self.progress.has_changed = True
             if (session := backlog.pop(party)) in backlog.queued:
-                backlog.begin(handled := self._wake(session, self._handler_for(session)), party)
+                handler = self._handler_for(session)
+                assert handler is not None
+                backlog.begin(handled := self._wake(session, handler), party)
                 self._advance(handled)
             else:
                 backlog.release(party)
@@ -280,33 +285,31 @@ class Dispatcher:
 
     # ------------------------------------------------------------------ sessions in memory
 
-    def _handler_for(self, session: str) -> Any:
+    def _handler_for(self, session: str) -> Handler | None:
         """Return the session's handler, or None if it has none, or another worker owns it."""
         if (handled := self._idle.get(session)) is not None:
             return handled.handler
         return None if session.startswith(HIDDEN) or not self.owns(session) else self._handler_of(session)
 
-    def _wake(self, session: str, handler: Any) -> HandledSession:
+    def _wake(self, session: str, handler: Handler) -> HandledSession:
         """Mark the session busy, and give it its queued runs."""
         handled = self._idle.pop(session, None)
         if handled is not None:
             self._idle_bytes -= handled.commit_bytes
         else:
             handled = HandledSession(session, self._names.commits(session), self._names.sender(session), handler)
+        handled.enter(READY)
         self.busy[session] = handled
         if session in self.backlog.queued:
             for queued in self.backlog.take(session):
                 self._give(handled, *queued)
         return handled
 
-    def _end_turn(self, handled: HandledSession) -> None:
-        if handled.party is not None:
-            self.backlog.finish(handled)
-
     def _make_idle(self, handled: HandledSession) -> None:
+        handled.enter(IDLE)
         del self.busy[handled.session]
         handled.stored = handled.next_stored = None
-        self._end_turn(handled)
+        self.backlog.finish(handled)
         self.progress.has_changed = True
         if not handled.is_new and self.owns(handled.session):
             handled.waiting = []
@@ -337,52 +340,49 @@ class Dispatcher:
     # ------------------------------------------------------------------ what a session does next
 
     def _advance(self, handled: HandledSession) -> None:
-        """Advance the session until it has to wait for a response or becomes idle."""
-        while not handled.awaited:
+        """Advance the session until it is blocked, waits for its call or is idle. Do nothing if it is blocked already."""
+        while (phase := handled.phase) is READY or phase is RUNNING:
             commit = handled.commit
-            if handled.delay_ms and (handled.refused or not (handled.unsent or handled.results or handled.is_called)):
-                self._end_turn(handled)
-                self._await(handled, DelayEffect(handled, handled.delay_ms))
+            if handled.delay_ms and (handled.refused or not (handled.unsent or handled.results or phase is RUNNING)):
+                self.backlog.finish(handled)
+                self._block(handled, Phase.DELAYED, DelayEffect(handled, handled.delay_ms))
             elif handled.unsent:
                 self._send(handled)
             elif handled.results:
                 self._take_result(handled, handled.results.pop(0))
-            elif handled.is_called:
+            elif phase is RUNNING:
                 self._watch_call(handled)
                 return
             elif (commit is None or handled.is_stale) and self.owns(handled.session):
-                self._await(handled, LoadCommitEffect(handled, handled.is_stale))
+                self._block(handled, Phase.LOADING, LoadCommitEffect(handled, handled.is_stale))
                 handled.is_stale = False
             elif commit is None or not self.owns(handled.session) or not self._begin_next(handled, commit):
                 self._make_idle(handled)
                 return
 
-    def _await(self, handled: HandledSession, effect: Effect) -> None:
-        handled.awaited += 1
+    def _block(self, handled: HandledSession, phase: Phase, effect: Effect) -> None:
+        handled.enter(phase)
         self.effects.append(effect)
 
     def _read_after(self, handled: HandledSession, seq: int) -> None:
-        self._await(handled, ReadMessagesEffect(handled, seq, min(handled.head, seq + self._limits.page_messages_max)))
-
-    def _responded(self, handled: HandledSession) -> None:
-        handled.awaited -= 1
-        self._advance(handled)
+        upto = min(handled.head, seq + self._limits.page_messages_max)
+        self._block(handled, Phase.READING, ReadMessagesEffect(handled, seq, upto))
 
     def _begin_next(self, handled: HandledSession, commit: HandlerCommit) -> bool:
         """Start the session's next event (rules 4, 6, 10, 18 and 25). Return False if there is nothing to do."""
         parked, claim = commit.parked, commit.claim
         if commit.is_forgotten:
-            self._await(handled, DeletePastEffect(handled, commit.cursor, handled.number))
+            self._block(handled, Phase.DELETING, DeletePastEffect(handled, commit.cursor, handled.number))
             return True
         if parked is not None and not 0 < parked.retry_us <= self.now_us:
             if parked.retry_us and not commit.alarm_us:
                 self._commit(handled, commit._replace(claim=None))
             elif parked.timer and not parked.is_paused and handled.handler.runner is not None:
                 self._search_cancellation(handled, commit, parked)
-            return handled.awaited > 0
+            return handled.is_blocked
         is_claimed = claim is not None and claim.token != self._token
-        if is_claimed and handled.number not in (handled.dead_claim, handled.expired_claim):
-            self._await(handled, CheckCommitEffect(handled, claim))
+        if is_claimed and handled.number not in (handled.claims.dead, handled.claims.expired):
+            self._block(handled, Phase.CHECKING, CheckCommitEffect(handled, claim))
             return True
         runs = runs_after(handled, commit.cursor) if handled.head > commit.cursor else []
         if not runs and handled.head > commit.cursor:
@@ -390,7 +390,7 @@ class Dispatcher:
             return True
         timer = ""
         if commit.timers or commit.steps or commit.steps_timer or commit.parked is not None:  # Most sessions have none.
-            timer, runs = self._next_events(handled, commit, runs)
+            timer, runs = next_events(handled, commit, runs, self.now_us)
         if timer or runs:
             self._call(handled, commit, timer, () if timer else runs)
         elif commit.timers and not commit.alarm_us:
@@ -398,28 +398,6 @@ class Dispatcher:
         else:
             return handled.delay_ms > 0
         return True
-
-    def _next_events(
-        self, handled: HandledSession, commit: HandlerCommit, runs: list[PendingRun]
-    ) -> tuple[str, list[PendingRun]]:
-        """Return the timer that runs next, or else "" and the messages that do (rule 5)."""
-        if commit.parked is not None:
-            return commit.parked.timer, runs[:1]
-        if commit.steps or (commit.claim is not None and commit.steps_timer):
-            return commit.steps_timer, runs[:1]
-        if not commit.timers:
-            return "", runs
-        first = commit.first_timer()
-        due_us = commit.timer_due_us(first)
-        earlier = [*takewhile(lambda run: run.stored_at_us <= due_us, runs)]
-        if earlier:
-            return "", earlier
-        if due_us <= self.now_us + (CLOCK_SKEW_US_IGNORED if runs else 0):
-            return first, []
-        if runs and due_us - self.now_us <= CLOCK_SKEW_US_MAX:
-            handled.delay_ms = (due_us - self.now_us) // 1000 + 1
-            return "", []
-        return "", runs
 
     def _call(self, handled: HandledSession, commit: HandlerCommit, timer: str, runs: Sequence[PendingRun]) -> None:
         if handled.is_new and handled.handler.runner is not None and (pause := pause_before(runs, commit.cursor, self.now_us)):
@@ -432,20 +410,21 @@ class Dispatcher:
             runs = runs_up_to(runs, seq - 1)
         state = self.states.state_of(handled, commit.state) if commit.state.startswith(MANIFEST) else commit.state
         if state is None:
-            self._end_turn(handled)
-            self._await(handled, LoadStateEffect(handled, commit.state))
+            self.backlog.finish(handled)
+            self._block(handled, Phase.LOADING_STATE, LoadStateEffect(handled, commit.state))
             return
         effect = _new(
             CallHandlerEffect, (handled, commit, timer, runs, Claiming.ON_DEMAND, 0, state, self.states.splits(state))
         )
-        if commit.claim is not None or self.is_careful or commit.cursor < handled.singly_upto:
-            effect = self._guarded(effect)
+        if commit.claim is not None or self._is_careful or commit.cursor < handled.claims.singly_upto:
+            effect = guarded(effect, self._is_careful)
             if effect.deaths >= DEATHS_MAX:
-                self._give_up_after_deaths(effect)
+                self._commit(handled, *self._failures.after_deaths(effect, self.now_us))
                 return
         if handled.has_had_call:
-            self._end_turn(handled)
+            self.backlog.finish(handled)
         handled.has_had_call = True
+        handled.enter(RUNNING)
         handled.is_called, handled.called_us = True, self.now_us
         if commit.call_seqs or handled.call_seqs:
             self._note_call_seqs(handled, commit)
@@ -455,7 +434,7 @@ class Dispatcher:
         handled.call_seqs = commit.call_seqs
         if commit.call_seqs and handled.is_called:
             self.awaiting.add(handled)
-            self._end_turn(handled)
+            self.backlog.finish(handled)
 
     def loaded(self, handled: HandledSession, number: int, body: bytes | None, head: int) -> None:
         """Handle a loaded commit.
@@ -463,9 +442,7 @@ class Dispatcher:
         `body` is None if the commit is absent or trimmed. `head` is the session's last seq, or 0 if the load did not request
         it.
         """
-        if handled.superseded is not None:
-            self._rebase(handled, handled.superseded, number, body)
-            return
+        handled.unblock(Phase.LOADING)
         before = handled.commit
         handled.number = number
         handled.commit_bytes = len(body or b"")
@@ -492,14 +469,15 @@ class Dispatcher:
         if before is None or before.cursor != handled.commit.cursor:
             handled.tries = 0
         handled.delay_ms = 0
-        self._responded(handled)
+        self._advance(handled)
 
     def state_loaded(self, handled: HandledSession, stored: StoredState | None) -> None:
         """Handle the result of a `LoadStateEffect`, which is None if the commit is outdated."""
+        handled.unblock(Phase.LOADING_STATE)
         handled.stored = stored
         if stored is None:
             handled.commit = None
-        self._responded(handled)
+        self._advance(handled)
 
     def read(self, effect: ReadMessagesEffect, runs: Sequence[Sequence[Any]], deleted_upto: int = 0) -> None:
         """Handle the result of a `ReadMessagesEffect`: the first untrimmed messages of the requested seq range.
@@ -508,9 +486,7 @@ class Dispatcher:
         """
         handled, commit = effect.handled, effect.handled.commit
         assert commit is not None
-        if effect.is_search:
-            self._searched(effect, commit, messages_of(runs))
-            return
+        handled.unblock(Phase.READING)
         handled.waiting, handled.waiting_bytes = [], 0
         for item in runs:
             self._keep(handled, named_run(item), headers_of(item))
@@ -525,37 +501,37 @@ class Dispatcher:
         elif last_gone > commit.cursor:
             reason = f"messages {commit.cursor + 1} to {last_gone} were trimmed before they were handled"
             self._commit(handled, commit._replace(parked=Parked(reason, self.now_us, last_gone), claim=None))
-        self._responded(handled)
+        self._advance(handled)
 
     def delay_ended(self, handled: HandledSession) -> None:
         """Resume the session after its delay."""
+        handled.unblock(Phase.DELAYED)
         handled.delay_ms = 0
-        self._responded(handled)
+        self._advance(handled)
 
     # ------------------------------------------------------------------ cancelling and forgetting
 
-    def _supersede(self, handled: HandledSession, write: WriteRunEffect | None = None) -> None:
+    def _supersede(self, handled: HandledSession, write: WriteCommitEffect | None = None) -> None:
         """Drop the cached commit, because another writer may have stored a newer one. `write` has failed because of that."""
         if handled.is_called and handled.commit is not None and handled.handler.runner is not None:
-            handled.superseded, handled.lost_write = handled.commit, write
-            self._await(handled, LoadCommitEffect(handled, False))
+            self._block(handled, Phase.REBASING, RebaseEffect(handled, handled.commit, write))
         elif write is not None and write.waiter is not None:
             self.effects.append(ResumeCallEffect(write.waiter, False))
         handled.commit = None
 
-    def _rebase(self, handled: HandledSession, superseded: HandlerCommit, number: int, body: bytes | None) -> None:
+    def rebase(self, effect: RebaseEffect, number: int, body: bytes | None) -> None:
         """Let the running call continue on the loaded commit if that only cancels later messages (rule 22)."""
-        write, handled.lost_write = handled.lost_write, None
-        handled.superseded = None
+        handled, superseded, write = effect
+        handled.unblock(Phase.REBASING)
         newest = _NO_COMMIT if body is None else commit_of(body).renamed(self._names)
-        progress = superseded if write is None else write.what
+        progress = superseded if write is None else write.commit
         if newest.only_adds_cancellations_to(superseded) and not any(map(progress.has_begun, newest.cancelled)):
             handled.number, handled.commit = number, superseded._replace(cancelled=newest.cancelled)
             if write is not None:
-                self._write(handled, write.what._replace(cancelled=newest.cancelled), write.waiter)
+                self._write(handled, write.commit._replace(cancelled=newest.cancelled), write.waiter)
         elif write is not None and write.waiter is not None:
             self.effects.append(ResumeCallEffect(write.waiter, False))
-        self._responded(handled)
+        self._advance(handled)
 
     def _pass_cancelled(self, handled: HandledSession, commit: HandlerCommit) -> None:
         """End the next message, a cancelled call. Only a call that was cancelled on request can have an `on_error` method."""
@@ -572,22 +548,28 @@ class Dispatcher:
             handled.searched_for_us, handled.searched_upto = parked.since_us, commit.cursor
         if handled.searched_upto < handled.head:
             upto = min(handled.head, handled.searched_upto + self._limits.page_messages_max)
-            self._await(handled, ReadMessagesEffect(handled, handled.searched_upto, upto, True))
+            self._block(handled, Phase.SEARCHING, SearchMessagesEffect(handled, handled.searched_upto, upto))
 
-    def _searched(self, effect: ReadMessagesEffect, commit: HandlerCommit, messages: list[StoredEvent]) -> None:
+    def searched(self, effect: SearchMessagesEffect, runs: Sequence[Sequence[Any]]) -> None:
+        """Skip the failing timer if one of the messages that `effect` has read cancels it (rule 24)."""
         handled = effect.handled
+        handled.unblock(Phase.SEARCHING)
+        commit, runner, messages = handled.commit, handled.handler.runner, messages_of(runs)
+        assert commit is not None
         assert commit.parked is not None
+        assert runner is not None
         handled.searched_upto = messages[-1].seq if messages else effect.upto
-        if any(handled.handler.runner.cancels(message, commit.parked.timer) for message in messages):
+        if any(runner.cancels(message, commit.parked.timer) for message in messages):
             handled.searched_for_us = 0  # The schedule's next occurrence may fail at the same time.
             self._commit(handled, commit.skipped()._replace(sends=()))
-        self._responded(handled)
+        self._advance(handled)
 
     def past_deleted(self, handled: HandledSession) -> None:
         """Resume a session whose handler has forgotten it (rule 25)."""
+        handled.unblock(Phase.DELETING)
         assert handled.commit is not None
         self._commit(handled, handled.commit._replace(is_forgotten=False))
-        self._responded(handled)
+        self._advance(handled)
 
     # ------------------------------------------------------------------ claims
 
@@ -605,22 +587,12 @@ class Dispatcher:
     def checked(self, effect: CheckCommitEffect, number: int, is_alive: bool) -> None:
         """Handle a `CheckCommitEffect` result: the newest commit's `number`, and whether the claiming worker is alive."""
         handled = effect.handled
+        handled.unblock(Phase.CHECKING)
         if number > handled.number:
             self._supersede(handled)
-        elif effect.claim is not None and not is_alive:
-            assert handled.commit is not None
-            handled.dead_claim, handled.singly_upto = (
-                handled.number,
-                min(handled.head, handled.commit.cursor + CLAIMED_MESSAGES_MAX),
-            )
         elif effect.claim is not None:
-            if handled.watched_claim != handled.number:
-                handled.watched_claim, handled.watched_us = handled.number, self.now_us
-            if abs(self.now_us - handled.watched_us) >= 1000 * self._limits.feed_silent_ms:
-                handled.expired_claim = handled.number
-            else:
-                handled.delay_ms = CLAIM_POLL_MS
-        self._responded(handled)
+            watch_claim(handled, is_alive, self.now_us, self._limits)
+        self._advance(handled)
 
     def _watch_call(self, handled: HandledSession) -> None:
         """Cancel a running call, check its commit or renew its claim, as needed (rules 18 and 21).
@@ -633,107 +605,25 @@ class Dispatcher:
         elif handled.must_renew and self._holds(commit):
             self._write(handled, commit._replace(sends=()))
         elif handled.must_check:
-            self._await(handled, CheckCommitEffect(handled, None))
+            self._block(handled, Phase.CHECKING, CheckCommitEffect(handled, None))
         handled.must_check = handled.must_renew = False
 
     def _holds(self, commit: HandlerCommit) -> bool:
         return commit.claim is not None and commit.claim.token == self._token
 
-    def _guarded(self, effect: CallHandlerEffect) -> CallHandlerEffect:
-        """Decide how a call claims its session, and limit its messages (rules 19 and 20)."""
-        handled = effect.handled
-        cursor = effect.commit.cursor
-        deaths = _deaths(effect.handled, effect.commit)
-        claim = effect.commit.claim
-        # The worker whose claim has expired may just be slow. A claim that replaced an expired one is never replaced in turn,
-        # or two slow workers could preempt each other forever.
-        if claim is not None and handled.expired_claim == handled.number and (claim.is_seized or not self.is_careful):
-            return effect._replace(claiming=Claiming.NEVER)
-        is_suspect = deaths > 0 or cursor < handled.singly_upto
-        if not is_suspect and not self.is_careful:
-            return effect
-        runs = runs_up_to(effect.runs, cursor + (1 if is_suspect else CLAIMED_MESSAGES_MAX))
-        return effect._replace(runs=runs, claiming=Claiming.FIRST, deaths=deaths)
-
-    # ------------------------------------------------------------------ failures
-
-    def _fail(self, handled: HandledSession, last: HandlerCommit, commit: HandlerCommit, result: CallResult) -> None:
-        """Retry, park or dead-letter the failed event (rule 6). `commit` has the results of the call's earlier events."""
-        failure, before = result.failure, last.parked if commit.cursor == last.cursor else None
-        assert failure is not None
-        policy = policy_of(handled, commit, failure)
-        if result.is_outdated and policy.attempts is not None:  # A deploy needs more time than the policy may allow.
-            policy = replace(DEFAULT_RETRY, dead_letter=policy.dead_letter)
-        if before is not None:
-            handled.tries, handled.failed_us = before.attempts, before.since_us
-        elif not handled.tries:
-            handled.failed_us = failure.since_us
-        handled.tries += 1
-        failure = failure._replace(since_us=handled.failed_us, attempts=handled.tries)
-        if any(most is not None and handled.tries >= most for most in (policy.attempts, result.attempts_max)):
-            self._give_up(handled, commit, failure, result.sends, result.error)
-            return
-        delay_s = policy.delay_s(handled.tries, crc32(f"{handled.name}{self.now_us}".encode()) / 2**32)
-        if before is not None or handled.tries >= self._limits.call_tries_max or delay_s > MEMORY_DELAY_S_MAX:
-            failure = failure._replace(retry_us=self.now_us + round(1e6 * delay_s))
-            self._commit(handled, commit._replace(parked=failure), result.sends)
-            return
-        handled.delay_ms = round(1000 * delay_s)
-        if commit.cursor > last.cursor or last.claim is not None or commit.steps != last.steps:
-            self._commit(handled, commit, result.sends)
-
-    def _give_up_after_deaths(self, effect: CallHandlerEffect) -> None:
-        handled = effect.handled
-        commit = effect.commit
-        timer = effect.timer
-        reason = f"{effect.deaths} workers have died while they handled this event: it may exhaust memory, or crash a library"
-        failure = Parked(reason, self.now_us, commit.cursor + (not timer), timer, attempts=effect.deaths)
-        self._give_up(handled, commit._replace(claim=None), failure, ())
-
-    def _give_up(
-        self,
-        handled: HandledSession,
-        commit: HandlerCommit,
-        failure: Parked,
-        sends: Sequence[tuple[str, Content]],
-        error: BaseException | None = None,
-    ) -> None:
-        """Answer the event's caller, and dead-letter the event. If neither is possible, park the session."""
-        target = policy_of(handled, commit, failure).dead_letter
-        commit = commit._replace(parked=failure)
-        handled.tries = 0
-        runner, has_target = handled.handler.runner, target not in (None, handled.session)
-        answer = runner and runner.answer_failure(handled.session, failed_event(handled, commit, failure), failure, error)
-        if answer is None and not has_target:
-            self._commit(handled, commit, sends)
-            return
-        seq, sender_id, body, packed = event = failed_event(handled, commit, failure)
-        headers = unpack_headers(packed)
-        commit = commit.skipped()._replace(alarm_us=commit.alarm_us, sends=())
-        if answer is not None:
-            assert handled.commit is not None
-            results = {done: outcome for done, outcome in commit.results.items() if done > handled.commit.cursor}
-            commit, sends = (
-                commit.with_results(handled.commit, results | answer.results, handled.number + 1),
-                [*sends, *answer.sends],
-            )
-        if target is not None and has_target:
-            group = self._names.group
-            session = handled.session
-            sender = sender_of(sender_id) if runner is None else runner.sender_of(event)
-            letter = partial(DeadLetter, group, session, seq, failure.timer, sender, failure.attempts, failure.reason)
-            room_bytes = self._limits.commit_bytes_max - len(pack((commit, sends)))
-            for one in (letter(body, headers), letter(None, headers), letter(None)):
-                if len(encoded := one.to_bytes()) <= room_bytes:
-                    break
-            sends = [*sends, (target, encoded)]
-        self._commit(handled, commit, sends)
-
-    # ------------------------------------------------------------------ commits and sends
+    # ------------------------------------------------------------------ calls and their results
 
     def call_detached(self, handled: HandledSession) -> None:
         """Note that the session's call runs in a task, where it may wait for a long time."""
         self.backlog.starting.discard(handled)
+
+    def call_permitted(self, handled: HandledSession, at_us: int) -> None:
+        """Note when the session's call got its permit. A claim reports how long the call has run, not how long it waited."""
+        handled.called_us = at_us
+
+    def call_yielded(self, handled: HandledSession, has_yielded: bool) -> None:
+        """Note whether a call with several messages has let the event loop run before it ended."""
+        handled.yields = has_yielded
 
     def call_reported(self, handled: HandledSession, result: CallResult | None) -> None:
         """Handle the result of a call that has finished or must commit a step.
@@ -741,11 +631,14 @@ class Dispatcher:
         `result` is None if the call was cancelled or never started.
         """
         require(handled.is_called, "only a handler that was called has a result")
-        handled.is_called = result is not None and result.waiter is not None
-        if handled.call_seqs and not handled.is_called:
-            self.awaiting.discard(handled)
-        if handled.party is not None and not handled.is_called:
-            self.backlog.starting.add(handled)
+        if result is None or result.waiter is None:
+            handled.is_called = False
+            if handled.phase is RUNNING:
+                handled.enter(READY)
+            if handled.call_seqs:
+                self.awaiting.discard(handled)
+            if handled.party is not None:
+                self.backlog.starting.add(handled)
         if result is not None:
             handled.results.append(result)
         self._advance(handled)
@@ -767,62 +660,45 @@ class Dispatcher:
             stored = result.stored or self.states.prepare(handled, last.state, b"" if result.forgets else state)
             if isinstance(stored, WriteChunksEffect):
                 handled.results.insert(0, result)
-                self._await(handled, stored)
+                self._block(handled, Phase.WRITING_CHUNKS, stored)
                 return
             handled.next_stored, state = stored, stored.packed
         commit = commit_after(last, result, state, handled.number + 1)
         if result.failure is not None:
-            self._fail(handled, last, commit, result)
+            if following := self._failures.after_failure(handled, last, commit, result, self.now_us):
+                self._commit(handled, *following)
         elif waiter is None:
-            if sends or result.steps_timer:
-                self._count_echo(handled, last.cursor, commit, sends)
+            if (sends or result.steps_timer) and (warning := count_echo(handled, last.cursor, commit, sends, self.now_us)):
+                self.effects.append(warning)
             self._commit(handled, commit, sends)
         elif result.is_claim and cursor == last.cursor and self._holds(last) and not sends:
             # Concurrent steps share one claim. All earlier sends are stored by now, so their seqs are known.
             self._note_call_seqs(handled, last)
             self.effects.append(ResumeCallEffect(waiter, True))
         else:
-            deaths = _deaths(handled, last) if result.is_claim else 0
-            claim = Claim(self._worker, self._token, handled.called_us, deaths, handled.expired_claim == handled.number)
+            deaths = deaths_of(handled, last) if result.is_claim else 0
+            claim = Claim(self._worker, self._token, handled.called_us, deaths, handled.claims.expired == handled.number)
             parked = last.parked if cursor == last.cursor else None
             self._commit(handled, commit._replace(parked=parked, claim=claim), sends, waiter)
 
     def chunks_written(self, effect: WriteChunksEffect, seqs: Sequence[int] | None) -> None:
         """Handle the seqs of the stored chunks, which are None if the commit is outdated."""
         handled = effect.handled
+        handled.unblock(Phase.WRITING_CHUNKS)
         if seqs is None:
             self._supersede(handled)
         else:
             handled.results[0] = handled.results[0]._replace(stored=effect.write.stored(seqs))
-        self._responded(handled)
+        self._advance(handled)
 
-    def _count_echo(
-        self, handled: HandledSession, after: int, commit: HandlerCommit, sends: Sequence[tuple[str, Content]]
-    ) -> None:
-        """Warn about a handler that keeps causing its own next event, with no input from elsewhere."""
-        feeds_itself = any(target == handled.session for target, _ in sends) or any(
-            due_us <= self.now_us + DUE_AT_ONCE_US for due_us, _ in commit.timers.values()
-        )
-        new_runs = (run for run in handled.waiting if run.first_seq + len(run.bodies) > after + 1)
-        if not feeds_itself or any(sender_of(run.sender_id) != handled.sender for run in new_runs):
-            handled.echoes = 0
-            return
-        handled.echoes += 1
-        if handled.echoes == ECHOES_MAX:
-            text = f"the handler of session {handled.session!r} has fed itself {ECHOES_MAX} times in a row, by sends or timers"
-            advice = "if that is not intended, check `event.own`"
-            self.effects.append(WarnEffect(f"echo {handled.handler.pattern}", f"{text}: {advice}"))
-
-    def _will_retry(self, handled: HandledSession) -> bool:
-        """Count a refused send, and return whether it will be retried after a delay."""
-        handled.tries += 1
-        if handled.tries >= self._limits.call_tries_max:
-            return False
-        handled.delay_ms = round(1000 * retry_after_s(handled.tries - 1))
-        return True
+    # ------------------------------------------------------------------ commits and sends
 
     def _commit(
-        self, handled: HandledSession, commit: HandlerCommit, sends: Sequence[tuple[str, Content]] = (), waiter: Any = None
+        self,
+        handled: HandledSession,
+        commit: HandlerCommit,
+        sends: Sequence[tuple[str, Content]] = (),
+        waiter: Waiter | None = None,
     ) -> None:
         """Write the next commit with `sends`. If needed, also schedule a timer wake-up or list the session as parked."""
         parked, due_us = commit.parked, None
@@ -841,14 +717,14 @@ class Dispatcher:
             commit = commit.sending(sends, handled.number + 1, self._limits.commit_targets_max)
         self._write(handled, commit, waiter)
 
-    def _write(self, handled: HandledSession, commit: HandlerCommit, waiter: Any = None) -> None:
-        handled.awaited += 1
-        self.effects.append(
-            _new(WriteRunEffect, (handled.name, WRITER, handled.number + 1, [pack(commit)], handled, commit, waiter))
-        )
+    def _write(self, handled: HandledSession, commit: HandlerCommit, waiter: Waiter | None = None) -> None:
+        handled.enter(COMMITTING)
+        self.effects.append(_new(WriteCommitEffect, (handled, handled.number + 1, pack(commit), commit, waiter)))
 
     def _send(self, handled: HandledSession) -> None:
+        handled.enter(Phase.SENDING)
         sends = handled.unsent
+        handled.sends_in_flight = len(sends)
         handled.unsent = ()
         handled.refused = False
         contents = handled.commit.contents_of(sends) if handled.commit is not None and handled.commit.headers else None
@@ -856,72 +732,70 @@ class Dispatcher:
             target, identity, first_n, bodies = send
             bodies = contents[k] if contents else bodies
             sender_id = sender_id_of(handled.sender, f"{identity:0{OUTBOX_ID_HEX_DIGITS}x}")
-            self._await(handled, WriteRunEffect(target, sender_id, first_n, bodies, handled, send))
+            self.effects.append(SendEffect(target, sender_id, first_n, bodies, handled, send))
 
-    def written(self, write: WriteRunEffect, outcome: Written | None) -> None:
-        """Handle the outcome of a write. `outcome` is None if it is unknown whether the write was stored."""
-        handled = write.handled
-        if handled is not None and write.sender_id != WRITER:
-            self._sent(handled, write, outcome)
-            return
+    def write_diverted(self, write: WriteCommitEffect | SendEffect) -> None:
+        """Repeat a write whose log was ended by a division."""
+        self.effects.append(write)
+
+    def _settle(self, session: str, number: int, body: bytes, outcome: Written | None) -> bool:
+        """Return whether a commit or a checkpoint is newly stored (rule 2). If so, trim its predecessors when that is due."""
         is_stored = outcome is not None and not outcome.code and not outcome.duplicate
         # Trim about once per `SUPERSEDED_BYTES_MAX` of commits. `n & -n` is the largest power of two that divides n.
-        is_large = (write.first_n & -write.first_n) * len(write.bodies[0]) >= SUPERSEDED_BYTES_MAX
-        if is_stored and (is_large or write.first_n % self._limits.commits_kept_max == 0):
-            self.effects.append(TrimSessionEffect(write.session, write.first_n))
-        if handled is None:
-            self.progress.checkpoint_written(write, is_stored)
-            return
-        if is_stored:
-            if write.what.state == CLEARED and handled.commit is not None and handled.commit.state not in (CLEARED, b""):
-                self.effects.append(TrimSessionEffect(write.session, write.first_n))
+        is_large = (number & -number) * len(body) >= SUPERSEDED_BYTES_MAX
+        if is_stored and (is_large or number % self._limits.commits_kept_max == 0):
+            self.effects.append(TrimSessionEffect(session, number))
+        return is_stored
+
+    def checkpoint_written(self, write: WriteCheckpointEffect, outcome: Written | None) -> None:
+        """Handle the outcome of writing a checkpoint, which is None if it is unknown."""
+        self.progress.checkpoint_written(write, self._settle(write.session, write.number, write.body, outcome))
+
+    def commit_written(self, write: WriteCommitEffect, outcome: Written | None) -> None:
+        """Handle the outcome of writing a commit, which is None if it is unknown."""
+        handled, number, body, commit, waiter = write
+        handled.unblock(COMMITTING)
+        if self._settle(handled.name, number, body, outcome):
+            if commit.state == CLEARED and handled.commit is not None and handled.commit.state not in (CLEARED, b""):
+                self.effects.append(TrimSessionEffect(handled.name, number))
             if handled.next_stored is not None and handled.commit is not None:
-                self.effects += self.states.committed(handled, handled.commit.state, write.what.state)
-            handled.number = write.first_n
-            handled.commit = write.what
-            handled.unsent = write.what.writes(self._names, handled.session)
-            handled.commit_bytes, handled.is_new = len(write.bodies[0]), False
-            if write.waiter is not None:
-                self.effects.append(ResumeCallEffect(write.waiter, True))
+                self.effects += self.states.committed(handled, handled.commit.state, commit.state)
+            handled.number = number
+            handled.commit = commit
+            handled.unsent = commit.writes(self._names, handled.session)
+            handled.commit_bytes, handled.is_new = len(body), False
+            if waiter is not None:
+                self.effects.append(ResumeCallEffect(waiter, True))
         else:
             self._supersede(handled, write)
-        self._responded(handled)
+        self._advance(handled)
 
-    def _sent(self, handled: HandledSession, write: WriteRunEffect, outcome: Written | None) -> None:
-        """Handle a send's outcome.
+    def sent(self, write: SendEffect, outcome: Written | None) -> None:
+        """Handle a send's outcome, which is None if it is unknown.
 
         A send is refused if the SessionActor was replaced, or if the target session was closed or restored from a backup.
         """
         if outcome is None:
             self.effects.append(write)
             return
+        handled = write.handled
         if (commit := handled.commit) is None:
             violated("a send was written before its commit")
         if outcome.code == Code.CONFLICTING_RETRY and (instead := displaced_writes(write, commit)):
-            for one in instead:
-                self._await(handled, one)
+            handled.sends_in_flight += len(instead)
+            self.effects += instead
         elif outcome.code != Code.OK:
-            handled.unsent, handled.refused = [*(send for send in handled.unsent if send is not write.what), write.what], True
+            handled.unsent, handled.refused = [*(send for send in handled.unsent if send is not write.send), write.send], True
         elif commit.call_seqs:
-            target, identity, _, _ = write.what
+            target, identity, _, _ = write.send
             handled.first_seqs[target, identity] = outcome.number
-        if handled.awaited == 1 and handled.first_seqs:
-            commit = handled.commit = commit.with_seqs(handled.first_seqs)
+        handled.sends_in_flight -= 1
+        if handled.sends_in_flight > 0:
+            return
+        handled.unblock(Phase.SENDING)
+        if handled.first_seqs:
+            handled.commit = commit.with_seqs(handled.first_seqs)
             handled.first_seqs = {}
-        if handled.awaited == 1 and handled.refused and not self._will_retry(handled):
-            refused = handled.unsent
-            handled.unsent = ()
-            handled.refused = False
-            if not commit.needs_operator:
-                target, *_ = refused[0]
-                reason = f"session {target!r} refuses the handler's messages: is it closed, or was a backup restored?"
-                if outcome.code == Code.TOO_OLD:
-                    reason = f"session {write.session!r} refuses the handler's messages: {HEADERS_NEED_UPGRADE}"
-                parked = Parked(reason, self.now_us, commit.cursor, refused=refused)
-                self._commit(handled, commit._replace(parked=parked, next_n={}, claim=None))
-        self._responded(handled)
-
-
-def _deaths(handled: HandledSession, commit: HandlerCommit) -> int:
-    """Return how many workers have died since the session last made progress. `commit` must be `handled.commit`."""
-    return 0 if commit.claim is None else commit.claim.deaths + (handled.dead_claim == handled.number)
+        if handled.refused and (following := self._failures.after_refusal(write, outcome, self.now_us)):
+            self._commit(handled, *following)
+        self._advance(handled)

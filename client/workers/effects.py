@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections import OrderedDict, deque
+from collections.abc import Collection, Hashable, Mapping, Sequence
+from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from trilogue.actors.protocol.format.handler_sessions import Results
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.format.records import Run
+from trilogue.actors.protocol.invariants import violated
 from trilogue.client.durable.commits import Claim, HandlerCommit, Parked, Send, Timers
 from trilogue.client.durable.state_log import LogWrite, StoredState
 from trilogue.client.values.collections.references import State
+from trilogue.client.workers.phases import BLOCKED, IDLE, READY, RUNNING, TRANSITIONS, Phase
+
+if TYPE_CHECKING:
+    from trilogue.client.handlers.group import Handler
 
 _RUN_FIELDS: Final = len(Run._fields)
 
@@ -32,6 +39,16 @@ class PendingRun(NamedTuple):
     headers: Sequence[bytes] = ()  # The packed headers of each message; empty if no message has headers.
 
 
+class Waiter(Protocol):
+    """The future on which a running call waits for a commit. The dispatcher only passes it on."""
+
+    def done(self) -> bool:
+        """Return whether the call has stopped waiting."""
+
+    def set_result(self, is_stored: bool, /) -> None:
+        """Let the call continue."""
+
+
 class CallResult(NamedTuple):
     """The progress that a handler call reports to the dispatcher. It covers the work since the call's previous report.
 
@@ -46,7 +63,7 @@ class CallResult(NamedTuple):
     sends: Sequence[tuple[str, Content]]
     results: Results  # The outcomes of an actor's awaited calls among the finished events.
     failure: Parked | None = None
-    waiter: Any = None
+    waiter: Waiter | None = None
     is_claim: bool = False  # True if the call only needs to claim the session.
     attempts_max: int | None = None  # Set if this kind of failure allows fewer attempts than the retry policy.
     error: BaseException | None = None  # The exception behind `failure`. It is set only if a caller waits for the outcome.
@@ -64,55 +81,107 @@ class Claiming(Enum):
     NEVER = auto()  # An unresponsive worker holds the claim. Both workers run the call, and the first to commit wins.
 
 
-class HandledSession:
-    """A worker's in-memory state for one session. Only the dispatcher modifies it."""
+class Party:
+    """One party's active sessions and queues (rule 1 of the ``backlog``)."""
 
-    def __init__(self, session: str, name: str, sender: str, handler: Any) -> None:
-        self.session = session
-        self.name = name  # The session that holds the commits.
-        self.sender = sender  # The sender name of the handler's messages.
-        self.handler = handler
-        self.number = self.commit_bytes = 0
-        # The cached commit (message `number` of session `name`), or None if not loaded.
-        self.commit: HandlerCommit | None = None
-        # While the session is busy: the state of a commit that has a manifest, and that of the commit being written.
-        self.stored: StoredState | None = None
-        self.next_stored: StoredState | None = None
-        self.is_new = False  # True if no commit is stored, and `commit` only holds the starting cursor.
-        self.is_stale = False  # True if the commit must be reloaded, because a wake-up has fired since it was loaded.
-        self.fired_us = 0  # Due time of the latest timer wake-up that has fired.
-        self.begins_after: int | None = None  # The seq before the first message that this worker has seen.
-        self.head = 0  # The last known seq.
-        self.waiting: list[PendingRun] = []  # Messages to be handled, as consecutive runs without gaps.
-        self.waiting_bytes = 0
-        self.awaited = 0  # Number of outstanding responses; the session is blocked until it is 0.
-        self.party: Any = None  # The `Party` that had the turn, while the session is active (``backlog``).
-        self.party_key: Any = ()  # Of the party that had the last turn. It is empty if only alarms have woken the session.
-        self.is_prompt = False  # True if the session's work goes before that of others.
-        self.has_had_call = False  # True if the handler was called since the session's turn began.
-        self.suspends = False  # True if the last call with several messages let the event loop run.
-        self.is_called = False
-        self.results: list[CallResult] = []
-        self.unsent: Sequence[Send] = ()
-        self.refused = False  # True if one of the sends was refused.
-        self.tries = self.delay_ms = 0
-        self.called_us = self.failed_us = 0  # When the call began, and when the event first failed.
-        self.must_check = self.must_renew = False  # Whether the running call's commit must be checked, or its claim renewed.
-        # For another worker's claim: the number of its commit, and the time at which this worker first saw it.
-        self.watched_claim = -1
-        self.watched_us = 0
-        # Commit numbers. The worker that claimed commit `dead_claim` has died. The claim in `expired_claim` has timed out.
-        self.dead_claim = self.expired_claim = -1
-        self.singly_upto = 0  # Messages up to this seq may have killed a worker, so they get one call each.
-        self.first_seqs: dict[tuple[str, int], int] = {}  # Of the stored sends, by target and identity, while calls need them.
-        self.call_seqs: Sequence[Any] = ()  # The commit's `call_seqs`, when the running call began or last claimed the session.
-        # During a running call: the commit that another writer has superseded, and the write that failed because of that.
-        self.superseded: HandlerCommit | None = None
-        self.lost_write: WriteRunEffect | None = None
-        # The time at which a timer first failed, and the last seq that was searched for a message that cancels it.
-        self.searched_for_us = 0
-        self.searched_upto = 0
-        self.echoes = 0  # Number of consecutive commits whose events were all caused by the handler itself.
+    __slots__ = ("active", "is_old", "key", "queues")
+
+    def __init__(self, key: Hashable, *, is_old: bool) -> None:
+        self.key = key
+        self.is_old = is_old
+        self.active = 0
+        # By sender, in the order of their turns: (session, size in bytes, `Arrival.above`) for each run.
+        self.queues: OrderedDict[str, deque[tuple[str, int, int]]] = OrderedDict()
+
+
+class ForeignClaims(NamedTuple):
+    """What a worker has found out about other workers' claims on a session. A claim is identified by its commit's number."""
+
+    watched: int = -1  # The claim whose end the session waits for.
+    watched_us: int = 0  # When this worker first saw it.
+    dead: int = -1  # The claim whose worker has died.
+    expired: int = -1  # The claim that has timed out.
+    singly_upto: int = 0  # Messages up to this seq may have killed a worker, so they get one call each.
+
+
+_NO_CLAIMS: Final = ForeignClaims()
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class HandledSession:
+    """A worker's in-memory state for one session. Only the dispatcher and its pure parts modify it."""
+
+    session: str
+    name: str  # The session that holds the commits.
+    sender: str  # The sender name of the handler's messages.
+    handler: Handler
+    phase: Phase = IDLE  # Only `enter` and `unblock` change it.
+
+    # the commit
+    commit: HandlerCommit | None = None  # Message `number` of session `name`, or None if it is not loaded.
+    number: int = 0
+    commit_bytes: int = 0
+    # While the session is busy: the state of a commit that has a manifest, and that of the commit being written.
+    stored: StoredState | None = None
+    next_stored: StoredState | None = None
+    is_new: bool = False  # True if no commit is stored, and `commit` only holds the starting cursor.
+    is_stale: bool = False  # True if the commit must be reloaded, because a wake-up has fired since it was loaded.
+    fired_us: int = 0  # Due time of the latest timer wake-up that has fired.
+    claims: ForeignClaims = _NO_CLAIMS
+
+    # the messages
+    begins_after: int | None = None  # The seq before the first message that this worker has seen.
+    head: int = 0  # The last known seq.
+    waiting: list[PendingRun] = field(default_factory=list)  # Messages to be handled, as consecutive runs without gaps.
+    waiting_bytes: int = 0
+
+    # the turn (``backlog``)
+    party: Party | None = None  # The party that had the turn, while the session is active.
+    party_key: Hashable = ()  # Of the party that had the last turn. It is empty if only alarms have woken the session.
+    is_prompt: bool = False  # True if the session's work goes before that of others.
+    has_had_call: bool = False  # True if the handler was called since the session's turn began.
+    yields: bool = False  # True if the last call with several messages let the event loop run.
+
+    # the call
+    is_called: bool = False  # True until the call's last report. A call goes on while its session is blocked.
+    called_us: int = 0  # When the call began.
+    results: list[CallResult] = field(default_factory=list)  # The reports that wait to be committed.
+    must_check: bool = False  # True if the call's commit may be outdated.
+    must_renew: bool = False  # True if the call's claim must be renewed.
+    call_seqs: Sequence[Any] = ()  # The commit's `call_seqs`, when the running call began or last claimed the session.
+    echoes: int = 0  # Number of consecutive commits whose events were all caused by the handler itself.
+
+    # the commit's sends
+    unsent: Sequence[Send] = ()
+    sends_in_flight: int = 0
+    refused: bool = False  # True if one of the sends was refused.
+    # The seqs of the stored sends, by target and identity, while calls need them.
+    first_seqs: dict[tuple[str, int], int] = field(default_factory=dict)
+
+    # failures
+    tries: int = 0
+    delay_ms: int = 0
+    failed_us: int = 0  # When the event first failed.
+    # The time at which a timer first failed, and the last seq that was searched for a message that cancels it.
+    searched_for_us: int = 0
+    searched_upto: int = 0
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the session waits for the response to an effect other than its call."""
+        return self.phase in BLOCKED
+
+    def enter(self, phase: Phase) -> None:
+        """Change the phase. Raise `InvariantBroken` unless `TRANSITIONS` allows that."""
+        if phase not in TRANSITIONS[self.phase]:
+            violated("session {!r} cannot go from phase {} to {}", self.session, self.phase.name, phase.name)
+        self.phase = phase
+
+    def unblock(self, phase: Phase) -> None:
+        """Leave `phase`, whose response has arrived. Raise `InvariantBroken` if the session is in another phase."""
+        if self.phase is not phase:
+            violated("session {!r} got a response for phase {} in phase {}", self.session, phase.name, self.phase.name)
+        self.enter(RUNNING if self.is_called else READY)
 
 
 class LoadCommitEffect(NamedTuple):
@@ -128,7 +197,14 @@ class ReadMessagesEffect(NamedTuple):
     handled: HandledSession
     after: int
     upto: int
-    is_search: bool = False  # True if the messages are only searched for one that cancels a failing timer.
+
+
+class SearchMessagesEffect(NamedTuple):
+    """Read like `ReadMessagesEffect`, to find a message that cancels a failing timer. Respond with `Dispatcher.searched`."""
+
+    handled: HandledSession
+    after: int
+    upto: int
 
 
 class CallHandlerEffect(NamedTuple):
@@ -194,22 +270,39 @@ class WarnEffect(NamedTuple):
 
 
 class ResumeCallEffect(NamedTuple):
-    """Notify a suspended call whether its step was stored. If it was not, the call must abort."""
+    """Notify a waiting call whether its step was stored. If it was not, the call must abort."""
 
-    waiter: Any
+    waiter: Waiter
     is_stored: bool
 
 
-class WriteRunEffect(NamedTuple):
-    """Write a run of messages. Respond with `Dispatcher.written`. `what` tells the dispatcher which kind of write it was."""
+class WriteCommitEffect(NamedTuple):
+    """Write `body`, the packed `commit`, as the session's commit `number`. Respond with `Dispatcher.commit_written`."""
+
+    handled: HandledSession
+    number: int
+    body: bytes
+    commit: HandlerCommit
+    waiter: Waiter | None
+
+
+class SendEffect(NamedTuple):
+    """Write the messages of a stored commit's `send` to `session`. Respond with `Dispatcher.sent`."""
 
     session: str
     sender_id: str
     first_n: int
-    bodies: list[Any]  # Each is a `Content`.
-    handled: HandledSession | None
-    what: Any
-    waiter: Any = None
+    bodies: list[Content]
+    handled: HandledSession
+    send: Send
+
+
+class RebaseEffect(NamedTuple):
+    """Read the commit that has replaced `superseded` during a call. Respond with `Dispatcher.rebase`."""
+
+    handled: HandledSession
+    superseded: HandlerCommit
+    lost_write: WriteCommitEffect | None  # The write that has failed because of the newer commit.
 
 
 class DelayEffect(NamedTuple):
@@ -227,13 +320,22 @@ class TrimSessionEffect(NamedTuple):
 
 
 class LoadCheckpointEffect(NamedTuple):
-    """Read the newest message of the checkpoint session. Respond with `Dispatcher.checkpoint_loaded`."""
+    """Read the newest message of the checkpoint session. Respond with `PartitionProgress.checkpoint_loaded`."""
 
     session: str
 
 
+class WriteCheckpointEffect(NamedTuple):
+    """Write `body` as checkpoint `number`. Respond with `Dispatcher.checkpoint_written`."""
+
+    session: str
+    number: int
+    body: bytes
+    trims: list[TrimSessionEffect]  # Of the alarms that are obsolete once the checkpoint is stored.
+
+
 class LoadAlarmsEffect(NamedTuple):
-    """Load the alarms of the first non-empty interval from `first` to `last`. Respond with `Dispatcher.alarms_loaded`."""
+    """Load the alarms of the first non-empty span from `first` to `last`. Respond with `PartitionProgress.alarms_loaded`."""
 
     first: int
     last: int
@@ -246,6 +348,7 @@ class ReadFramesEffect(NamedTuple):
     upto: int
 
 
+WriteEffect = WriteCommitEffect | SendEffect | WriteCheckpointEffect
 Effect = (
     LoadCommitEffect
     | ReadMessagesEffect
@@ -257,7 +360,9 @@ Effect = (
     | DeletePastEffect
     | WarnEffect
     | ResumeCallEffect
-    | WriteRunEffect
+    | WriteEffect
+    | RebaseEffect
+    | SearchMessagesEffect
     | DelayEffect
     | TrimSessionEffect
     | LoadCheckpointEffect

@@ -22,7 +22,7 @@ from trilogue.actors.protocol.ids import (
     sender_of,
 )
 from trilogue.client.durable.commits import DISPLACED_IDENTITIES, HandlerCommit, Parked
-from trilogue.client.workers.effects import PendingRun, WriteRunEffect
+from trilogue.client.workers.effects import PendingRun, SendEffect
 
 IMPORTED: Final = "its calls were imported"
 """The start of the `Parked.reason` of an actor that is paused by rule 1."""
@@ -44,7 +44,7 @@ def awaits_decision(commit: HandlerCommit) -> bool:
     return commit.parked is not None and commit.parked.reason.startswith(IMPORTED)
 
 
-def displaced_writes(write: WriteRunEffect, commit: HandlerCommit) -> list[WriteRunEffect]:
+def displaced_writes(write: SendEffect, commit: HandlerCommit) -> list[SendEffect]:
     """Return the writes that replace a send whose numbers are taken, or [] if no import can be the cause (rule 3)."""
     if not write.sender_id.endswith(FORMER_IMPORTED_ID):
         return []

@@ -33,16 +33,17 @@ from trilogue.actors.protocol.delivery.shares import ALL_SHARES
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.durable.checkpoints import CHECKPOINT_BYTES_MAX, Checkpoint, checkpoint_of
-from trilogue.client.durable.commits import SPAN_US, WRITER, GroupSessionNames, pack, unpack
-from trilogue.client.workers.backlog import Backlog, Party
+from trilogue.client.durable.commits import SPAN_US, GroupSessionNames, pack, unpack
+from trilogue.client.workers.backlog import Backlog
 from trilogue.client.workers.effects import (
     Effect,
     HandledSession,
     LoadAlarmsEffect,
     LoadCheckpointEffect,
+    Party,
     ReadFramesEffect,
     TrimSessionEffect,
-    WriteRunEffect,
+    WriteCheckpointEffect,
     named_run,
 )
 
@@ -285,21 +286,21 @@ class PartitionProgress:
         trims: list[TrimSessionEffect] = []
         if checkpoint.frame >= self._held_frame and checkpoint.span >= self._held_span:
             trims, self._held = self._held, []
-        self._checkpointing = WriteRunEffect(self._names.checkpoints, WRITER, number + 1, [body], None, trims)
+        self._checkpointing = WriteCheckpointEffect(self._names.checkpoints, number + 1, body, trims)
         self.has_changed = False
         sessions.effects.append(self._checkpointing)
 
-    def checkpoint_written(self, write: WriteRunEffect, is_stored: bool) -> None:
+    def checkpoint_written(self, write: WriteCheckpointEffect, is_stored: bool) -> None:
         """Handle the outcome of writing a checkpoint."""
         if write is not self._checkpointing:
             return
         if is_stored:
-            self._checkpointing, self._checkpoints = None, write.first_n
-            self._sessions.effects += write.what
+            self._checkpointing, self._checkpoints = None, write.number
+            self._sessions.effects += write.trims
         elif self._sessions.shares == ALL_SHARES:
             self.restart()
         else:  # Most likely, the owner of other shares was faster.
-            self._held = self._held or write.what
+            self._held = self._held or write.trims
             self.has_changed = True
             self._begin_checkpoint()
 

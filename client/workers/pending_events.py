@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from itertools import takewhile
+from typing import Any, Final
 
 from trilogue.actors.protocol.format.records import headers_of
 from trilogue.actors.protocol.ids import sender_id_of
@@ -12,6 +13,33 @@ from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.durable.commits import HandlerCommit, Parked
 from trilogue.client.handlers.retries import RetryPolicy
 from trilogue.client.workers.effects import HandledSession, PendingRun, named_run
+
+# If the log's time is ahead of this worker's by at most this much, a message waits for the timers that precede it.
+CLOCK_SKEW_US_MAX: Final = 5_000_000
+CLOCK_SKEW_US_IGNORED: Final = 1_000
+
+
+def next_events(
+    handled: HandledSession, commit: HandlerCommit, runs: list[PendingRun], now_us: int
+) -> tuple[str, list[PendingRun]]:
+    """Return the timer that runs next, or else "" and the messages that do (rule 5). This may set the session's delay."""
+    if commit.parked is not None:
+        return commit.parked.timer, runs[:1]
+    if commit.steps or (commit.claim is not None and commit.steps_timer):
+        return commit.steps_timer, runs[:1]
+    if not commit.timers:
+        return "", runs
+    first = commit.first_timer()
+    due_us = commit.timer_due_us(first)
+    earlier = [*takewhile(lambda run: run.stored_at_us <= due_us, runs)]
+    if earlier:
+        return "", earlier
+    if due_us <= now_us + (CLOCK_SKEW_US_IGNORED if runs else 0):
+        return first, []
+    if runs and due_us - now_us <= CLOCK_SKEW_US_MAX:
+        handled.delay_ms = (due_us - now_us) // 1000 + 1
+        return "", []
+    return "", runs
 
 
 def failed_event(handled: HandledSession, commit: HandlerCommit, failure: Parked) -> StoredEvent:
@@ -39,7 +67,7 @@ def messages_of(runs: Sequence[Sequence[Any]]) -> list[StoredEvent]:
 
 def policy_of(handled: HandledSession, commit: HandlerCommit, failure: Parked) -> RetryPolicy:
     """Return the retry policy of the failed event."""
-    policy: RetryPolicy = handled.handler.retry
+    policy = handled.handler.retry
     if (runner := handled.handler.runner) is not None:
         policy = runner.retry_of(failed_event(handled, commit, failure))
     return policy

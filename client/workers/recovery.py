@@ -2,7 +2,7 @@
 
 When a worker gains shares, it marks them in the log before calling any handler. It clears the marks once the backlog is
 handled. So a worker that finds a mark on a gained share knows that its predecessor did not finish. Each call then claims its
-session before the handler runs (`is_careful`). If the worker crashes, the claim shows which session was running.
+session before the handler runs (`set_careful`). If the worker crashes, the claim shows which session was running.
 
 The record is [count, packed marks]. An earlier release knows only the count, which is above zero if anything is marked.
 """
@@ -35,7 +35,8 @@ async def recover(
 ) -> None:
     """Mark the worker's shares, then set `counted`. Clear the marks when frame `backlog_upto` is handled."""
     _, before = await _change_marks(access, names, lambda marks: marks | dispatcher.shares)
-    dispatcher.is_careful |= bool(before & gained)
+    if before & gained:
+        dispatcher.set_careful(True)
     counted.set()
     dispatcher.owns_since(backlog_upto)
     await asyncio.sleep(POLL_S)
@@ -44,7 +45,7 @@ async def recover(
     backlog = [(handled, handled.head) for handled in dispatcher.busy.values()]
     while backlog := [(handled, head) for handled, head in backlog if _may_kill_unnoticed(dispatcher, handled, head)]:  # noqa: ASYNC110
         await asyncio.sleep(POLL_S)
-    dispatcher.is_careful = False
+    dispatcher.set_careful(False)
     number, _ = await _change_marks(access, names, lambda marks: marks & ~dispatcher.shares)
     with contextlib.suppress(TrilogueError):
         await access.history.trim(names.takeovers, number)

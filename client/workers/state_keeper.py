@@ -28,11 +28,11 @@ from trilogue.client.workers.state_cache import StateCache
 
 
 class StateKeeper:
-    """Keeps `HandledSession.stored` equal to the state of the session's commit. A worker sets `cache` and `may_log`."""
+    """Keeps `HandledSession.stored` equal to the state of the session's commit."""
 
-    def __init__(self, names: GroupSessionNames, limits: Limits) -> None:
-        self.cache = StateCache()
-        self.may_log: Callable[[], bool] = lambda: False
+    def __init__(self, names: GroupSessionNames, limits: Limits, cache: StateCache, may_log: Callable[[], bool]) -> None:
+        self.cache = cache
+        self.may_log = may_log
         self._names = names
         self._limits = limits
 

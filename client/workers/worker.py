@@ -78,11 +78,16 @@ from trilogue.client.workers.effects import (
     LoadStateEffect,
     ReadFramesEffect,
     ReadMessagesEffect,
+    RebaseEffect,
     ResumeCallEffect,
+    SearchMessagesEffect,
+    SendEffect,
     TrimSessionEffect,
     WarnEffect,
+    WriteCheckpointEffect,
     WriteChunksEffect,
-    WriteRunEffect,
+    WriteCommitEffect,
+    WriteEffect,
 )
 from trilogue.client.workers.group_start import begin_group, retention_warnings
 from trilogue.client.workers.handler_call import HandlerCall, may_wait
@@ -97,6 +102,8 @@ from trilogue.client.workers.turns import BRIEF_COMMIT_BYTES_MAX, SHARED_TURN_MS
 
 logger = logging.getLogger("trilogue.client.handlers.worker")  # Programs configure the handlers' loggers by name.
 T = TypeVar("T")
+_Load = LoadCommitEffect | RebaseEffect
+_Read = ReadMessagesEffect | SearchMessagesEffect
 
 REVIEW_FIRST_S: Final = 15.0
 REVIEW_S: Final = 600.0
@@ -293,10 +300,15 @@ class _PartitionWorker:
         self._brief_limits = replace(limits, call_ms=min(limits.call_ms, SHARED_TURN_MS))
         group = worker.group
         self._dispatcher = self._dispatcher_class(
-            names, group.patterns, group.handler_of, limits, worker.slot.worker, worker.token
+            names,
+            group.patterns,
+            group.handler_of,
+            limits,
+            worker.slot.worker,
+            worker.token,
+            worker.states.cache,
+            may_log=lambda: not worker.outdated_partitions,
         )
-        self._dispatcher.states.cache = worker.states.cache
-        self._dispatcher.states.may_log = lambda: not worker.outdated_partitions
         self.resources = worker.resources
         self._loop = asyncio.get_running_loop()
         self._context = copy_context()  # No call may inherit another call's context variables.
@@ -304,7 +316,7 @@ class _PartitionWorker:
         self._plain_handled: HandledSession | None = None  # The session whose non-async handler is running.
         self._effects: deque[Effect] = deque()
         self._later_calls: deque[CallHandlerEffect] = deque()  # Of sessions that are not prompt.
-        self._sends = Sends(self._write, self._written)
+        self._sends = Sends(self._send, self._written)
         self._turns = worker.turns
         self._has_turn = False
         self._is_scheduled = self._has_ended = False
@@ -402,8 +414,7 @@ class _PartitionWorker:
             if pages is None:
                 self._now().consume_feed(above, upto, None)
             else:
-                dispatcher.progress.has_changed |= bool(pages)
-                dispatcher.consume_feed(above, upto, chain.from_iterable(map(unpack_items, pages)))
+                dispatcher.consume_feed(above, upto, chain.from_iterable(map(unpack_items, pages)), bool(pages))
                 self._context.run(self._run_effects)
                 # Send the queued writes now, so that the stores process them while the worker handles other partitions.
                 if not self._access.writes.send(self._access.log):
@@ -531,11 +542,8 @@ class _PartitionWorker:
                 self._do(effect)
 
     def _do(self, effect: Effect) -> None:
-        if isinstance(effect, WriteRunEffect):
-            if effect.sender_id == WRITER:
-                self._write(effect, self._written)
-            else:
-                self._sends.post(effect)
+        if isinstance(effect, WriteCommitEffect):
+            self._write_commit(effect)
         elif isinstance(effect, CallHandlerEffect):
             if (effect.handled.handler.is_async and may_wait(effect)) or effect.claiming is Claiming.FIRST:
                 self._turns.task_started()
@@ -543,9 +551,11 @@ class _PartitionWorker:
                 self._calls.start(*self._worker.permits.for_effect(effect))
             else:
                 self._call_at_once(effect)
-        elif isinstance(effect, LoadCommitEffect):
+        elif isinstance(effect, SendEffect):
+            self._sends.post(effect)
+        elif isinstance(effect, _Load):
             self._loads[effect.handled.is_prompt].add(effect.handled.session, effect)
-        elif isinstance(effect, ReadMessagesEffect):
+        elif isinstance(effect, _Read):
             self._reads[effect.handled.is_prompt].add(effect.handled.session, effect)
         elif isinstance(effect, TrimSessionEffect):
             self._trims.add(effect.session, effect)
@@ -556,6 +566,9 @@ class _PartitionWorker:
             self._calls.cancel(effect.handled)
         elif isinstance(effect, CheckCommitEffect):
             self._checks.add(effect.handled.session, effect)
+        elif isinstance(effect, WriteCheckpointEffect):  # That of a former partition goes to its ended log, and fails.
+            notify = partial(self._written, effect)
+            self._access.writes.post(self._access.log, effect.session, WRITER, effect.number, [effect.body], notify)
         elif isinstance(effect, WarnEffect):
             self.warn(*effect)
         elif isinstance(effect, LoadStateEffect | WriteChunksEffect):
@@ -563,25 +576,39 @@ class _PartitionWorker:
         else:
             self.tasks.spawn(self._do_async(effect), "trilogue-answer")
 
-    def _write(self, write: WriteRunEffect, notify: OnWritten) -> None:
-        """Post a write to the log that has its session. A former partition's checkpoint goes to its ended log, and fails."""
-        session, sender_id, first_n, bodies, handled, _, _ = write
+    def _write_commit(self, write: WriteCommitEffect) -> None:
+        access, session = self._access, write.handled.name
+        if self.is_divided:
+            access, names = self._partition_of(write.handled.session)
+            session = names.renamed(session)
+        access.writes.post(access.log, session, WRITER, write.number, [write.body], partial(self._written, write))
+
+    def _send(self, send: SendEffect, notify: OnWritten) -> None:
+        session, sender_id, first_n, bodies, handled, _ = send
         access = self._access
-        if handled is not None and self.is_divided:
+        if self.is_divided:
             access, names = self._partition_of(handled.session)
             session = names.renamed(session)
-        log = access.log if sender_id == WRITER else access.layout.log_of(session)
-        access.writes.post(log, session, sender_id, first_n, bodies, partial(notify, write))
+        access.writes.post(access.layout.log_of(session), session, sender_id, first_n, bodies, partial(notify, send))
 
-    def _written(self, write: WriteRunEffect, outcome: Written | TrilogueError) -> None:
+    def _written(self, write: WriteEffect, outcome: Written | TrilogueError) -> None:
         try:
-            if isinstance(outcome, TrilogueError) and not isinstance(outcome, Unavailable):
-                if not isinstance(outcome, Divided):
-                    raise outcome
-                if write.handled is not None:
-                    self._now().effects.append(write)
+            if isinstance(outcome, Written):
+                known = outcome
+            elif isinstance(outcome, Unavailable):
+                known = None
+            elif isinstance(outcome, Divided):
+                if not isinstance(write, WriteCheckpointEffect):
+                    self._now().write_diverted(write)
                 return
-            self._now().written(write, outcome if isinstance(outcome, Written) else None)
+            else:
+                raise outcome
+            if isinstance(write, WriteCommitEffect):
+                self._now().commit_written(write, known)
+            elif isinstance(write, SendEffect):
+                self._now().sent(write, known)
+            else:
+                self._now().checkpoint_written(write, known)
         except Exception as error:
             self._worker.stop(error)
 
@@ -623,12 +650,15 @@ class _PartitionWorker:
     def _commits_of(self, handled: HandledSession, names: GroupSessionNames) -> str:
         return handled.name if names is self._names else names.renamed(handled.name)
 
-    async def _load(self, loads: list[LoadCommitEffect], access: PartitionAccess, names: GroupSessionNames) -> int:
-        heads = await access.heads(one.handled.session for one in loads if one.with_head)
+    async def _load(self, loads: list[_Load], access: PartitionAccess, names: GroupSessionNames) -> int:
+        heads = await access.heads(one.handled.session for one in loads if isinstance(one, LoadCommitEffect) and one.with_head)
         newest = await access.newest([self._commits_of(one.handled, names) for one in loads])
         await self._counted.wait()  # No handler may run before its share is marked as taken over.
-        for (handled, _), (number, body) in zip(loads, newest, strict=True):
-            self._now().loaded(handled, number, body, heads.get(handled.session, 0))
+        for one, (number, body) in zip(loads, newest, strict=True):
+            if isinstance(one, RebaseEffect):
+                self._now().rebase(one, number, body)
+            else:
+                self._now().loaded(one.handled, number, body, heads.get(one.handled.session, 0))
         return len(loads)
 
     async def _check(self, checks: list[CheckCommitEffect], access: PartitionAccess, names: GroupSessionNames) -> int:
@@ -645,17 +675,22 @@ class _PartitionWorker:
             return claim.token in _live_tokens
         return claim.worker in connected or self._loop.time() < self._worker.trusts_claims_until_s
 
-    async def _read(self, reads: list[ReadMessagesEffect], access: PartitionAccess, _: GroupSessionNames) -> int:
+    async def _read(self, reads: list[_Read], access: PartitionAccess, _: GroupSessionNames) -> int:
         found = await access.read([SeqRange(one.handled.session, one.after, one.upto) for one in reads])
         ranges = [one if runs else await self._to_end_of_trim(one) for one, runs in zip(reads, found, strict=False)]
-        gaps = (one for one, runs in zip(ranges, found, strict=True) if _has_gap(one, runs))
+        gaps = (
+            one for one, runs in zip(ranges, found, strict=True) if isinstance(one, ReadMessagesEffect) and _has_gap(one, runs)
+        )
         extents = await access.history.extents(one.handled.session for one in gaps)
         for effect, runs in zip(ranges, found, strict=True):
-            extent = extents.get(effect.handled.session)
-            self._now().read(effect, runs, extent.deleted_upto if extent is not None else 0)
+            if isinstance(effect, SearchMessagesEffect):
+                self._now().searched(effect, runs)
+            else:
+                extent = extents.get(effect.handled.session)
+                self._now().read(effect, runs, extent.deleted_upto if extent is not None else 0)
         return len(found)
 
-    async def _to_end_of_trim(self, read: ReadMessagesEffect) -> ReadMessagesEffect:
+    async def _to_end_of_trim(self, read: _Read) -> _Read:
         """Extend a read that found only trimmed messages to the end of the trimmed range.
 
         This avoids skipping millions of trimmed messages one page at a time.
@@ -681,19 +716,25 @@ class _PartitionWorker:
         # A call that blocks the loop gets only the time of one turn, unless its party has the worker to itself. A large
         # commit takes longer than such a turn, so more commits would only add to the delay.
         handled = effect.handled
-        if self._turns.is_shared(handled.party_key) and not handled.suspends and handled.commit_bytes <= BRIEF_COMMIT_BYTES_MAX:
+        if self._turns.is_shared(handled.party_key) and not handled.yields and handled.commit_bytes <= BRIEF_COMMIT_BYTES_MAX:
             call.limits = self._brief_limits
         return call
 
     def report(self, handled: HandledSession, result: CallResult | None) -> None:
         self._report(self._now(), handled, result)
 
+    def call_permitted(self, handled: HandledSession) -> None:
+        self._dispatcher.call_permitted(handled, self.now_us())
+
+    def note_yielding(self, call: HandlerCall) -> None:
+        self._dispatcher.call_yielded(call.handled, not call.is_over)
+
     def still_running(self, handled: HandledSession) -> None:
         self._now().still_running(handled)
 
     async def committed(self, handled: HandledSession) -> None:
         number = handled.number
-        await self._until(lambda: handled.number != number or not handled.awaited, self.limits.settle_ms)
+        await self._until(lambda: handled.number != number or not handled.is_blocked, self.limits.settle_ms)
 
     def _call_at_once(self, effect: CallHandlerEffect) -> None:
         """Run a non-async handler inline, because creating a task would cost as much as all other work for the commit."""
@@ -786,4 +827,4 @@ def _shares_in(packed: bytes | None = None, has_outdated: bool = True, *_: objec
 def _has_gap(read: ReadMessagesEffect, runs: list[Run]) -> bool:
     """Return whether the next message to handle is gone. `runs` is the result of the read."""
     commit = read.handled.commit
-    return commit is not None and not read.is_search and (not runs or runs[0].first_seq > commit.cursor + 1)
+    return commit is not None and (not runs or runs[0].first_seq > commit.cursor + 1)

@@ -7,6 +7,7 @@ import textwrap
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 from handled.seeded_run import play
 from trilogue.actors.protocol.delivery import feeds
@@ -14,7 +15,9 @@ from trilogue.actors.protocol.delivery.feeds import Feeds
 from trilogue.client.durable.checkpoints import Checkpoint
 from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.durable.partition_io import PartitionAccess
+from trilogue.client.workers import dispatcher
 from trilogue.client.workers.dispatcher import Dispatcher
+from trilogue.client.workers.failures import Failures
 from trilogue.client.workers.handler_call import HandlerCall
 from trilogue.client.workers.partition_progress import PartitionProgress
 
@@ -33,27 +36,30 @@ class Bug(NamedTuple):
 
 
 BUGS = {
-    "a conflict counts as success": Bug(27, Dispatcher, "written", "not outcome.code and ", ""),
-    "a duplicate counts as success": Bug(40, Dispatcher, "written", " and not outcome.duplicate", ""),
+    "a conflict counts as success": Bug(27, Dispatcher, "_settle", "not outcome.code and ", ""),
+    "a duplicate counts as success": Bug(40, Dispatcher, "_settle", " and not outcome.duplicate", ""),
     "a conflict retries with the next number": Bug(
         2,
         Dispatcher,
-        "written",
+        "commit_written",
         "self._supersede(handled, write)",
         "handled.number += 1; write.waiter and self.effects.append(ResumeCallEffect(write.waiter, False))",
     ),
-    "the newest commit is trimmed": Bug(
-        0, Dispatcher, "written", "write.first_n))\n    if handled is None", "write.first_n + 1))\n    if handled is None"
-    ),
+    "the newest commit is trimmed": Bug(0, Dispatcher, "_settle", "(session, number)", "(session, number + 1)"),
     "sends leave before their commit": Bug(
-        14, Dispatcher, "_commit", "self._write(", "handled.unsent = commit.sends; self._send(handled); self._write("
+        14,
+        Dispatcher,
+        "_commit",
+        "self._write(",
+        "early = HandledSession(handled.session, handled.name, handled.sender, handled.handler, READY, commit); "
+        "early.unsent = commit.sends; self._send(early); early.sends_in_flight += 1; self._write(",
     ),
     "the next commit does not wait for sends": Bug(
         1, Dispatcher, "_advance", "elif handled.unsent:", "elif handled.unsent and commit and handled.head <= commit.cursor:"
     ),
     "a loaded commit is not sent again": Bug(3, Dispatcher, "loaded", "commit.writes(self._names, handled.session)", "()"),
     "a send without a response is dropped": Bug(
-        109, Dispatcher, "_sent", "self.effects.append(write)", "self._responded(handled)"
+        109, Dispatcher, "sent", "self.effects.append(write)", "self.sent(write, Written(Code.OK, 0, False))"
     ),
     "a send is numbered when it leaves": Bug(1, Dispatcher, "_send", "= send\n", "= send[0], self.now_us, 1, send[3]\n"),
     "forgotten numbers begin at 1 again": Bug(7, HandlerCommit, "_numbering", "if number == 1 else number", ""),
@@ -92,8 +98,8 @@ BUGS = {
     "a timer is kept after it fires": Bug(2, HandlerCall, "run", "self.timers.drop(self._effect.timer)", "pass"),
     "a timer comes before a message with steps": Bug(
         130,
-        Dispatcher,
-        "_next_events",
+        dispatcher,
+        "next_events",
         "return commit.steps_timer, runs[:1]",
         "return commit.steps_timer or min(commit.timers, default=''), runs[:1]",
     ),
@@ -107,20 +113,20 @@ BUGS = {
     "a stored step ends the claim": Bug(
         44, Dispatcher, "_take_result", "claim=claim)", "claim=claim if result.is_claim else None)"
     ),
-    "a claim never expires": Bug(40, Dispatcher, "checked", "handled.expired_claim = handled.number", "pass"),
+    "a claim never expires": Bug(40, dispatcher, "watch_claim", "expired=handled.number", ""),
     "a changed commit is not loaded": Bug(10, Dispatcher, "checked", "self._supersede(handled)", "pass"),
-    "deaths are not counted": Bug(77, Dispatcher, "_take_result", "_deaths(handled, last) if result.is_claim else 0", "0"),
-    "suspect messages share a call": Bug(13, Dispatcher, "_guarded", "1 if is_suspect else ", ""),
-    "a careful worker does not claim": Bug(13, Dispatcher, "_guarded", "is_suspect and not self.is_careful", "is_suspect"),
+    "deaths are not counted": Bug(77, Dispatcher, "_take_result", "deaths_of(handled, last) if result.is_claim else 0", "0"),
+    "suspect messages share a call": Bug(13, dispatcher, "guarded", "1 if is_suspect else ", ""),
+    "a careful worker does not claim": Bug(13, dispatcher, "guarded", "is_suspect and not is_careful", "is_suspect"),
     "a hung call is not cancelled": Bug(
         10, Dispatcher, "_watch_call", "self.effects.append(CancelCallEffect(handled))", "pass"
     ),
     "an operator's alarm checks no call": Bug(10, Dispatcher, "fire_alarm", "must_check = True", "must_check = False"),
     "a full worker checks no call": Bug(61, Dispatcher, "still_running", " or not self.progress.has_room", ""),
     "a retry never becomes due": Bug(1, Dispatcher, "_begin_next", "not 0 < parked.retry_us <= self.now_us", "True"),
-    "stored attempts are forgotten": Bug(1, Dispatcher, "_fail", "before.attempts,", "0,"),
-    "a dead letter is not sent": Bug(1, Dispatcher, "_give_up", "[*sends, (target, encoded)]", "sends"),
-    "a dead letter's event is not skipped": Bug(1, Dispatcher, "_give_up", "skipped()", "retried()"),
+    "stored attempts are forgotten": Bug(1, Failures, "after_failure", "before.attempts,", "0,"),
+    "a dead letter is not sent": Bug(1, Failures, "_give_up", "[*sends, (target, encoded)]", "sends"),
+    "a dead letter's event is not skipped": Bug(1, Failures, "_give_up", "skipped()", "retried()"),
     "an unresponsive worker keeps its partition": Bug(222, Feeds, "_first", "one.since_ms <= silent_ms", "False"),
 }
 # These are detected only if workers divide a partition.
@@ -177,5 +183,6 @@ def planted(bug: Bug) -> Iterator[None]:
 
 def first_anomaly(bug: Bug, seeds: int = SEEDS, play: Callable[[int], Any] = play) -> tuple[int, str] | None:
     """Return the first seed that detects the bug and the anomaly found, or None if no seed does."""
-    with planted(bug):
+    # The checker of outcomes must find the bug without help from the dispatcher's own validation.
+    with planted(bug), patch.object(Dispatcher, "validate", lambda _: None):
         return next(((seed, found[0]) for seed in (bug.seed, *range(seeds)) if (found := play(seed)[0])), None)

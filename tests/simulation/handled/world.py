@@ -33,7 +33,7 @@ from trilogue.actors.protocol.limits import MIB, Limits
 from trilogue.actors.protocol.sequencing import sequencer_events as submissions
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite, Written
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
-from trilogue.client.durable.commits import GroupSessionNames
+from trilogue.client.durable.commits import WRITER, GroupSessionNames
 from trilogue.client.durable.partition_io import PartitionAccess
 from trilogue.client.handlers.group import Group
 from trilogue.client.reading.bulk import SeqRange
@@ -242,7 +242,7 @@ class Shell:
         )
         name = worker.seat.worker
         self.dispatcher = Dispatcher(self._names, group.patterns, group.handler_of, self.limits, name, name.encode())
-        self.dispatcher.is_careful = worker.is_careful
+        self.dispatcher.set_careful(worker.is_careful)
         self.resources: dict[Any, Any] = {}
         self.calls: dict[rules.HandledSession, HandlerCall] = {}
         self._room = Answer()
@@ -253,6 +253,7 @@ class Shell:
         dispatcher.now_us = self.now_us()
         event(*arguments, **options)
         dispatcher.progress.tick()
+        dispatcher.validate()
         for effect in dispatcher.effects:
             self._world.covered[type(effect).__name__] += 1
             if isinstance(effect, rules.CallHandlerEffect):
@@ -313,8 +314,12 @@ class Shell:
     async def _do(self, effect: rules.Effect, call: HandlerCall | None) -> None:
         dispatcher, home = self.dispatcher, self._home
         match effect:
-            case rules.WriteRunEffect():
-                self.happen(dispatcher.written, effect, await self._world.write(*effect[:4]))
+            case rules.WriteCommitEffect(handled, number, body):
+                self.happen(dispatcher.commit_written, effect, await self._world.write(handled.name, WRITER, number, [body]))
+            case rules.WriteCheckpointEffect(session, number, body):
+                self.happen(dispatcher.checkpoint_written, effect, await self._world.write(session, WRITER, number, [body]))
+            case rules.SendEffect():
+                self.happen(dispatcher.sent, effect, await self._world.write(*effect[:4]))
             case rules.CallHandlerEffect():
                 self.happen(dispatcher.call_detached, effect.handled)
                 if effect.claiming is rules.Claiming.FIRST:
@@ -331,6 +336,10 @@ class Shell:
                 )
             case rules.ReadMessagesEffect(handled, after, upto):
                 self.happen(dispatcher.read, effect, *await home.read([SeqRange(handled.session, after, upto)]))
+            case rules.RebaseEffect(handled):
+                self.happen(dispatcher.rebase, effect, *(await self._world.home_of(handled.name).newest([handled.name]))[0])
+            case rules.SearchMessagesEffect(handled, after, upto):
+                self.happen(dispatcher.searched, effect, *await home.read([SeqRange(handled.session, after, upto)]))
             case rules.ResumeCallEffect(waiter, is_stored):
                 waiter.set(is_stored)
             case rules.DelayEffect(handled, ms):

@@ -1,0 +1,65 @@
+"""The phases of a session in the ``dispatcher``, and the transitions between them. Pure.
+
+The dispatcher decides a session's next step only in `READY` and in `RUNNING`. In each phase of `BLOCKED`, the session waits
+for the response to one kind of effect, and other inputs are only noted. The response returns it to `RUNNING` if it has a
+call at that time, and otherwise to `READY`. An ordinary call to a cached session takes this path::
+
+    IDLE -> READY -> RUNNING -> READY -> COMMITTING -> READY -> IDLE
+
+A new phase needs a row in `TRANSITIONS`, and its invariants in ``validation``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Set
+from enum import IntEnum, auto
+from typing import Final
+
+
+class Phase(IntEnum):  # A plain `Enum` computes its hash in Python, which would slow every transition.
+    """What a session is doing. It is *busy* in every phase except `IDLE`."""
+
+    IDLE = auto()  # It has no work. It may be cached.
+    READY = auto()  # It has no call, and its next step is being decided. No session stays here after an input.
+    RUNNING = auto()  # It waits only for its call.
+    LOADING = auto()  # `LoadCommitEffect`
+    LOADING_STATE = auto()  # `LoadStateEffect`
+    READING = auto()  # `ReadMessagesEffect`
+    SEARCHING = auto()  # `SearchMessagesEffect`
+    DELETING = auto()  # `DeletePastEffect`
+    CHECKING = auto()  # `CheckCommitEffect`
+    DELAYED = auto()  # `DelayEffect`
+    WRITING_CHUNKS = auto()  # `WriteChunksEffect`
+    COMMITTING = auto()  # `WriteCommitEffect`
+    SENDING = auto()  # One or more of `SendEffect`
+    REBASING = auto()  # `RebaseEffect`
+
+
+# Every call passes these phases, and a global is several times faster to read than an enum's attribute.
+IDLE: Final = Phase.IDLE
+READY: Final = Phase.READY
+RUNNING: Final = Phase.RUNNING
+COMMITTING: Final = Phase.COMMITTING
+
+_ONLY_BETWEEN_CALLS: Final = {Phase.LOADING, Phase.LOADING_STATE, Phase.READING, Phase.SEARCHING, Phase.DELETING}
+_ALSO_DURING_CALLS: Final = {Phase.CHECKING, Phase.DELAYED, Phase.WRITING_CHUNKS, COMMITTING, Phase.SENDING}
+
+BLOCKED: Final = frozenset({*_ONLY_BETWEEN_CALLS, *_ALSO_DURING_CALLS, Phase.REBASING})
+
+TRANSITIONS: Final[Mapping[Phase, Set[Phase]]] = {
+    IDLE: {READY},
+    READY: {IDLE, RUNNING, *_ONLY_BETWEEN_CALLS, *_ALSO_DURING_CALLS},
+    RUNNING: {READY, Phase.REBASING, *_ALSO_DURING_CALLS},
+    Phase.LOADING: {READY},
+    Phase.LOADING_STATE: {READY},
+    Phase.READING: {READY},
+    Phase.SEARCHING: {READY},
+    Phase.DELETING: {READY},
+    Phase.CHECKING: {READY, RUNNING},
+    Phase.DELAYED: {READY, RUNNING},
+    Phase.WRITING_CHUNKS: {READY, RUNNING},
+    COMMITTING: {READY, RUNNING},
+    Phase.SENDING: {READY, RUNNING},
+    Phase.REBASING: {READY, RUNNING},
+}
+"""The phases that may follow each phase."""

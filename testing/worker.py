@@ -243,7 +243,8 @@ class ProbedPartition(_PartitionWorker):
         elif isinstance(effect, WriteEffect):
             self._pass_write(effect, "before_commit", "before_send")
             if isinstance(effect, SendEffect) and effect.session.startswith(self._names.all_alarms):
-                for due_us, _ in map(unpack, effect.bodies):
+                *_, alarms = effect.send
+                for due_us, _ in map(unpack, alarms):
                     heapq.heappush(seen.alarms_us, due_us)
                     seen.spans.add(due_us // SPAN_US)
         super()._do(effect)

@@ -45,6 +45,7 @@ class ActorReplay:
         self._resources = resources
         self.after = after
         self._handled = handled
+        assert handled.handler.runner is not None
         self._runner: MethodRunner = handled.handler.runner
         self._readers = [method for method in self._runner.interface.methods.values() if method.is_read_only]
         self._answers = new_answers()

@@ -68,7 +68,7 @@ class Backlog:
         """Return the run's party. Pass it to `begin` or to `add` next."""
         sender_id = run.sender_id
         origin = sender_id.partition("/")[0] if sender_id[0] == "@" else sender_id[-OUTBOX_ID_HEX_DIGITS:]
-        key = origin, handler.pattern, handler.runner and kind_and_method(run.bodies[0]), is_old
+        key = origin, handler.pattern, handler.runner is not None and kind_and_method(run.bodies[0]), is_old
         return self._parties.get(key) or self._parties.setdefault(key, Party(key, is_old=is_old))
 
     def has_turn(self, party: Party, busy: int) -> bool:

@@ -108,7 +108,7 @@ class Failures:
             assert handled.commit is not None
             results = {done: outcome for done, outcome in commit.results.items() if done > handled.commit.cursor}
             commit, sends = (
-                commit.with_results(handled.commit, results | answer.results, handled.number + 1),
+                commit.with_results(handled.commit, {**results, **answer.results}, handled.number + 1),
                 [*sends, *answer.sends],
             )
         if target is not None and has_target:

@@ -176,7 +176,7 @@ class HandlerCall:
                     span = spans.processing(event, handler, self.own_sender[1:].partition("/")[0])
                 returned = function(event, context)
                 if handler.is_async:
-                    await returned
+                    await returned  # type: ignore[misc]  # `is_async` says that it is awaitable
                 elif returned is not None and inspect.isawaitable(returned):
                     raise UsageError("the handler returned an awaitable: write it as `async def`")
                 has_recorded = bool(self._steps) or self._log is not None or self._awaited is not None

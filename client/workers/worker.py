@@ -35,7 +35,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.feeds import FeedOwnership, WorkerSlot
-from trilogue.actors.protocol.delivery.shares import ALL_SHARES, unpack_shares
+from trilogue.actors.protocol.delivery.shares import ALL_SHARES, SHARES_SINCE
 from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.records import Run, unpack_items
 from trilogue.actors.protocol.format.wire_messages import MessageType
@@ -90,6 +90,7 @@ from trilogue.client.workers.effects import (
     WriteEffect,
 )
 from trilogue.client.workers.group_start import begin_group, retention_warnings
+from trilogue.client.workers.group_version import GroupVersion, shares_and_version
 from trilogue.client.workers.handler_call import HandlerCall, may_wait
 from trilogue.client.workers.notices import Notices
 from trilogue.client.workers.partition_progress import NEVER
@@ -130,8 +131,7 @@ class HandlerWorker:
         self.notices = Notices(group, slot.worker)
         self.replaced_resources: Resources = {}  # The values that a test provides instead of setting them up.
         self.states = StateLoader(self.tasks)
-        # The partitions in which a SessionActor or a worker of the group may be of an earlier release.
-        self.outdated_partitions: set[int] = set()
+        self.version = GroupVersion()
         self.inline_session: str | None = None  # The session whose non-async handler is running.
         self.trusts_claims_until_s = 0.0  # After a division, the other workers need time to reach the new partitions.
         self._partitions: list[_PartitionWorker] = []  # Including those of former layouts that still have work.
@@ -208,7 +208,7 @@ class HandlerWorker:
             self.permits.declare_changes()  # Return the permits now, or they stay taken until their heartbeat times out.
 
     def _start_partitions(self, parts: ClientParts, layout: Layout) -> list[_PartitionWorker]:
-        self.outdated_partitions.update(range(layout.partitions))
+        self.version.reset(layout.partitions)
         started = [self._new_partition(PartitionAccess(parts, number, layout)) for number in range(layout.partitions)]
         self._partitions += started
         _live_tokens.add(self.token)
@@ -307,7 +307,7 @@ class _PartitionWorker:
             worker.slot.worker,
             worker.token,
             worker.states.cache,
-            may_log=lambda: not worker.outdated_partitions,
+            may_log=lambda: worker.version.lowest >= SHARES_SINCE,
         )
         self.resources = worker.resources
         self._loop = asyncio.get_running_loop()
@@ -405,9 +405,8 @@ class _PartitionWorker:
             if ownership == FeedOwnership.END or self._worker.stopped.is_set():
                 self._worker.stop()
                 return
-            shares, has_outdated = _shares_in(*more)
-            outdated = self._worker.outdated_partitions
-            (outdated.add if has_outdated else outdated.discard)(self._names.partition)
+            shares, version = shares_and_version(*more)
+            self._worker.version.report(self._names.partition, version)
             self._set_shares(shares if ownership == FeedOwnership.ON else 0, upto)
             if above is None or ownership == FeedOwnership.OFF:
                 continue
@@ -817,11 +816,6 @@ class _PartitionWorker:
 
     async def history(self, session: str, after: int, upto: int) -> list[Message]:
         return await retry_forever(partial(self._access.parts.history.left, session, after, upto))
-
-
-def _shares_in(packed: bytes | None = None, has_outdated: bool = True, *_: object) -> tuple[int, bool]:
-    """Read the end of a FEED response. A SessionActor of an earlier release has none, and assigns only whole partitions."""
-    return ALL_SHARES if packed is None else unpack_shares(packed), has_outdated
 
 
 def _has_gap(read: ReadMessagesEffect, runs: list[Run]) -> bool:

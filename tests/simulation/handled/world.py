@@ -190,8 +190,8 @@ class Partition(PartitionAccess):
         self._unanswered.append(answer := Answer())
         request = len(self._unanswered) - 1
         now_ms = self._world.now_us // 1000
-        is_current = seat.worker in self._world.current
-        self.tell(self.feeds.ask(seat.worker, request, seat, above, len(self.records), now_ms, is_current))
+        version = 10 if seat.worker in self._world.current else 8
+        self.tell(self.feeds.ask(seat.worker, request, seat, above, len(self.records), now_ms, version))
         return answer
 
     def tell(self, answers: list[FeedResponse]) -> None:

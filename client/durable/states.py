@@ -6,7 +6,7 @@ first use.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -14,8 +14,8 @@ import msgpack
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.client.durable.state_log import is_manifest
-from trilogue.client.values.collections.references import Attacher, Separator, SplitState, State, data_of, root_of, unpack_state
-from trilogue.client.values.value_format import BadValue, Memory, join, pack_exact, split
+from trilogue.client.values.collections.references import Attacher, Separator, SplitState, State, data_of, root_of
+from trilogue.client.values.value_format import BadValue, Memory, UnknownFields, join, pack_exact, split
 
 if TYPE_CHECKING:
     from trilogue.client.values.codec import ValueCodec
@@ -37,7 +37,7 @@ class StateCodec:
     the durable collections in full, as lists and dicts.
     """
 
-    __slots__ = ("_base", "_kind", "_memory", "_owners", "_splits", "_warn", "_watch")
+    __slots__ = ("_base", "_kind", "_memory", "_owners", "_splits", "_unknown", "_views", "_warn", "_watch")
 
     def __init__(self, kind: type, warn: Callable[[str, str], None] | None = None, splits: bool = False) -> None:
         self._splits = splits
@@ -45,7 +45,9 @@ class StateCodec:
         self._warn = warn
         self._kind = kind
         self._memory: Memory | None = None
-        self._owners: dict[Any, Any] | None = None  # None if the state has no unknown fields
+        self._owners: dict[Any, Any] | None = None  # None unless they were collected when the state was loaded.
+        self._unknown: UnknownFields | None = None  # It grows as the handler reads items of durable collections.
+        self._views: Sequence[DurableCollection] = ()  # Those of `_base`, in the order of its root.
         self._watch: CallWatch | None = None
 
     def load(self, packed: State) -> Any:
@@ -82,11 +84,11 @@ class StateCodec:
         packed: State
         try:
             if self._base is not None:
-                saved = self._save_quickly(state) if self._splits and self._owners is None else None
+                saved = self._save_quickly(state) if self._splits and not self._unknown else None
             elif self._kind is dict:
                 packed = _pack_plain(state)
                 return packed, _unpack(packed, strict_map_key=False)
-            elif self._owners is None:
+            elif not self._unknown:
                 dump, load, unset = shortcut = _shortcut_of(self._kind)
                 if unset is None:
                     packed = pack_exact(dump(state))
@@ -107,40 +109,66 @@ class StateCodec:
         return packed, following
 
     def _load_quickly(self, state: State) -> Any:
-        data, mark = unpack_state(state, _untyped())
-        return data if self._kind is dict and mark is None else _shortcut_of(self._kind).decode(data, mark)
+        if isinstance(state, bytes):
+            data, mark = split(state)
+            attacher = None
+        else:
+            data, mark = split(state.root, attacher := Attacher(state, _untyped()))
+        loaded = data if self._kind is dict and mark is None else _shortcut_of(self._kind).decode(data, mark)
+        self._use(attacher)
+        return loaded
+
+    def _use(self, attacher: Attacher | None) -> UnknownFields:
+        """Forget the previous state's instances, and return the table of the state whose collections `attacher` creates."""
+        self._owners = None
+        self._views = attacher.views if attacher else ()
+        self._unknown = attacher.unknown if attacher else {}
+        return self._unknown
 
     def _save_quickly(self, state: Any) -> tuple[State, Any]:
         dump, _, unset = _shortcut_of(self._kind)
         separator = Separator(self._base)
-        packed = separator.state(join(dump(state), unset and unset.mark_of(state), pack=separator.pack))
+        packed = separator.state(join(dump(state), unset and unset.mark_of(state), pack=separator.pack), STATE_BYTES_MAX)
         return packed, self._load_quickly(packed)
 
     def _save(self, state: Any) -> tuple[State, Any]:
         memory = self._memory = self._memory or Memory(items=_untyped())
         separator = Separator(self._base, trusts_views=True) if self._splits else None
         memory.pack_root = None if separator is None else separator.pack
+        memory.unknown = {} if self._unknown is None else self._unknown
         try:
-            if self._owners:
+            if memory.unknown:
                 from trilogue.client.values.unknown_fields import pass_on_unknown_fields
 
-                pass_on_unknown_fields(self._owners, state, memory)
+                pass_on_unknown_fields(self._owners or self._views_by_path(), state, memory)
             root = _codec_of(self._kind).dump(state, memory)
-            packed = root if separator is None else separator.state(root)
+            packed = root if separator is None else separator.state(root, STATE_BYTES_MAX)
             return packed, self._load(packed)
         except (BadValue, RecursionError) as error:
             raise UsageError(f"the state cannot be kept: {error}") from error.__cause__
 
+    def _views_by_path(self) -> dict[Any, Any]:
+        """Return where the collections were when the state was loaded. Few calls need that, so a second load finds it out."""
+        from trilogue.client.values.unknown_fields import owners_in
+
+        if self._base is None:
+            return {}
+        again = StateCodec(self._kind)
+        twins = owners_in(again.load(self._base), Memory())
+        views = dict(zip(map(id, again._views), self._views, strict=True))
+        return {path: views[id(twin)] for path, twin in twins.items() if id(twin) in views}
+
     def _load(self, packed: State) -> Any:
         memory = self._memory = self._memory or Memory(items=_untyped())
-        memory.unknown, self._owners = {}, None
         codec = _codec_of(self._kind)
         if isinstance(packed, bytes):
+            memory.unknown = self._use(None)
             state = codec.load(packed, memory)
         else:
             memory.pack_root = Separator(packed).pack  # The decoder encodes some values again, and must not copy collections.
-            state = codec.decode(*codec.split(packed.root, Attacher(packed, memory.items)), memory)
-        if memory.unknown:
+            memory.unknown = self._use(attacher := Attacher(packed, memory.items))
+            state = codec.decode(*codec.split(packed.root, attacher), memory)
+        if memory.unknown or memory.has_collections:
             from trilogue.client.values.unknown_fields import owners_in
 
             self._owners = owners_in(state, memory)

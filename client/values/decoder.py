@@ -150,7 +150,10 @@ class Decoder:
         cls: Any = option.cls
         if self._memory.items is None:
             return cls(self._build(cls._plain, data, detail, marks, option))
-        return cls._from_data(data, detail, marks, self._memory.items.declared(option.parts))
+        view = cls._of(cls._from_data(data, detail, marks), self._memory.items.declared(option.parts), self._memory.unknown)
+        self._memory.has_collections = True
+        self._memory.draws += view._fill_all()  # It is stored as a whole, so it gets its defaults as a plain one does.
+        return view
 
     def _unwrapped(self, data: Any, tag: str, detail: Any, hint: Hint) -> Any:
         """Decode a value whose tag names no class. A mismatch is final, because pydantic must not see its raw data."""
@@ -293,6 +296,7 @@ class Decoder:
     def _assembled(self, data: Any, detail: dict[str, Any], marks: dict[str, Mark], record: RecordSchema) -> Any:
         """Build an instance from its stored fields."""
         _expect(data, dict)
+        self._memory.draws += record.draws_for(data)
         unset = detail.get("unset", ())
         if record.migrate is not None or record.upgrades:
             stored, (data, marks) = data, self._upgraded((data, marks), detail, record)
@@ -429,7 +433,9 @@ class Decoder:
         elif isinstance(value, dict) and type(data) is dict:
             self._keep_unknown([*value.values()], [*data.values()], None, ANY)
         elif is_record(type(value)) and type(data) is dict and not isinstance(value, pydantic.RootModel):
-            fields = record_for(type(value), UNDECLARED).fields_of(value)
+            record = record_for(type(value), UNDECLARED)
+            fields = record.fields_of(value)
+            self._memory.draws += record.draws_for(data)
             if unknown := {name: Raw(one, (marks or {}).get(name)) for name, one in data.items() if name not in fields}:
                 self._memory.unknown[id(value)] = value, unknown
             for name in fields.keys() & data.keys():

@@ -195,7 +195,7 @@ class Encoder:
         if self._memory.items is None:
             data, detail, marks = self._contents(view._plain_copy(), view._plain, option)
         else:
-            view = view._written_as(self._memory.items.declared(option.parts))
+            view = view._written_as(self._memory.items.declared(option.parts), self._memory.unknown)
             if self._memory.pack_root is not None:
                 if self._is_careful:
                     view._flush()  # Raise an item's error here, where it gets the collection's path.

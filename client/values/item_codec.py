@@ -6,9 +6,10 @@ from functools import cached_property, lru_cache
 from typing import Any, Final
 
 from trilogue.client.values.codec import ValueCodec
-from trilogue.client.values.hints import ANY, CLASSES_CACHED_MAX, Hint
+from trilogue.client.values.hints import ANY, CLASSES_CACHED_MAX, Hint, Option, is_record, members_of
+from trilogue.client.values.models import hints_within, record_of
 from trilogue.client.values.shortcuts import Shortcut, shortcut_for
-from trilogue.client.values.unknown_fields import owners_in, pass_on_unknown_fields
+from trilogue.client.values.unknown_fields import owners_in
 from trilogue.client.values.value_format import PRIMITIVES, Memory, join, pack_exact, split
 
 
@@ -31,7 +32,18 @@ class HintedItemCodec:
     def _shortcut(self) -> Shortcut:
         return shortcut_for(self._hint)
 
-    def dump(self, value: Any, memory: Memory, replaced: Any = None) -> bytes:
+    @cached_property
+    def has_varying_defaults(self) -> bool:
+        """See `ItemCodec`."""
+        options = (one for hint in hints_within(self._hint, enters_records=True) for one in hint.options)
+        return any(is_record(one.cls) and record_of(one.cls, one.source, True).varying for one in options)
+
+    def may_draw(self, packed: bytes) -> bool:
+        """See `ItemCodec`."""
+        data, _ = split(packed)
+        return _may_draw(data, self._hint)
+
+    def dump(self, value: Any, memory: Memory) -> bytes:
         """See `ItemCodec`."""
         packed: bytes
         try:
@@ -43,8 +55,6 @@ class HintedItemCodec:
                 return join(dump(value), unset and unset.mark_of(value))
         except Exception:
             pass  # Fall back to the full codec, which also reports errors.
-        if replaced:
-            pass_on_unknown_fields(replaced, value, memory)
         packed = self._codec.dump(value, memory)
         self._codec.load(packed, Memory(items=UNTYPED))  # An item that cannot be loaded must fail the event that stores it.
         return packed
@@ -59,7 +69,26 @@ class HintedItemCodec:
 
     def owners(self, value: Any, memory: Memory) -> Any:
         """See `ItemCodec`."""
-        return None if type(value) in PRIMITIVES else owners_in(value, memory)
+        return owners_in(value, memory) if memory.unknown or memory.has_collections else None
+
+
+def _may_draw(data: Any, hint: Hint) -> bool:
+    return type(data) in (list, dict) and any(_may_draw_as(data, one) for one in hint.options)
+
+
+def _may_draw_as(data: Any, option: Option) -> bool:
+    """Whether the data would lack a field with a varying default, at any depth, if it had this class."""
+    if not is_record(option.cls):
+        hints = option.parts or members_of(option.source).values()
+        return any(_may_draw(one, hint) for hint in hints for one in (data.values() if type(data) is dict else data))
+    record = record_of(option.cls, option.source, True)
+    fields = {"root": data} if record.is_root else data
+    if type(fields) is list:  # The values of a dict whose keys are not primitive.
+        return any(_may_draw(one, record.whole) for one in fields)
+    if not fields.keys() >= record.varying:
+        return True
+    is_flat = PRIMITIVES.issuperset(map(type, fields.values()))
+    return not is_flat and any(_may_draw(fields.get(name), hint) for name, hint in record.hints.items())
 
 
 class HintedCodecs:

@@ -13,9 +13,21 @@ import pydantic
 from pydantic.fields import FieldInfo
 
 from trilogue.client.values.classes import attributes_of, set_attributes, slots_of
-from trilogue.client.values.hints import ANY, CLASSES_CACHED_MAX, Hint, annotations_of, is_record, members_of, variables_of
+from trilogue.client.values.collections.references import DURABLE_CLASSES
+from trilogue.client.values.hints import (
+    ANY,
+    CLASSES_CACHED_MAX,
+    COLLECTIONS,
+    Hint,
+    annotations_of,
+    is_record,
+    members_of,
+    variables_of,
+)
+from trilogue.client.values.value_format import PRIMITIVES
 
 _set = object.__setattr__
+_CONSTANT_FACTORIES = (None, dataclasses.MISSING, *PRIMITIVES, *COLLECTIONS, *DURABLE_CLASSES)
 
 
 class RecordSchema:
@@ -104,6 +116,17 @@ class RecordSchema:
         if field.is_required():
             return dataclasses.MISSING
         return field.get_default(call_default_factory=True, validated_data=others if self.is_declared else {})
+
+    @cached_property
+    def varying(self) -> frozenset[str]:
+        """The fields whose default may differ each time."""
+        names = () if self.is_root else self.hints
+        return frozenset(name for name in names if self._fields[name].default_factory not in _CONSTANT_FACTORIES)
+
+    def draws_for(self, data: dict[str, Any]) -> bool:
+        """Whether `data` lacks a field that may get another value at each load, from its default or from the class's code."""
+        has_code = self.migrate or self.upgrades or self.initializers
+        return not data.keys() >= (self.hints.keys() if has_code else self.varying)
 
     def is_required(self, name: str) -> bool:
         """Whether a field has no default."""

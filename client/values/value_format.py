@@ -75,16 +75,37 @@ class Raw(NamedTuple):
     mark: Mark
 
 
+UnknownFields = dict[int, tuple[Any, dict[str, Raw]]]
+"""The instances that have unknown fields, and those fields, by the `id` of the instance."""
+
+
 class Memory:
     """State that is shared between decoding one value and encoding it again.
 
     It caches classes by their stored names. It also keeps *unknown fields*: stored fields that a class no longer defines.
     """
 
-    __slots__ = ("classes", "has_attributes", "items", "pack_root", "package", "sorts_sets", "tags_all", "unknown")
+    __slots__ = (
+        "classes",
+        "draws",
+        "has_attributes",
+        "has_collections",
+        "items",
+        "pack_root",
+        "package",
+        "sorts_sets",
+        "tags_all",
+        "unknown",
+    )
 
     def __init__(
-        self, *, sorts_sets: bool = False, package: str | None = None, tags_all: bool = False, items: Any = None
+        self,
+        *,
+        sorts_sets: bool = False,
+        package: str | None = None,
+        tags_all: bool = False,
+        items: Any = None,
+        unknown: UnknownFields | None = None,
     ) -> None:
         self.items = items
         """If the value is part of a state: the `Codecs` with which its durable collections decode their items when used."""
@@ -101,9 +122,13 @@ class Memory:
         """Whether even built-in types are named, so that a reader cannot take a value for the output of its serializer."""
         self.has_attributes = False
         """Whether an instance of a declared class may have had attributes that are not stored."""
+        self.has_collections = False
+        """Whether the decoder has built a durable collection that was stored within the value."""
         self.classes: dict[str, type] = {}
-        self.unknown: dict[int, tuple[Any, dict[str, Raw]]] = {}
-        """Unknown fields, by the `id` of the instance that they belong to."""
+        self.draws = 0
+        """How often the decoder has supplied a missing field whose value may differ the next time."""
+        self.unknown = {} if unknown is None else unknown
+        """A state shares this table with all its durable collections, so that an instance can move between them."""
 
 
 def unpack_plain(packed: bytes) -> Any:

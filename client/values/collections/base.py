@@ -6,33 +6,40 @@ decoded value. When the event ends, it encodes the remembered values again, and 
 
 from __future__ import annotations
 
+import contextlib
 import copy
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Protocol, Self, get_args
+from itertools import islice
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol, Self, get_args
 
 from trilogue.actors.protocol.errors import UsageError
+from trilogue.client.values.collections.backfill import Backfill, Budget, Drawn
 from trilogue.client.values.collections.stored import Edit, Stored
-from trilogue.client.values.value_format import BadValue, Mark, Memory, split
+from trilogue.client.values.value_format import BadValue, Mark, Memory, UnknownFields, split
 
 if TYPE_CHECKING:
     from pydantic_core import CoreSchema
-
-SHOWN_ITEMS_MAX: Final = 100
-"""`repr` shows only the length of a longer collection, so that a log line or a traceback does not decode it."""
 
 
 class ItemCodec(Protocol):
     """Encodes the items, keys or values of one type hint. Codecs of equal hints are equal. Errors are `BadValue`."""
 
-    def dump(self, value: Any, memory: Memory, replaced: Any = None) -> bytes:
-        """Serialize a value. `replaced` is the result of `owners` for the value that had its place."""
+    @property
+    def has_varying_defaults(self) -> bool:
+        """Whether a declared class has a field whose default may differ each time."""
+
+    def may_draw(self, packed: bytes) -> bool:
+        """Return whether an item may lack such a field. This runs none of the user's code."""
+
+    def dump(self, value: Any, memory: Memory) -> bytes:
+        """Serialize a value."""
 
     def load(self, packed: bytes, memory: Memory) -> Any:
         """Deserialize a value."""
 
     def owners(self, value: Any, memory: Memory) -> Any:
-        """Return the instances within a loaded value that have unknown fields."""
+        """Return the parts of a loaded value that may pass unknown fields on to a replacement."""
 
 
 class Codecs(Protocol):
@@ -62,19 +69,22 @@ class _Collection(ABC):
     _codecs: Codecs | None  # None until the collection is part of a state.
     _plain: ClassVar[type]  # The built-in class that this one resembles.
 
+    def _open(self, base: Flushed, codecs: Codecs | None = None, unknown: UnknownFields | None = None) -> None:
+        self._codecs = codecs
+        self._memory = Memory(items=codecs, unknown=unknown)
+        self._owners: dict[Any, Any] = {}  # The result of `ItemCodec.owners` for the items that were read, by slot or key.
+        self._attach(base)
+
     def _attach(self, base: Flushed) -> None:
         """Make this a view of `base.stored`, without changes of its own."""
         self._base = base
-        self._memory = Memory(items=self._codecs)
         self._values: dict[int, Any] = {}  # The values that the handler has seen or set, by slot or serial.
-        self._owners: dict[int, Any] = {}
 
     @classmethod
-    def _of(cls, base: Flushed, codecs: Codecs | None = None) -> Self:
+    def _of(cls, base: Flushed, codecs: Codecs | None = None, unknown: UnknownFields | None = None) -> Self:
         """Return a view of `base.stored`. Without `codecs`, it cannot decode its items."""
         view = cls.__new__(cls)
-        view._codecs = codecs
-        view._attach(base)
+        view._open(base, codecs, unknown)
         return view
 
     def _codec(self, index: int) -> ItemCodec:
@@ -82,21 +92,80 @@ class _Collection(ABC):
         return self._codecs[index]
 
     def _load(self, index: int, packed: bytes, place: object) -> Any:
+        codec, memory, backfill = self._codec(index), self._memory, self._base.stored.backfill
+        if backfill is not None and id(packed) in backfill.drawn and backfill.codecs == self._codecs:
+            packed = backfill.drawn[id(packed)].filled
+        draws = memory.draws
         try:
-            return self._codec(index).load(packed, self._memory)
+            value = codec.load(packed, memory)
         except BadValue as error:
             raise UsageError(f"an item cannot be loaded: {error.within(f'{type(self).__name__}[{place!r}]')}") from error
+        if memory.draws != draws and len(packed) > 1:  # Python shares one object among all equal single bytes.
+            with contextlib.suppress(BadValue):  # The commit reports this, if the handler leaves the item as it is.
+                if (filled := codec.dump(value, memory)) != packed:
+                    self._backfill_of(self._base.stored).drawn[id(packed)] = Drawn(packed, filled)
+        return value
 
-    def _dump(self, index: int, value: Any, place: object, slot: int = -1) -> bytes:
+    def _dump(self, index: int, value: Any, place: object) -> bytes:
         try:
-            return self._codec(index).dump(value, self._memory, self._owners.get(slot))
+            return self._codec(index).dump(value, self._memory)
         except BadValue as error:
             raise error.within(f"[{place!r}]") from None
 
-    def _remember(self, slot: int, value: Any) -> None:
+    def _remember(self, slot: int, value: Any, place: object) -> None:
         self._values[slot] = value
-        if self._memory.unknown:
-            self._owners[slot] = self._codec(-1).owners(value, self._memory)
+        if owners := self._codec(-1).owners(value, self._memory):
+            self._owners[place] = owners
+
+    def _backfill_of(self, stored: Stored) -> Backfill:
+        if stored.backfill is None or stored.backfill.codecs != self._codecs:
+            stored.backfill = Backfill(self._codecs, stored.end, {})
+        return stored.backfill
+
+    def _backfilled(self, stored: Stored, budget: Budget) -> Flushed | None:
+        """Continue the ``backfill`` of `stored`, which has this view's contents. Return None if no item has changed."""
+        codec = self._codec(-1)
+        if not (codec.has_varying_defaults and stored.end and (backfill := self._backfill_of(stored)).unchecked):
+            return None
+        reader = self._of(Flushed(stored, (), stored), self._codecs)
+        filled, unchecked = {}, 0
+        complete_left = budget.complete + len(self._decoded())
+        for position, packed in stored.before(backfill.unchecked):
+            if not complete_left or not budget.take(packed):
+                unchecked = position + 1
+                break
+            if codec.may_draw(packed) and (item := reader._with_defaults(packed)) != packed:
+                filled[position] = item
+            else:
+                complete_left -= 1
+        edits, result = stored.replacing(filled) if filled else ((), stored)
+        result.backfill = Backfill(self._codecs, unchecked, backfill.drawn if unchecked or not edits else {})
+        return Flushed(stored, edits, result) if edits else None
+
+    def _with_defaults(self, packed: bytes) -> bytes:
+        drawn, draws = self._backfill_of(self._base.stored).drawn, self._memory.draws
+        try:
+            value = self._load(-1, packed, "…")
+            if id(packed) in drawn:
+                return drawn[id(packed)].filled
+            return packed if self._memory.draws == draws else self._dump(-1, value, "…")
+        except UsageError:
+            return packed  # An item that no longer fits its type fails only the calls that read it.
+
+    def _fill_all(self) -> bool:
+        """Complete the backfill of an unused view, and return whether an item has changed."""
+        origin, edits, stored = self._base
+        if (filled := self._backfilled(stored, Budget.unlimited())) is not None:
+            self._attach(Flushed(origin, [*edits, *filled.edits], filled.stored))
+        return filled is not None
+
+    def _decoded(self) -> list[Any]:
+        """Return the items that the handler has seen or set."""
+        return [*self._values.values()]
+
+    @abstractmethod
+    def _successor(self, place: Any) -> Any:
+        """Return the decoded item that now has this place of `_owners`, or None."""
 
     @abstractmethod
     def __len__(self) -> int: ...
@@ -115,23 +184,27 @@ class _Collection(ABC):
 
     @abstractmethod
     def _pairs_with(self, other: Self) -> Iterable[tuple[Any, Any]] | None:
-        """Return the pairs of items that must be equal if the collections are. None means that the collections differ."""
+        """Return the pairs of items that must be equal if the collections are. None means that the collections differ.
+
+        An item that one of two views of a stored collection has read then counts as read in both. `has_changed` relies on it.
+        """
 
     def _read_as(self, codecs: Codecs) -> None:
         """Decode the items with other codecs from now on."""
         if codecs != self._codecs:
-            flushed, self._codecs = self._flush(), codecs
-            self._attach(flushed)
+            self._open(self._flush(), codecs, self._memory.unknown)
 
-    def _written_as(self, codecs: Codecs) -> Self:
-        """Return this collection, or a copy if its items must be encoded with other codecs."""
+    def _written_as(self, codecs: Codecs, unknown: UnknownFields | None = None) -> Self:
+        """Return this collection, or a copy if its items must be encoded with other codecs.
+
+        `unknown` is the table of the state, which a collection that the handler has created does not share yet.
+        """
         if codecs == self._codecs:
             return self
         kind: Any = type(self)
         converted: Self = kind(self._plain_copy())
         converted._codecs = codecs
-        converted._memory = Memory(items=codecs)
-        converted._memory.unknown = self._memory.unknown
+        converted._memory = Memory(items=codecs, unknown=unknown or self._memory.unknown)
         return converted
 
     def __eq__(self, other: object) -> bool:
@@ -143,10 +216,6 @@ class _Collection(ABC):
             plain: Any = other
             return len(self) == len(plain) and bool(self._plain_copy() == plain)
         return NotImplemented
-
-    def __repr__(self) -> str:
-        name = type(self).__name__
-        return f"{name}({self._plain_copy()!r})" if len(self) <= SHOWN_ITEMS_MAX else f"<{name} of {len(self):,} items>"
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self._plain_copy(),)
@@ -163,13 +232,14 @@ class _Collection(ABC):
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
         """Copy only the values that the handler has seen. The encoded items are immutable."""
-        copied = memo[id(self)] = self._of(self._base, self._codecs)
+        copied = memo[id(self)] = self._of(self._base, self._codecs, unknown := self._memory.unknown)
+        earlier = len(memo)
         for name in type(self).__slots__:
             setattr(copied, name, self._copy_of(name, memo))
         copied._values = copy.deepcopy(self._values, memo)
-        for instance, fields in self._memory.unknown.values():
-            if (twin := memo.get(id(instance))) is not None:
-                copied._memory.unknown[id(twin)] = twin, fields
+        for original in unknown.keys() & islice(reversed(memo), len(memo) - earlier):
+            _, fields = unknown[original]
+            unknown[id(memo[original])] = memo[original], fields
         return copied
 
     def _copy_of(self, name: str, memo: dict[int, Any]) -> Any:

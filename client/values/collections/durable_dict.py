@@ -6,13 +6,16 @@ serials. Later versions of the stored dict inherit that index.
 
 from __future__ import annotations
 
+import contextlib
 import copy
-from collections.abc import Iterable, Iterator, KeysView, Mapping, MutableMapping
+from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from itertools import chain
+from reprlib import recursive_repr
 from typing import Any, Final, NamedTuple, Self, TypeVar, final, overload
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.client.values.collections.base import Codecs, DurableCollection, Flushed, ItemCodec, split_all
+from trilogue.client.values.collections.base import DurableCollection, Flushed, ItemCodec, split_all
+from trilogue.client.values.collections.dict_views import Items, Keys, Values
 from trilogue.client.values.collections.paged import Pages, TableEditor
 from trilogue.client.values.collections.stored import EMPTY_DICT, PUT, REMOVE, Edit, StoredDict, page_of_serial
 from trilogue.client.values.value_format import PRIMITIVES, join
@@ -53,9 +56,16 @@ class DurableDict(DurableCollection, MutableMapping[K, V]):
     def __init__(self: DurableDict[str, V], entries: Mapping[str, V] | Iterable[tuple[str, V]] = (), /, **more: V) -> None: ...
 
     def __init__(self, entries: Any = (), /, **more: Any) -> None:
-        self._codecs = None
-        self._attach(Flushed(EMPTY_DICT, (), EMPTY_DICT))
+        self._open(Flushed(EMPTY_DICT, (), EMPTY_DICT))
         self._added.update(entries, **more)
+
+    @classmethod
+    def fromkeys(cls, keys: Iterable[K], value: Any = None, /) -> Self:
+        """Return a new dict in which each of the keys has this value."""
+        created: Self = cls()
+        for key in keys:
+            created[key] = value
+        return created
 
     def _attach(self, base: Flushed) -> None:
         super()._attach(base)
@@ -66,6 +76,10 @@ class DurableDict(DurableCollection, MutableMapping[K, V]):
         self._remaining: TableEditor | None = None  # The stored entries without the removed ones, if there are any.
 
     # ------------------------------------------------------------------ reading
+
+    @recursive_repr("{...}")
+    def __repr__(self) -> str:
+        return repr(self._plain_copy())
 
     def __len__(self) -> int:
         return self._stored.length - len(self._removed) + len(self._added)
@@ -78,7 +92,7 @@ class DurableDict(DurableCollection, MutableMapping[K, V]):
             return self._added[key]
         value: V = self._peek(serial, key)
         if type(value) not in PRIMITIVES and serial not in self._values:
-            self._remember(serial, value)
+            self._remember(serial, value, key)
         return value
 
     def __iter__(self) -> Iterator[K]:
@@ -89,9 +103,17 @@ class DurableDict(DurableCollection, MutableMapping[K, V]):
         entries = chain.from_iterable(reversed(page.values()) for page in reversed(self._pages.values()))
         return self._guarded(chain(reversed(self._added), map(self._key_of, entries)), len(self))
 
-    def keys(self) -> KeysView[K]:
+    def keys(self) -> Keys[K]:
         """Return a view of the keys."""
-        return _Keys(self)
+        return Keys(self)
+
+    def values(self) -> Values[V]:
+        """Return a view of the values."""
+        return Values(self)
+
+    def items(self) -> Items[K, V]:
+        """Return a view of the pairs of key and value."""
+        return Items(self)
 
     def __or__(self, other: Mapping[K, V]) -> dict[K, V]:
         return {**self, **other} if isinstance(other, Mapping) else NotImplemented
@@ -101,10 +123,12 @@ class DurableDict(DurableCollection, MutableMapping[K, V]):
 
     def _guarded(self, keys: Iterator[K], length: int) -> Iterator[K]:
         removed = len(self._removed)
-        for key in keys:
-            yield key
-            if len(self) != length or len(self._removed) != removed:
-                raise RuntimeError("dictionary changed size during iteration")
+        while len(self) == length and len(self._removed) == removed:
+            try:
+                yield next(keys)
+            except StopIteration:
+                return
+        raise RuntimeError("dictionary changed size during iteration")
 
     @property
     def _pages(self) -> Pages:
@@ -153,8 +177,11 @@ class DurableDict(DurableCollection, MutableMapping[K, V]):
     def __setitem__(self, key: K, value: V, /) -> None:
         if (serial := self._serial_of(key)) is None:
             self._added[key] = value
-        else:
-            self._values[serial] = value
+            return
+        if type(value) not in PRIMITIVES and serial not in self._values:
+            with contextlib.suppress(UsageError):
+                self._remember(serial, self._peek(serial, key), key)  # The new value may inherit its unknown fields.
+        self._values[serial] = value
 
     def __delitem__(self, key: K, /) -> None:
         if (serial := self._serial_of(key)) is None:
@@ -178,21 +205,25 @@ class DurableDict(DurableCollection, MutableMapping[K, V]):
 
     def clear(self) -> None:
         """Remove all entries, without decoding them."""
-        memory = self._memory
         self._attach(Flushed(EMPTY_DICT, (), EMPTY_DICT))
-        self._memory = memory
 
     # ------------------------------------------------------------------ for the value codec
+
+    def _decoded(self) -> list[Any]:
+        return [*self._values.values(), *self._added.values()]
+
+    def _successor(self, place: K) -> Any:
+        return self._added.get(place) if (serial := self._serial_of(place)) is None else self._values.get(serial)
 
     def _flush(self) -> Flushed:
         entries = []
         for serial, value in self._values.items():
             key, former = entry = self._stored.pages[page_of_serial(serial)][serial]
-            if (packed := self._dump(1, value, _KeyText(self, entry), serial)) != former:
+            if (packed := self._dump(1, value, _KeyText(self, entry))) != former:
                 entries.append((serial, key, packed))
         added = [
             (serial, self._dump(0, key, key), self._dump(1, value, key))
-            for serial, (key, value) in enumerate(self._added.items(), self._stored.next_serial)
+            for serial, (key, value) in enumerate(self._added.items(), self._stored.end)
         ]
         edits: list[Edit] = [(REMOVE, [*self._removed])] if self._removed else []
         edits += [(PUT, entries + added)] if entries or added else []
@@ -208,8 +239,8 @@ class DurableDict(DurableCollection, MutableMapping[K, V]):
         stored.index = _Index(self._codec(0), index.pages)
         return Flushed(self._base.origin, [*self._base.edits, *edits], stored)
 
-    @classmethod
-    def _from_data(cls, data: Any, detail: Any, marks: Any, codecs: Codecs) -> Self:
+    @staticmethod
+    def _from_data(data: Any, detail: Any, marks: Any) -> Flushed:
         """Reverse `_inlined`, without decoding the entries."""
         keys, values = data if detail and "pairs" in detail else (data, data.values())
         key_marks, value_marks = (table or {} for table in marks or (None, None))
@@ -218,7 +249,7 @@ class DurableDict(DurableCollection, MutableMapping[K, V]):
             for at, (key, value) in enumerate(zip(keys, values, strict=True))
         ]
         edits = [(PUT, entries)] if entries else []
-        return cls._of(Flushed(EMPTY_DICT, edits, EMPTY_DICT.edited(edits)), codecs)
+        return Flushed(EMPTY_DICT, edits, EMPTY_DICT.edited(edits))
 
     def _inlined(self) -> tuple[Any, Any, Any]:
         stored = self._flush().stored
@@ -240,7 +271,8 @@ class DurableDict(DurableCollection, MutableMapping[K, V]):
             return None
         has_same_keys = self._stored is other._stored and not (self._added or other._added or self._removed)
         if has_same_keys and self._codecs == other._codecs:
-            return ((self._peek(one, "…"), other._peek(one, "…")) for one in self._values.keys() | other._values.keys())
+            entries = (self._stored.pages[page_of_serial(one)][one] for one in self._values.keys() | other._values.keys())
+            return ((self[key], other[key]) for key in map(self._key_of, entries))
         ours, theirs = self._plain_copy(), other._plain_copy()
         return ((value, theirs[key]) for key, value in ours.items()) if ours.keys() == theirs.keys() else None
 
@@ -251,15 +283,6 @@ class DurableDict(DurableCollection, MutableMapping[K, V]):
                 remaining.remove(serial)
             return remaining
         return self._stored if name == "_stored" else copy.deepcopy(getattr(self, name), memo)
-
-
-class _Keys(KeysView[K]):
-    """Unlike its base class, this view is reversible, as that of a `dict` is."""
-
-    _mapping: DurableDict[K, Any]
-
-    def __reversed__(self) -> Iterator[K]:
-        return reversed(self._mapping)
 
 
 class _KeyText(NamedTuple):

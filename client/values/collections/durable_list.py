@@ -6,12 +6,15 @@ which the stored ones always ascend.
 
 from __future__ import annotations
 
+import contextlib
 import operator
 import sys
 from collections.abc import Callable, Iterable, Iterator, MutableSequence, Sequence
+from reprlib import recursive_repr
 from typing import Any, Self, SupportsIndex, TypeVar, final, overload
 
-from trilogue.client.values.collections.base import Codecs, DurableCollection, Flushed, split_all
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.client.values.collections.base import DurableCollection, Flushed, split_all
 from trilogue.client.values.collections.paged import Rope
 from trilogue.client.values.collections.stored import EMPTY_LIST, SPLICE, Edit, StoredList
 from trilogue.client.values.value_format import PRIMITIVES, join
@@ -32,8 +35,7 @@ class DurableList(DurableCollection, MutableSequence[T]):
     _plain = list
 
     def __init__(self, items: Iterable[T] = (), /) -> None:
-        self._codecs = None
-        self._attach(Flushed(EMPTY_LIST, (), EMPTY_LIST))
+        self._open(Flushed(EMPTY_LIST, (), EMPTY_LIST))
         self.extend(items)
 
     def _attach(self, base: Flushed) -> None:
@@ -45,6 +47,10 @@ class DurableList(DurableCollection, MutableSequence[T]):
         self._appended = 0  # How many of the newest slots follow `_slots`. This makes `append` cheap.
 
     # ------------------------------------------------------------------ reading
+
+    @recursive_repr("[...]")
+    def __repr__(self) -> str:
+        return repr(self._plain_copy())
 
     def __len__(self) -> int:
         return self._slots.length + self._appended
@@ -67,24 +73,27 @@ class DurableList(DurableCollection, MutableSequence[T]):
             index += 1
 
     def __reversed__(self) -> Iterator[T]:
-        index = len(self) - 1
+        return self._backwards(len(self) - 1)
+
+    def _backwards(self, index: int) -> Iterator[T]:
         while 0 <= index < len(self):
             yield self._get(index)
             index -= 1
 
     def __contains__(self, value: object, /) -> bool:
-        return value in map(self._peek, range(len(self)))
+        return value in self._peeking()
 
     def index(self, value: Any, start: int = 0, stop: int = sys.maxsize, /) -> int:
         """Return the first index of `value`, or raise `ValueError`."""
-        for index in range(len(self))[start:stop]:
-            if (item := self._peek(index)) is value or item == value:
+        indices = range(len(self))[start:stop]
+        for index, item in zip(indices, self._peeking(indices.start), strict=False):
+            if item is value or item == value:
                 return index
-        raise ValueError(f"{value!r} is not in the list")
+        raise ValueError(f"{value!r} is not in list")
 
     def count(self, value: Any, /) -> int:
         """Return how many items equal `value`."""
-        return operator.countOf(map(self._peek, range(len(self))), value)
+        return operator.countOf(self._peeking(), value)
 
     def __add__(self, other: list[T] | DurableList[T]) -> list[T]:
         return [*self, *other] if isinstance(other, list | DurableList) else NotImplemented
@@ -92,8 +101,34 @@ class DurableList(DurableCollection, MutableSequence[T]):
     def __radd__(self, other: list[T]) -> list[T]:
         return [*other, *self] if isinstance(other, list) else NotImplemented
 
+    def __mul__(self, count: SupportsIndex) -> list[T]:
+        return [*self] * count if hasattr(count, "__index__") else NotImplemented
+
+    __rmul__ = __mul__
+
+    def __lt__(self, other: list[T] | DurableList[T]) -> bool:
+        return self._compare(operator.lt, other) if isinstance(other, list | DurableList) else NotImplemented
+
+    def __le__(self, other: list[T] | DurableList[T]) -> bool:
+        return self._compare(operator.le, other) if isinstance(other, list | DurableList) else NotImplemented
+
+    def __gt__(self, other: list[T] | DurableList[T]) -> bool:
+        return self._compare(operator.gt, other) if isinstance(other, list | DurableList) else NotImplemented
+
+    def __ge__(self, other: list[T] | DurableList[T]) -> bool:
+        return self._compare(operator.ge, other) if isinstance(other, list | DurableList) else NotImplemented
+
+    def _compare(self, holds: Callable[[Any, Any], bool], other: list[T] | DurableList[T]) -> bool:
+        for ours, theirs in zip(self._peeking(), other if isinstance(other, list) else other._peeking(), strict=False):
+            if not (ours is theirs or ours == theirs):
+                return holds(ours, theirs)
+        return holds(len(self), len(other))
+
     def _checked(self, index: SupportsIndex) -> int:
-        at, length = operator.index(index), len(self)
+        try:
+            at, length = operator.index(index), len(self)
+        except TypeError:
+            raise TypeError(f"list indices must be integers or slices, not {type(index).__name__}") from None
         if not -length <= at < length:
             raise IndexError("list index out of range")
         return at % length
@@ -108,13 +143,18 @@ class DurableList(DurableCollection, MutableSequence[T]):
         if slot in self._values:
             value = self._values[slot]
         elif type(value := self._load(0, self._stored.at(slot), index)) not in PRIMITIVES:
-            self._remember(slot, value)
+            self._remember(slot, value, slot)
         return value
 
     def _peek(self, index: int) -> Any:
         """Return an item that the handler will not see, and that therefore needs no comparison at the commit."""
         slot = self._slot_at(index)
         return self._values[slot] if slot in self._values else self._load(0, self._stored.at(slot), index)
+
+    def _peeking(self, index: int = 0) -> Iterator[Any]:
+        while index < len(self):  # An item's `__eq__` may change the list.
+            yield self._peek(index)
+            index += 1
 
     # ------------------------------------------------------------------ changing
 
@@ -129,6 +169,13 @@ class DurableList(DurableCollection, MutableSequence[T]):
         start, _, _ = slice(operator.index(index), None).indices(len(self))
         self._splice(start, start, [value])
 
+    def __imul__(self, count: SupportsIndex) -> Self:
+        if (times := operator.index(count)) <= 0:
+            self.clear()
+        elif times > 1:
+            self.extend(self * (times - 1))
+        return self
+
     @overload
     def __setitem__(self, index: SupportsIndex, value: T, /) -> None: ...
 
@@ -137,16 +184,23 @@ class DurableList(DurableCollection, MutableSequence[T]):
 
     def __setitem__(self, index: SupportsIndex | slice, value: Any, /) -> None:
         if not isinstance(index, slice):
-            self._values[self._slot_at(self._checked(index))] = value
+            self._set(self._checked(index), value)
             return
         values = [*value]
         indices = range(len(self))[index]
         if len(values) == len(indices):
-            self._values.update(zip(map(self._slot_at, indices), values, strict=True))
+            for at, one in zip(indices, values, strict=True):
+                self._set(at, one)
         elif indices.step == 1:
             self._splice(indices.start, indices.start + len(indices), values)
         else:
             raise ValueError(f"attempt to assign sequence of size {len(values)} to extended slice of size {len(indices)}")
+
+    def _set(self, index: int, value: T) -> None:
+        if type(value) not in PRIMITIVES:
+            with contextlib.suppress(UsageError):
+                self._get(index)  # The new item may inherit its unknown fields.
+        self._values[self._slot_at(index)] = value
 
     def __delitem__(self, index: SupportsIndex | slice, /) -> None:
         if not isinstance(index, slice):
@@ -159,9 +213,7 @@ class DurableList(DurableCollection, MutableSequence[T]):
 
     def clear(self) -> None:
         """Remove all items, without decoding them."""
-        memory = self._memory
         self._attach(Flushed(EMPTY_LIST, (), EMPTY_LIST))
-        self._memory = memory
 
     def reverse(self) -> None:
         """Reverse the items in place."""
@@ -170,8 +222,12 @@ class DurableList(DurableCollection, MutableSequence[T]):
     def sort(self, *, key: Callable[[T], Any] | None = None, reverse: bool = False) -> None:
         """Sort the items in place, as `list.sort` does."""
         items: list[Any] = [*self]
+        before = len(self), self._next_slot
         items.sort(key=key, reverse=reverse)
+        is_modified = before != (len(self), self._next_slot)
         self._refill(items)
+        if is_modified:
+            raise ValueError("list modified during sort")
 
     def _refill(self, items: list[T]) -> None:
         self.clear()
@@ -192,6 +248,11 @@ class DurableList(DurableCollection, MutableSequence[T]):
 
     # ------------------------------------------------------------------ for the value codec
 
+    def _successor(self, place: int) -> Any:
+        if place not in self._values and place < len(self) and (slot := self._slot_at(place)) >= self._stored.length:
+            return self._values[slot]
+        return self._values.get(place)
+
     def _flush(self) -> Flushed:
         edits = [*self._replacements(), *self._insertions_and_deletions()]
         origin, earlier, stored = self._base
@@ -201,7 +262,7 @@ class DurableList(DurableCollection, MutableSequence[T]):
         """Yield an edit for each run of stored items that have changed."""
         start, run = 0, list[bytes]()
         for slot in sorted(slot for slot in self._values if slot < self._stored.length):
-            if (packed := self._dump(0, self._values[slot], slot, slot)) != self._stored.at(slot):
+            if (packed := self._dump(0, self._values[slot], slot)) != self._stored.at(slot):
                 if run and slot > start + len(run):
                     yield SPLICE, start, len(run), run
                     run = []
@@ -234,12 +295,12 @@ class DurableList(DurableCollection, MutableSequence[T]):
                 yield from (range(slot, slot + 1) for slot in page)
         yield range(self._next_slot - self._appended, self._next_slot)
 
-    @classmethod
-    def _from_data(cls, data: list[Any], detail: Any, marks: Any, codecs: Codecs) -> Self:
+    @staticmethod
+    def _from_data(data: list[Any], detail: Any, marks: Any) -> Flushed:
         """Reverse `_inlined`, without decoding the items."""
         items = [join(one, marks.get(at) if marks else None) for at, one in enumerate(data)]
         edits = [(SPLICE, 0, 0, items)] if items else []
-        return cls._of(Flushed(EMPTY_LIST, edits, EMPTY_LIST.edited(edits)), codecs)
+        return Flushed(EMPTY_LIST, edits, EMPTY_LIST.edited(edits))
 
     def _inlined(self) -> tuple[Any, Any, Any]:
         stored = self._flush().stored
@@ -253,8 +314,7 @@ class DurableList(DurableCollection, MutableSequence[T]):
     def _pairs_with(self, other: Self) -> Iterable[tuple[Any, Any]] | None:
         if len(self) != len(other):
             return None
-        indices: Iterable[int] = range(len(self))
         is_unmoved = self._next_slot == other._next_slot == len(self) == self._stored.length
         if is_unmoved and self._stored is other._stored and self._codecs == other._codecs:
-            indices = self._values.keys() | other._values.keys()
-        return ((self._peek(index), other._peek(index)) for index in indices)
+            return ((self._get(index), other._get(index)) for index in self._values.keys() | other._values.keys())
+        return zip(self._peeking(), other._peeking(), strict=False)

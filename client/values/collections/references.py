@@ -11,11 +11,12 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from trilogue.client.values.collections.backfill import Budget
 from trilogue.client.values.collections.base import Codecs, DurableCollection, Flushed
 from trilogue.client.values.collections.durable_dict import DurableDict
 from trilogue.client.values.collections.durable_list import DurableList
 from trilogue.client.values.collections.stored import Stored, StoredList
-from trilogue.client.values.value_format import BadValue, Mark, split
+from trilogue.client.values.value_format import BadValue, Mark, UnknownFields, split
 
 DURABLE: Final[dict[type, Any]] = {list: DurableList, dict: DurableDict}
 DURABLE_CLASSES: Final = frozenset(DURABLE.values())
@@ -71,7 +72,7 @@ class Declared(NamedTuple):
 class Separator:
     """Packs the data of a state that follows `base`. With `trusts_views`, all collections in that data count as `Declared`."""
 
-    __slots__ = ("_base", "_changes", "_collections", "_next_number", "_trusts_views", "_unclaimed")
+    __slots__ = ("_base", "_changes", "_collections", "_next_number", "_trusts_views", "_unclaimed", "_views")
 
     def __init__(self, base: SplitState | None, *, trusts_views: bool = False) -> None:
         self._base = base
@@ -83,19 +84,37 @@ class Separator:
         self._unclaimed = {id(stored): number for number, stored in former.items()}
         self._next_number = max(former, default=-1) + 1
         self._collections: dict[int, Stored] = {}
+        self._views: dict[int, DurableCollection] = {}
         self._changes: list[Change] = []
         packed: bytes = msgpack.packb(data, strict_types=True, default=self._reference, buf_size=1024)
         return packed
 
-    def state(self, root: bytes) -> State:
-        """Return the state with this root, whose data `pack` has packed last. If nothing has changed, that is `base`."""
+    def state(self, root: bytes, bytes_max: int) -> State:
+        """Return the state with this root, whose data `pack` has packed last. If nothing has changed, that is `base`.
+
+        Otherwise the ``backfill`` continues, unless that would make the state larger than `bytes_max`.
+        """
         base = self._base
         if not self._collections:
             return root
         dropped = [(number, (DROP,)) for number in base.collections if number not in self._collections] if base else []
         if base is not None and not self._changes and root == base.root:
             return base
-        return SplitState(root, self._collections, base, dropped + self._changes)
+        state = SplitState(root, self._collections, base, dropped + self._changes)
+        filled = self._backfilled(state)
+        return filled if filled.size_bytes <= bytes_max else state
+
+    def _backfilled(self, state: SplitState) -> SplitState:
+        budget = Budget()
+        collections: dict[int, Stored] = {}
+        changes: list[Change] = []
+        for number, view in self._views.items():
+            if (filled := view._backfilled(state.collections[number], budget)) is not None:
+                collections[number] = filled.stored
+                changes += [(number, edit) for edit in filled.edits]
+        if not changes:
+            return state
+        return SplitState(state.root, {**state.collections, **collections}, state.parent, [*state.changes, *changes])
 
     def _reference(self, value: Any) -> msgpack.ExtType:
         if type(value) is Declared:
@@ -111,17 +130,20 @@ class Separator:
                 stored = stored.edited(())
         self._changes += [(number, edit) for edit in edits]
         self._collections[number] = stored
+        self._views[number] = value
         return msgpack.ExtType(_EXTENSION, _MAGIC + number.to_bytes(4))
 
 
 class Attacher:
     """An `ext_hook` for unpacking a state's root once. It turns each reference into a view, and lists those in `views`."""
 
-    __slots__ = ("_codecs", "_unclaimed", "views")
+    __slots__ = ("_codecs", "_unclaimed", "unknown", "views")
 
     def __init__(self, state: SplitState, codecs: Codecs | None = None) -> None:
         self._codecs = codecs
         self._unclaimed = dict(state.collections)
+        self.unknown: UnknownFields = {}
+        """The table that the views share."""
         self.views: list[DurableCollection] = []
 
     def __call__(self, code: int, data: bytes) -> Any:
@@ -131,13 +153,13 @@ class Attacher:
         if (stored := self._unclaimed.pop(int.from_bytes(data.removeprefix(_MAGIC)), None)) is None:
             raise BadValue("the state has a msgpack extension that is reserved for its collections")
         kind: Any = DurableList if isinstance(stored, StoredList) else DurableDict
-        self.views.append(view := kind._of(Flushed(stored, (), stored), self._codecs))
+        self.views.append(view := kind._of(Flushed(stored, (), stored), self._codecs, self.unknown))
         return view
 
 
-def unpack_state(state: State, codecs: Codecs | None = None) -> tuple[Any, Mark]:
-    """Return the data and the type annotation of a state's root. Its collections are views with these codecs."""
-    return split(state) if isinstance(state, bytes) else split(state.root, Attacher(state, codecs))
+def unpack_state(state: State) -> tuple[Any, Mark]:
+    """Return the data and the type annotation of a state's root. Its collections are views that cannot decode their items."""
+    return split(state) if isinstance(state, bytes) else split(state.root, Attacher(state))
 
 
 def data_of(state: State) -> Any:

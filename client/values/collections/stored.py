@@ -13,8 +13,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, repeat
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
+from trilogue.client.values.collections.backfill import Backfill
 from trilogue.client.values.collections.paged import PAGE_ITEMS_MAX, Pages, Rope, TableEditor
 
 SPLICE: Final = 0
@@ -26,20 +27,42 @@ ENTRY_OVERHEAD_BYTES: Final = 64
 Edit = Sequence[Any]
 
 
-class StoredList(NamedTuple):
-    """The encoded items of a `DurableList`."""
+class StoredList:
+    """The encoded items of a `DurableList`. `backfill` is a cache for its views."""
 
-    items: Rope[bytes]
-    size_bytes: int
+    __slots__ = ("backfill", "items", "size_bytes")
+
+    def __init__(self, items: Rope[bytes], size_bytes: int, backfill: Backfill | None = None) -> None:
+        self.items = items
+        self.size_bytes = size_bytes
+        self.backfill = backfill
+
+    @property
+    def end(self) -> int:
+        """The position after the last item."""
+        return self.items.length
+
+    def before(self, stop: int) -> Iterator[tuple[int, bytes]]:
+        """Yield the items below this index, with their indices, the last first."""
+        return ((index, self.items.at(index)) for index in reversed(range(stop)))
+
+    def replacing(self, new: dict[int, bytes]) -> tuple[list[Edit], StoredList]:
+        """Return edits that replace the items at these indices, and their result. They also contain the items in between."""
+        start = min(new)
+        items = [new.get(index, one) for index, one in enumerate(self.items.between(start, max(new) + 1), start)]
+        edits: list[Edit] = [(SPLICE, start, len(items), items)]
+        return edits, self.edited(edits)
 
     def edited(self, edits: Iterable[Edit]) -> StoredList:
         """Return the list after these edits."""
-        items, size_bytes = self
+        items, size_bytes, backfill = self.items, self.size_bytes, self.backfill
         for _, start, count, new in edits:
             size_bytes += sum(map(len, new)) - sum(map(len, items.between(start, start + count)))
             size_bytes += ITEM_OVERHEAD_BYTES * (len(new) - count)
             items = items.spliced(start, start + count, new)
-        return StoredList(items, size_bytes)
+            if backfill is not None and start < backfill.unchecked:
+                backfill = backfill._replace(unchecked=max(start, backfill.unchecked - count) + len(new))
+        return StoredList(items, size_bytes, backfill)
 
     def as_edits(self) -> Iterator[Edit]:
         """Yield the edits that turn an empty list into this one."""
@@ -52,28 +75,46 @@ class StoredList(NamedTuple):
 class StoredDict:
     """The encoded entries of a `DurableDict`: a table of {serial: (key, value)} in the order of the serials.
 
-    `index` is a cache for `DurableDict`, which only the keys' class can fill.
+    `index` and `backfill` are caches for `DurableDict`, which only the entries' classes can fill.
     """
 
-    __slots__ = ("index", "length", "pages", "size_bytes")
+    __slots__ = ("backfill", "index", "length", "pages", "size_bytes")
 
     def __init__(self, pages: Pages, length: int, size_bytes: int) -> None:
         self.pages = pages
         self.length = length
         self.size_bytes = size_bytes
         self.index: Any = None
+        self.backfill: Backfill | None = None
 
     @property
-    def next_serial(self) -> int:
+    def end(self) -> int:
         """The lowest serial that a new entry may have."""
         return next(reversed(next(reversed(self.pages.values())))) + 1 if self.pages else 0
+
+    def before(self, stop: int) -> Iterator[tuple[int, bytes]]:
+        """Yield the values below this serial, with their serials, the last first."""
+        last = page_of_serial(stop)
+        for number, page in reversed(self.pages.items()):
+            if number <= last:
+                yield from ((serial, value) for serial, (_, value) in reversed(page.items()) if serial < stop)
+
+    def replacing(self, new: dict[int, bytes]) -> tuple[list[Edit], StoredDict]:
+        """Return edits that replace the values with these serials, and their result."""
+        entries = ((serial, self.pages[page_of_serial(serial)][serial]) for serial in sorted(new))
+        edits: list[Edit] = [(PUT, [(serial, key, new[serial]) for serial, (key, _) in entries])]
+        stored = self.edited(edits)
+        stored.index = self.index
+        return edits, stored
 
     def edited(self, edits: Iterable[Edit]) -> StoredDict:
         """Return the dict after these edits."""
         builder = DictBuilder(self)
         for edit in edits:
             builder.apply(edit)
-        return builder.finish()
+        stored = builder.finish()
+        stored.backfill = self.backfill
+        return stored
 
     def as_edits(self) -> Iterator[Edit]:
         """Yield the edits that turn an empty dict into this one."""

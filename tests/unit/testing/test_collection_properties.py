@@ -30,12 +30,14 @@ ON_LIST = [
     *("c.__setitem__(slice(i, j, k), xs)", "c.__delitem__(slice(i, j))", "c.__delitem__(slice(i, j, k))"),
     *("c[i].notes.append(j)", "[one.notes.append(k) for one in c[i:j]]", "c.reverse()", "c.sort()", "c.clear()"),
     *("x in c", "c.count(x)", "c.index(x, i, j)", "[*reversed(c)]", "c + xs", "xs + c", "c == xs", "c == copy.deepcopy(c)"),
+    *("f'{c}'", "c * k", "c < xs", "xs <= c", "c > c[:i]", "c >= c.copy()", "c <= c[:]"),
 ]
 ON_DICT = [
     *("c.__setitem__(i, x)", "c.update(enumerate(xs, i))", "c.setdefault(i, x)", "c.pop(i)", "c.pop(i, None)", "c.popitem()"),
     *("c[i]", "c.get(i)", "i in c", "c.__delitem__(i)", "c[i].notes.append(j)", "c.clear()", "[*reversed(c)]"),
     *("[one.notes.append(k) for one in c.values()]", "[*c.items()]", "c.pop(next(iter(c)))", "c | {i: x}", "{i: x} | c"),
     *("c.__ior__({i: x}) and None", "[*reversed(c.keys())]", "c == {i: x}", "c == copy.deepcopy(c)"),
+    *("f'{c}'", "c.keys(), c.values(), c.items()", "[*reversed(c.items())]", "next(reversed(c.values())).notes.append(k)"),
 ]
 small = st.integers(-12, 12)
 operations = st.tuples(

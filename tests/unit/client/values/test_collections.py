@@ -81,6 +81,7 @@ def test_an_item_is_restored_with_its_type(hint, item, splits):
     second = loaded(in_dict, after(in_dict, b"", lambda state: state.items.update(a=item), splits)).items
     assert (type(first), type(second)) == (DurableList, DurableDict)
     assert [repr(first[0]), repr(second["a"])] == [repr(item)] * 2
+    assert type(first[0]) is type(second["a"]) is type(item)
 
 
 @both_forms
@@ -107,6 +108,7 @@ def test_collections_work_at_any_depth_of_a_dict_state(splits):
     state = after(dict, b"", lambda state: state.update(a=DurableList([Turn("a")]), b={"c": DurableDict(d=1)}), splits)
     state = after(dict, state, lambda state: (state["a"][0].tags.append("x"), state["b"]["c"].update(e=2)), splits)
     assert repr(loaded(dict, state)) == repr({"a": DurableList([Turn("a", ["x"])]), "b": {"c": DurableDict(d=1, e=2)}})
+    assert (type(loaded(dict, state)["a"]), type(loaded(dict, state)["b"]["c"])) == (DurableList, DurableDict)
 
 
 @both_forms
@@ -149,7 +151,8 @@ def test_changing_a_field_to_a_collection_and_back_keeps_its_contents(plain, dur
     old, new = holder(plain), holder(durable)
     state = after(new, after(old, b"", lambda state: setattr(state, "items", value)))
     expected = dict(value) if isinstance(value, dict) else [*value]
-    assert repr(loaded(new, state).items) == f"{durable.__origin__.__name__}({expected!r})"
+    assert type(loaded(new, state).items) is durable.__origin__
+    assert repr(loaded(new, state).items) == repr(expected)
     assert repr(loaded(old, after(old, state)).items) == repr(value)
     assert loaded(old, after(new, state, splits=False)).items == value
 
@@ -158,7 +161,8 @@ def test_a_plain_value_that_is_assigned_to_a_collections_field_becomes_a_collect
     kind = holder(DurableList[int])
     state = after(kind, b"", lambda state: state.items.extend(range(5)))
     state = after(kind, state, lambda state: setattr(state, "items", state.items[-2:]))
-    assert repr(loaded(kind, state).items) == "DurableList([3, 4])"
+    assert type(loaded(kind, state).items) is DurableList
+    assert loaded(kind, state).items == [3, 4]
 
 
 def test_a_collection_in_two_fields_is_restored_as_two():
@@ -228,9 +232,9 @@ def test_an_event_decodes_only_the_items_that_it_reads(hooks):
     kind = holder(DurableList[Counted], **hooks)
     state = after(kind, b"", lambda state: state.items.extend(map(Counted, range(1000))))
     decoded.clear()
-    state = after(kind, state, lambda state: (state.items.insert(3, Counted(-1)), state.items[-2:], repr(state)))
+    state = after(kind, state, lambda state: (state.items.insert(3, Counted(-1)), state.items[-2:], state.items < []))
     assert not has_changed(kind, loaded(kind, state), state)
-    assert {*decoded} == {-1, 998, 999}
+    assert {*decoded} == {-1, 0, 998, 999}
 
 
 def test_a_read_only_method_may_read_items_but_not_change_them():
@@ -297,3 +301,24 @@ def test_changing_a_dict_while_iterating_over_it_raises():
     items = loaded(kind, after(kind, b"", lambda state: state.items.update(a=1, b=2))).items
     with pytest.raises(RuntimeError, match="changed size"):
         [items.pop(key) for key in items]
+
+
+@pytest.mark.parametrize(
+    "expression",
+    [
+        *("f'{c} {d!r} {[c, {1: d}]} {c!a:>9}'", "'%s %s' % (c, d)", "'%(7)s' % d", "c.append(c) or c", "d.update(a=d) or d"),
+        *("2 * c", "c * -1", "c * 1.5", "c.__imul__(2)", "c.__imul__(0)", "c < (1,)", "c['a']", "d.fromkeys('ab', 1)"),
+        *("(r := reversed(c), c.append(1)) and next(r)", "c.sort(key=lambda one: c.append(1) or 0)", "d.keys() & ['1', 'x']"),
+        *("(r := iter(d.items()), d.pop('9')) and next(r)", "1 in d.items()", "['1', 1] in d.items()", "{**d.keys().mapping}"),
+    ],
+)
+def test_an_expression_has_the_result_that_it_has_with_plain_collections(expression):
+    def result(names):
+        try:
+            return repr(eval(expression, names))  # noqa: S307
+        except (TypeError, ValueError, RuntimeError) as error:
+            return type(error)
+
+    items, entries = [*map(str, range(300))], {str(number): number for number in range(300)}
+    stored = after(dict, b"", lambda state: state.update(c=DurableList(items), d=DurableDict(entries)))
+    assert result(loaded(dict, stored)) == result({"c": items, "d": entries})

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.format.handler_sessions import COMMITS, STATES
+from trilogue.actors.protocol.format.handler_sessions import STATES, commits_name_for
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import (
     HIDDEN,
@@ -150,8 +150,8 @@ class Rights:
                 return matches(session)
             if session.startswith(POSITIONS):
                 return not self._sender_refusal(session.removeprefix(POSITIONS))
-            # A commit may hold only a part of its state, so the right to read it covers the rest.
-            names = (session, COMMITS + session.removeprefix(STATES)) if session.startswith(STATES) else (session,)
+            # A commit may hold only a part of its state, steps and timers, so the right to read it covers the rest.
+            names = (session, commits_name_for(session)) if session.startswith(STATES) else (session,)
             return what == "read" and any(map(matcher(tuple(one for one in patterns if one.startswith(RESERVED))), names))
 
         return is_allowed

@@ -10,8 +10,10 @@ from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit, commit_of, pack
+from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit, commit_of
 from trilogue.client.durable.partition_io import PartitionAccess
+from trilogue.client.durable.record_io import write_logs
+from trilogue.client.durable.record_logs import LogsWrite
 
 
 class CommitConflict(Unavailable):
@@ -52,9 +54,11 @@ async def amend_commit(
     changed = await change(NumberedCommit(number, commit, len(body or b"")))
     if changed is None:
         return Amendment(number, commit, has_changed=False)
-    is_stored = await access.write_next(name, number + 1, pack(changed))
+    if changed.logs is not None and (changed.timers is not commit.timers or changed.steps != commit.steps):
+        changed = await write_logs(access, names, session, number, LogsWrite(changed, access.limits))
+    is_stored = changed is not None and await access.write_next(name, number + 1, changed.packed())
     if wakes:
         await access.wake(names, session)
-    if not is_stored:
+    if changed is None or not is_stored:
         raise CommitConflict(f"a worker of {names.group} kept changing session {session!r} concurrently: try again")
     return Amendment(number + 1, changed, has_changed=True)

@@ -18,6 +18,8 @@ from trilogue.client.connection.queries import History
 from trilogue.client.durable.amending import CommitConflict, NumberedCommit, amend_commit
 from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.durable.partition_io import PartitionAccess, with_partition_for
+from trilogue.client.durable.record_io import with_timers
+from trilogue.client.durable.timers import without
 from trilogue.client.durable.trails import with_timer
 from trilogue.client.parts import ClientParts
 
@@ -84,8 +86,8 @@ async def _has_passed_cancelled(parts: ClientParts, group: str, session: str, se
 async def cancel_timer(parts: ClientParts, group: str, session: str, name: str) -> bool:
     """Remove a timer, and return whether it existed. Raises `UsageError` if its event has begun, or if any event is running."""
 
-    async def change(newest: NumberedCommit) -> HandlerCommit | None:
-        commit = newest.commit
+    async def change(access: PartitionAccess, names: GroupSessionNames, newest: NumberedCommit) -> HandlerCommit | None:
+        commit = await with_timers(access, names, session, newest.commit)
         if name not in commit.timers:
             return None
         if commit.unfinished_timer == name:
@@ -93,10 +95,12 @@ async def cancel_timer(parts: ClientParts, group: str, session: str, name: str) 
         if commit.claim is not None:  # A new commit would make the running event start again.
             raise UsageError(f"{session!r} is running a call: wait for its end, or pause the actor first")
         return commit._replace(
-            timers={other: timer for other, timer in commit.timers.items() if other != name},
+            timers=without(commit.timers, name),
             steps_timer=commit.steps_timer if commit.steps else "",
             trail=with_timer(commit.trail, commit.cursor, name, 0),
         )
 
-    once = partial(with_partition_for, parts, group, session, partial(amend_commit, session=session, change=change))
-    return (await retry_until(parts.links.deadline(), once)).has_changed
+    async def once(access: PartitionAccess, names: GroupSessionNames) -> bool:
+        return (await amend_commit(access, names, session, partial(change, access, names))).has_changed
+
+    return await retry_until(parts.links.deadline(), partial(with_partition_for, parts, group, session, once))

@@ -33,6 +33,8 @@ from trilogue.actors.protocol.format.handler_sessions import COMMITS, RESULTS, R
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, joined, split
 from trilogue.actors.protocol.ids import RESERVED, partition_of, sender_id_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
+from trilogue.client.durable.log_guard import GUARD, LOG_KEY, NO_SKIP, without_guard
+from trilogue.client.durable.timers import TimerIndex, Timers, UnreadTimers, first_due_us, first_of, without
 from trilogue.client.durable.trails import with_skipped, with_timer
 
 CHECKPOINTS: Final = f"{RESERVED}checkpoints/"
@@ -59,8 +61,6 @@ DISPLACED_IDENTITIES: Final = 1 << 61
 FORGETTING: Final = "it is being forgotten: if that was interrupted, repeat `trilogue forget`"
 """The `Parked.reason` of a session that is paused while it is being forgotten."""
 
-Timers = Mapping[str, Sequence[Any]]
-"""{name: [due_us, body]}"""
 Send = Sequence[Any]
 """[target, identity, first_n, [body …]]"""
 
@@ -99,6 +99,20 @@ class Claim(NamedTuple):
     is_seized: bool = False  # True if this claim replaced an expired claim.
 
 
+class RecordLogs(NamedTuple):
+    """A commit's record logs (``record_logs``). The fields from `logged_timers` on exist only in memory."""
+
+    journal: bytes = b""  # The manifest of the unfinished event's journal, if that has a log.
+    timers: bytes = b""  # The manifest of the timers, if they have a log.
+    spent: Mapping[str, int] = {}  # By `LogKind`: the seq before which chunks must still be trimmed.
+    logged_timers: TimerIndex | None = None  # What the log of the timers has, once it is read.
+    entries: Sequence[bytes] = ()  # What the journal has, from its reading until the next commit.
+    new_entries: Sequence[bytes] = ()  # What must be added to the journal before this commit is written.
+
+
+NO_LOGS: Final = RecordLogs()
+
+
 class HandlerCommit(NamedTuple):
     """The complete state of a session after its messages up to `cursor` were handled. Treat the fields as immutable.
 
@@ -129,6 +143,27 @@ class HandlerCommit(NamedTuple):
     call_seqs: Sequence[Any] = ()
     cancelled: Mapping[int, int] = {}  # {seq: `Cancellation`} for the waiting calls that must never run.
     is_forgotten: bool = False  # True if the messages up to `cursor` and the older commits must still be deleted.
+    logs: RecordLogs | None = None  # Only `spent` is stored in this place. ``log_guard`` says where the manifests are.
+
+    def packed(self) -> bytes:
+        """Serialize the commit. Its record logs must be up to date (`LogsWrite`)."""
+        body: bytes = pack(self if self.logs is None else self._stored_with(self.logs))
+        return body
+
+    def _stored_with(self, logs: RecordLogs) -> HandlerCommit:
+        fields: dict[str, Any] = {"logs": logs.spent or None}
+        if logs.journal:
+            fields["steps"] = {**self.steps, LOG_KEY: logs.journal}
+        if logs.timers:
+            fields["timers"] = {LOG_KEY: (first_due_us(self.timers), logs.timers)}
+        if logs.journal or logs.timers:
+            fields["sends"] = [*without_guard(self.sends), GUARD]
+            fields["cancelled"] = {**self.cancelled, NO_SKIP: 0}
+        return self._replace(**fields)
+
+    def size_without_logs(self) -> int:
+        """Return the commit's size in bytes, without what is or will be in record logs."""
+        return len(pack(self._replace(timers=self.timers if isinstance(self.timers, dict) else {}, logs=None)))
 
     @property
     def needs_operator(self) -> bool:
@@ -144,10 +179,7 @@ class HandlerCommit(NamedTuple):
 
     def first_timer(self) -> str:
         """Return the name of the timer that fires next. Equal due times keep the order in which the timers were set."""
-        first_us = min(due_us for due_us, _ in self.timers.values())
-        names = [name for name, (due_us, _) in self.timers.items() if due_us == first_us]
-        # An occurrence (``handlers.scheduled_calls``) takes the turn of its schedule, which has just fired.
-        return next((name for name in names if name.startswith("!")), names[0])
+        return first_of(self.timers)
 
     def timer_body(self, name: str) -> bytes:
         """Return the body of a timer's event."""
@@ -231,9 +263,13 @@ class HandlerCommit(NamedTuple):
 
     def only_adds_cancellations_to(self, earlier: HandlerCommit) -> bool:
         """Return whether this commit is `earlier` with more cancelled calls."""
-        # A worker changes `alarm_us` and `call_seqs` in memory, without writing a commit.
-        ours, theirs = (pack(one._replace(cancelled={}, alarm_us=0, call_seqs=())) for one in (self, earlier))
-        return len(self.cancelled) > len(earlier.cancelled) and ours == theirs
+        return len(self.cancelled) > len(earlier.cancelled) and self._lasting_fields() == earlier._lasting_fields()
+
+    def _lasting_fields(self) -> tuple[bytes, ...]:
+        """Serialize the commit without its cancellations, and without what a worker changes in memory between commits."""
+        logs = self.logs or NO_LOGS
+        rest = self._replace(cancelled={}, alarm_us=0, call_seqs=(), timers={} if logs.timers else self.timers, logs=None)
+        return pack(rest), logs.journal, logs.timers
 
     def passing_cancelled(self, outcome: bytes, number: int) -> HandlerCommit:
         """Return commit `number`, which ends the next message, a cancelled call, with this outcome."""
@@ -299,7 +335,7 @@ class HandlerCommit(NamedTuple):
         """Return the commit that resumes a parked session after the failed event."""
         parked = self.parked
         assert parked is not None
-        timers = {name: timer for name, timer in self.timers.items() if name != parked.timer}
+        timers = without(self.timers, parked.timer) if parked.timer else self.timers
         steps = self.steps if parked.refused else {}
         trail = with_skipped(self.trail, self.cursor + 1, parked.seq)
         if parked.timer:
@@ -333,7 +369,23 @@ def commit_of(body: bytes) -> HandlerCommit:
     for at, kind in _NESTED:
         if at < len(items) and items[at] is not None:
             items[at] = kind(*items[at][: len(kind._fields)])
-    return HandlerCommit(*items)
+    commit = HandlerCommit(*items)
+    return _with_logs(commit) if commit.logs or LOG_KEY in commit.steps or LOG_KEY in commit.timers else commit
+
+
+def _with_logs(stored: HandlerCommit) -> HandlerCommit:
+    """Undo `HandlerCommit._stored_with`."""
+    spent: Any = stored.logs or {}
+    steps = dict(stored.steps)
+    journal = steps.pop(LOG_KEY, b"")
+    first_us, timer_log = stored.timers.get(LOG_KEY, (0, b""))
+    return stored._replace(
+        timers=UnreadTimers(first_us) if timer_log else stored.timers,
+        steps=steps,
+        sends=without_guard(stored.sends),
+        cancelled={seq: why for seq, why in stored.cancelled.items() if seq != NO_SKIP},
+        logs=RecordLogs(journal, timer_log, spent),
+    )
 
 
 _RESULTS: Final = HandlerCommit._fields.index("results")

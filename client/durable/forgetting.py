@@ -21,6 +21,7 @@ from functools import partial
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError
+from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, check_writable, sender_id_of
 from trilogue.actors.protocol.sequencing.conditional_writes import Written
 from trilogue.actors.protocol.sequencing.mutations import ANY, MutationOutcome
@@ -63,13 +64,13 @@ async def delete_past(access: PartitionAccess, names: GroupSessionNames, session
         await access.history.trim(session, cursor + 1)
     commits = names.commits(session)
     results = names.results(session)
-    states = states_of(names, session)
-    heads = await access.history.heads([results, states])
+    logs = [states_of(names, session, kind) for kind in LogKind]
+    heads = await access.history.heads([results, *logs])
     # Read the commits' head second. If it is unchanged, nothing in those sessions is newer than the forgetting.
     if (await access.history.heads([commits]))[commits] == number:
         await access.delete(results, heads[results])
-        if heads[states]:
-            await access.delete(states, heads[states])
+        for chunks in filter(heads.get, logs):
+            await access.delete(chunks, heads[chunks])
         await access.delete(commits, number)
 
 
@@ -97,7 +98,8 @@ class _Forgetting:
         upto = await self._delete(session)
         for group, one in names.items():
             await self._delete(one.results(session))
-            await self._delete_chunks(states_of(one, session), may_grow=group in holds)
+            for kind in LogKind:
+                await self._delete_chunks(states_of(one, session, kind), may_grow=group in holds)
             await self._delete(one.commits(session), holds.get(group, ANY))
         for group, number in holds.items():
             await amend_commit(access, names[group], session, partial(_end_hold, group, number, upto))

@@ -15,10 +15,12 @@ from functools import partial
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
+from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.actors.protocol.sequencing.conditional_writes import Written
 from trilogue.client.connection.routes import Divided
 from trilogue.client.durable.commits import WRITER, GroupSessionNames, HandlerCommit, commit_of
 from trilogue.client.durable.partition_io import PartitionAccess, partition_for
+from trilogue.client.durable.record_logs import RecordReader
 from trilogue.client.durable.state_log import LogReader, StoredState, inline, is_manifest, states_of
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.values.collections.references import State
@@ -29,7 +31,8 @@ Attempts = Callable[[Callable[[], Awaitable[Any]]], Awaitable[Any]]
 """Runs a request. A worker passes `retry_forever`."""
 
 
-def _once(request: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
+def once(request: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
+    """Run the request without retries."""
     return request()
 
 
@@ -40,13 +43,14 @@ async def write_chunks(
     number: int,
     last_seq: int,
     chunks: Iterable[bytes],
-    attempts: Attempts = _once,
+    attempts: Attempts = once,
+    kind: LogKind = LogKind.STATE,
 ) -> list[int] | None:
     """Write chunks for the commit after `number`, and return their seqs. Return None if there is a newer commit.
 
     `last_seq` is that of the last chunk that commit `number` lists, or 0.
     """
-    states, commits = states_of(names, session), names.commits(session)
+    states, commits = states_of(names, session, kind), names.commits(session)
     head: int | None = last_seq or None
     seqs = []
     for chunk in chunks:
@@ -59,7 +63,7 @@ async def write_chunks(
                     return None
             except Divided:
                 access, names = await partition_for(access.parts, names.group, session)
-                states, commits, head = states_of(names, session), names.commits(session), None
+                states, commits, head = states_of(names, session, kind), names.commits(session), None
         head += 1
         seqs.append(head)
     return seqs
@@ -78,7 +82,7 @@ async def _write(access: PartitionAccess, states: str, number: int, chunk: bytes
 
 
 async def read_state(
-    access: PartitionAccess, names: GroupSessionNames, session: str, packed: bytes, attempts: Attempts = _once
+    access: PartitionAccess, names: GroupSessionNames, session: str, packed: bytes, attempts: Attempts = once
 ) -> StoredState | None:
     """Load the state of a commit whose `state` field is `packed`. Return None if the commit is outdated.
 
@@ -87,13 +91,14 @@ async def read_state(
     if not is_manifest(packed):
         return inline(packed)
     reader = LogReader(packed)
-    if await _read_chunks(access, states_of(names, session), reader, attempts) and (stored := reader.finish()):
+    if await read_chunks(access, states_of(names, session), reader, attempts) and (stored := reader.finish()):
         return stored
     [(_, body)] = await attempts(partial(access.newest, [names.commits(session)]))
     return inline(packed) if body and commit_of(body).state == packed else None
 
 
-async def _read_chunks(access: PartitionAccess, states: str, reader: LogReader, attempts: Attempts) -> bool:
+async def read_chunks(access: PartitionAccess, states: str, reader: LogReader | RecordReader, attempts: Attempts) -> bool:
+    """Pass the reader its chunks, and return False if one is missing."""
     applied_bytes = 0
     for seq, last in reader.manifest.ranges:
         while seq <= last:

@@ -22,7 +22,7 @@ from zlib import crc32
 
 import msgpack
 
-from trilogue.actors.protocol.format.handler_sessions import STATES, name_in_partition, plain_name
+from trilogue.actors.protocol.format.handler_sessions import STATES, LogKind, name_in_partition, plain_name
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.durable.byte_delta import delta_bytes, delta_of, patched
 from trilogue.client.durable.commits import GroupSessionNames, pack, unpack
@@ -55,14 +55,14 @@ RANGES_MAX: Final = 32
 _FIELDS_BYTES_MAX: Final = 32 + 20 * RANGES_MAX
 
 
-def all_states(names: GroupSessionNames) -> str:
+def all_states(names: GroupSessionNames, kind: LogKind = LogKind.STATE) -> str:
     """Return the prefix of the sessions that hold a group's chunks."""
-    return f"{STATES}{names.group}/"
+    return f"{STATES}{names.group}{kind}/"
 
 
-def states_of(names: GroupSessionNames, session: str) -> str:
+def states_of(names: GroupSessionNames, session: str, kind: LogKind = LogKind.STATE) -> str:
     """Return the name of the session that holds the chunks of `session`."""
-    return name_in_partition(all_states(names) + plain_name(session), names.partition, names.partitions)
+    return name_in_partition(all_states(names, kind) + plain_name(session), names.partition, names.partitions)
 
 
 class Manifest(NamedTuple):
@@ -96,6 +96,12 @@ def is_manifest(packed: bytes) -> bool:
 def manifest_of(packed: bytes) -> Manifest:
     """Return the manifest in a commit's `state` field, or `NO_LOG`."""
     return Manifest(*unpack(packed[len(MANIFEST) :])[: len(Manifest._fields)]) if is_manifest(packed) else NO_LOG
+
+
+def with_seq(ranges: Sequence[Sequence[int]], seq: int) -> Sequence[Sequence[int]]:
+    """Return a manifest's ranges with one more chunk."""
+    *others, (first, last) = ranges or [(seq, seq - 1)]
+    return [*others, (first, seq)] if seq == last + 1 else [*ranges, (seq, seq)]
 
 
 def trimmed_before(former: Manifest, manifest: Manifest) -> int:
@@ -156,11 +162,11 @@ class LogWrite:
 
     def stored(self, seqs: Iterable[int] = ()) -> StoredState:
         """Return the state with its manifest. `seqs` are those of the written chunks."""
-        ranges = [[*one] for one in self._log.ranges] if seqs else self._log.ranges
+        ranges = self._log.ranges
         cost_bytes = self._log.cost_bytes
         for seq in seqs:
-            *others, (first, last) = ranges or [(seq, seq - 1)]
-            ranges = [*others, (first, seq)] if seq == last + 1 else [*ranges, (seq, seq)]
+            _, last = ranges[-1] if ranges else (0, seq - 1)
+            ranges = with_seq(ranges, seq)
             cost_bytes += (seq - last - 1) * CHUNK_BYTES_MAX  # Only a snapshot frees the chunks that no commit lists.
         manifest = self._log._replace(ranges=ranges, cost_bytes=cost_bytes) if seqs else self._log
         return StoredState(MANIFEST + pack(manifest), self._state, manifest, self._logged_root)
@@ -242,7 +248,7 @@ def _appending(
     for record in records:
         tail += record
         if len(tail) > room_bytes:
-            chunks = _chunks_of(chain([tail], records), min(CHUNK_BYTES_MAX, limits.commit_bytes_max))
+            chunks = chunks_of(chain([tail], records), min(CHUNK_BYTES_MAX, limits.commit_bytes_max))
             return LogWrite(state, logged_root, log._replace(tail_commits=0, tail=b""), chunks)
     return LogWrite(state, logged_root, log._replace(tail_commits=log.tail_commits + 1, tail=tail))
 
@@ -256,7 +262,8 @@ def _records_of(changes: Iterable[Change]) -> Iterator[bytes]:
                 yield msgpack.packb((number, part), buf_size=1024)  # A shared packer would keep the buffer of its largest item.
 
 
-def _chunks_of(records: Iterable[bytes], chunk_bytes: int) -> Iterator[bytes]:
+def chunks_of(records: Iterable[bytes], chunk_bytes: int) -> Iterator[bytes]:
+    """Cut a stream into chunks of this size. The last one may be smaller."""
     waiting = bytearray()
     for record in records:
         waiting += record

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import contextlib
+from functools import partial
 from itertools import starmap
 from typing import Final
 
+from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import CallTimeout, NoResult
 from trilogue.client.calls.call_messages import SCHEDULE, unpack_call
 from trilogue.client.calls.pending_schedules import PendingSchedule, by_due_time, method_of, pending_schedule
 from trilogue.client.durable.cancelling import cancel_call, check_call_exists
-from trilogue.client.durable.commits import HandlerCommit
-from trilogue.client.durable.partition_io import with_partition_for
+from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit
+from trilogue.client.durable.partition_io import PartitionAccess, with_partition_for
+from trilogue.client.durable.record_io import with_timers
+from trilogue.client.durable.timers import UnreadTimers
 from trilogue.client.parts import ClientParts
 
 RESTRICTED_POLL_S: Final = 1.0
@@ -54,6 +58,9 @@ class CommittedCalls:
             with contextlib.suppress(NoResult):
                 await self._parts.caller.untraced_outcome(group, session, changes[-1], timeout_s)
             commit = await self._commit(group, session)
+        if isinstance(commit.timers, UnreadTimers):
+            read = partial(with_partition_for, self._parts, group, session, partial(_newest_with_timers, session))
+            commit = await retry_until(self._parts.links.deadline(), read)
         timers = {name: timer for name, timer in commit.timers.items() if method_of(name) == method}
         return [*filter(None, starmap(pending_schedule, by_due_time(timers)))]
 
@@ -62,3 +69,8 @@ class CommittedCalls:
             self._parts, group, session, lambda access, names: access.newest_commit(names, session)
         )
         return commit
+
+
+async def _newest_with_timers(session: str, access: PartitionAccess, names: GroupSessionNames) -> HandlerCommit:
+    _, commit = await access.newest_commit(names, session)
+    return await with_timers(access, names, session, commit)

@@ -147,10 +147,14 @@ class ActorRunner:
         if call.kind == SCHEDULE:
             self._decode(running, call, party.is_restricted)
         running.is_refused = party.is_restricted
-        before_bytes = timers.size_bytes
+        before_count, before_bytes = len(timers), timers.size_bytes
         scheduled_calls.apply(timers, call, party, scheduled_calls.SetAt(at_us, at_us, at_us))
-        # The other half is kept free, because a full commit would make the calls of all other parties fail.
-        bytes_max = (running.limits.commit_bytes_max - commit_bytes_of(running.committed_state, running.limits)) // 2
+        # The other half is kept free, so that the calls of all other parties still succeed.
+        room_bytes = running.limits.commit_bytes_max - commit_bytes_of(running.committed_state, running.limits)
+        count_max, bytes_max = timers.restricted_limits(room_bytes)
+        if party.is_restricted and len(timers) > max(count_max, before_count):
+            text = f"{running.session!r} would have {len(timers):,} schedules"
+            raise MessageTooLarge(f"{text}, and a token with rights may fill {count_max:,}: cancel some schedules")
         if party.is_restricted and timers.size_bytes > max(bytes_max, before_bytes):
             text = f"the schedules of {running.session!r} would take {timers.size_bytes:,} bytes"
             raise MessageTooLarge(f"{text}, and a token with rights may fill {bytes_max:,}: cancel some schedules")

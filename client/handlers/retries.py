@@ -11,6 +11,7 @@ from typing import Final
 
 from trilogue.actors.protocol.errors import InvalidArguments, InvalidRange, TerminalError, UsageError
 from trilogue.actors.protocol.ids import check_writable
+from trilogue.client.durable.log_guard import GUARD_TARGET
 
 SECONDS_MAX: Final = 365 * 86_400
 MISTAKE_ATTEMPTS_MAX: Final = 3
@@ -19,6 +20,7 @@ LETTER_START: Final = b'{"app": '
 _LACKS: Final = re.compile(
     r"has no public method|got an unexpected (argument|field)"
     r"|state: the stored bytes cannot be read \(FormatError"  # Release 0.2.0 says this about a state in a change log.
+    rf"|{re.escape(GUARD_TARGET)}"
 )
 
 

@@ -60,9 +60,9 @@ def apply(timers: TimerTable, call: CallMessage, party: Party, set_at: SetAt) ->
 
 def split_occurrence(timers: TimerTable, name: str, call: CallMessage, body: bytes, due_us: int, now_us: int) -> None:
     """Replace a repeating call's timer, which has fired, by one for this occurrence and one for the next due time."""
-    timers.set(f"!{name}", due_us, _occurrence(call, party_of_timer(body) or OWN))
+    timers.set(f"!{name}", due_us, _occurrence(call, party_of_timer(body) or OWN), is_limited=False)
     if (next_us := schedule_of(call.detail).next_us(due_us, now_us)) is not None:
-        timers.set(name, next_us, body, keeps_place=True)
+        timers.set(name, next_us, body, keeps_place=True, is_limited=False)
 
 
 def cancels(call: CallMessage, party: Party, timer: str) -> bool:
@@ -107,8 +107,9 @@ def _set_repeating(
 
 def _unschedule(timers: TimerTable, call: CallMessage, party: Party) -> None:
     if call.detail is None:
-        for name in [name for name in timers if cancels(call, party, name)]:
-            timers.drop(name)
+        for name in (*timers.names_from(f"{call.method}:"), *timers.names_from(f"!{call.method}:")):
+            if cancels(call, party, name):
+                timers.drop(name)
         return
     name = f"{call.method}:{check_schedule_name(call.detail)}"
     for one in (name, f"!{name}"):

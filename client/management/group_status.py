@@ -19,6 +19,7 @@ from trilogue.client.durable.checkpoints import checkpoint_of
 from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit, Parked
 from trilogue.client.durable.parked_list import PAGE_SESSIONS, commits_of, read_from_both_ends
 from trilogue.client.durable.partition_io import Partition, PartitionAccess, with_all_partitions
+from trilogue.client.durable.timers import UnreadTimers
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.workers.notices import pattern_conflict, read_notices
 
@@ -207,6 +208,8 @@ def _running_event(commit: HandlerCommit, waiting: int, now_us: int) -> tuple[in
         timer = commit.parked.timer
     elif commit.claim is not None or commit.steps:
         timer = commit.steps_timer
+    elif isinstance(commit.timers, UnreadTimers):
+        return commit.cursor + 1 if waiting == 1 and commit.timers.first_us > now_us else None, None
     else:  # A call may handle several events before it commits, so only a single event is certain.
         due = [name for name in commit.timers if commit.timer_due_us(name) <= now_us]
         if waiting + len(due) != 1:

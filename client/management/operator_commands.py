@@ -13,6 +13,7 @@ from typing import Any, Final, Literal
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, SessionParked, Unavailable, UsageError
+from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.catalogue.publishing import free_class_names
@@ -70,7 +71,8 @@ async def _remove(client: Client, group: str, partitions: list[Partition]) -> in
     await free_class_names(client, group)
     for access, names in reversed(partitions):  # Partition 0 goes last, so that `groups` lists the group until the end.
         removed += await trim_all(access, names.all_commits)
-        await trim_all(access, all_states(names))
+        for kind in LogKind:
+            await trim_all(access, all_states(names, kind))
         await trim_all(access, names.all_results)
         await trim_all(access, names.all_alarms)
         notices = [] if names.partition else [names.workers]

@@ -19,7 +19,7 @@ from trilogue.actors.protocol.errors import Unavailable
 from trilogue.client.client import Client, parts_of
 from trilogue.client.connection.routes import Divided
 from trilogue.client.durable.amending import CommitConflict, NumberedCommit, amend_commit
-from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit, pack
+from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.durable.partition_io import PartitionAccess, with_partition_for, workers_of
 from trilogue.client.durable.state_io import read_state, write_chunks
 from trilogue.client.durable.state_log import (
@@ -165,7 +165,7 @@ class _SessionRebuild:
             raise _Busy("its handler is running")
         new = await self._stored_form(state, commit, number)
         rebuilt = commit._replace(state=new.packed)
-        if (size_bytes := len(pack(rebuilt))) > max(access.limits.commit_bytes_max, newest.size_bytes):
+        if (size_bytes := rebuilt.size_without_logs()) > max(access.limits.commit_bytes_max, newest.size_bytes):
             raise Refusal(f"its commit would take {size_bytes:,} bytes with the new state, which is too many")
         self._obsolete_before = trimmed_before(manifest_of(commit.state), new.manifest)
         return rebuilt

@@ -10,7 +10,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
 from trilogue.actors.protocol.errors import Unavailable
@@ -20,6 +20,8 @@ from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.durable.commits import HandlerCommit, commit_of
 from trilogue.client.durable.partition_io import PartitionAccess
+from trilogue.client.durable.record_io import journal_of
+from trilogue.client.durable.timers import UnreadTimers, without
 from trilogue.client.durable.trails import TIMERS_MAX, Trail, digest_with, trail_of
 from trilogue.client.handlers.resources import Resources
 from trilogue.client.management.replayed_answers import ReplayedAnswers
@@ -61,7 +63,7 @@ class Replay:
         self._number = 0
         self._refusal: str | None = None  # The reason is kept here, because a handler may catch `Refusal`.
         self._needs_steps = False
-        self._steps: dict[tuple[int, str, int], Mapping[str, bytes]] = {}  # By (cursor, timer, due_us).
+        self._steps: dict[tuple[int, str, int], HandlerCommit] = {}  # The last commit with steps, by (cursor, timer, due_us).
         self._steps_upto = 0  # The last commit whose steps are in `_steps`.
 
     async def advance(self, commit: HandlerCommit, number: int) -> State:
@@ -83,10 +85,9 @@ class Replay:
         return self._state
 
     async def _replay_timer(self, name: str, due_us: int) -> None:
-        timers = dict(self._done.timers)
+        timers = self._done.timers
         if not due_us:  # The timer was skipped.
-            timers.pop(name, None)
-            self._done = self._done._replace(timers=timers)
+            self._done = self._done._replace(timers=without(timers, name))
             return
         if name not in timers:
             raise Refusal(f"its timer {name!r} fired after message {self._done.cursor}, but the replay has not set that timer")
@@ -136,9 +137,9 @@ class Replay:
         self._refusal = None
         self._needs_steps = False
         key = self._done.cursor, timer, at_us if timer else 0
-        commit = self._done._replace(steps=self._steps.get(key, {}))
+        commit, journal = await self._with_steps(self._steps.get(key))
         effect = CallHandlerEffect(self._handled, commit, timer, [run] if run else (), Claiming.NEVER, 0, self._state, True)
-        result = await HandlerCall(effect, self).run()
+        result = await HandlerCall(effect._replace(journal=journal, may_log=True), self).run()
         if (task := asyncio.current_task()) is not None and task.cancelling():  # `run` has swallowed the cancellation.
             raise asyncio.CancelledError
         if self._needs_steps and self._steps_upto < self._number:
@@ -156,6 +157,14 @@ class Replay:
             await self._answers.replayed(run, result)
         return None
 
+    async def _with_steps(self, stored: HandlerCommit | None) -> tuple[HandlerCommit, Sequence[bytes]]:
+        """Return the commit and the journal from which the next event starts. `stored` has its steps."""
+        if stored is not None:
+            names = self._access.names_of(self._handled.sender[1:].partition("/")[0])
+            if (journal := await journal_of(self._access, names, self._handled.session, stored)) is not None:
+                return self._done._replace(steps=stored.steps), journal
+        return self._done, ()
+
     async def _load_steps(self) -> None:
         """Collect the step records from the untrimmed commits.
 
@@ -168,8 +177,7 @@ class Replay:
             after = runs[-1].first_seq + len(runs[-1].bodies) - 1
             for commit in (commit_of(body) for run in runs for body in run.bodies):
                 if commit.steps:
-                    due_us = commit.timer_due_us(commit.steps_timer) if commit.steps_timer in commit.timers else 0
-                    self._steps[commit.cursor, commit.steps_timer, due_us] = commit.steps
+                    self._steps[commit.cursor, commit.steps_timer, _due_us_of_steps(commit)] = commit
         self._steps_upto = self._number
 
     # ------------------------------------------------------------------ the host of the calls
@@ -205,3 +213,10 @@ class Replay:
             return await self._access.parts.history.left(session, after, upto)
         except Unavailable as error:
             self._refuse(f"reads the history, which failed: {error}")
+
+
+def _due_us_of_steps(commit: HandlerCommit) -> int:
+    """Return the due time of the timer to which the commit's steps belong, or 0."""
+    if isinstance(commit.timers, UnreadTimers):  # An unfinished timer is the first one.
+        return commit.timers.first_us if commit.steps_timer else 0
+    return commit.timer_due_us(commit.steps_timer) if commit.steps_timer in commit.timers else 0

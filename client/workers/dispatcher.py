@@ -40,6 +40,7 @@ session with new messages begins. Rules 17 to 21 are in ``claims``.
 26. An actor that begins with imported calls is paused before they run (``imports``).
 
 Rules 27 to 29, about states in change logs, are in ``state_keeper``.
+Rules 30 to 33, about journals and timers in record logs, are in ``log_keeper``.
 """
 
 from __future__ import annotations
@@ -67,7 +68,9 @@ from trilogue.client.durable.commits import (
     commit_of,
     pack,
 )
+from trilogue.client.durable.record_logs import LogsWrite, unread_log, without_records
 from trilogue.client.durable.state_log import INLINE_BYTES_MAX, MANIFEST, StoredState
+from trilogue.client.durable.timers import first_due_us
 from trilogue.client.workers.backlog import Arrival, Backlog
 from trilogue.client.workers.claims import DEATHS_MAX, deaths_of, guarded, watch_claim
 from trilogue.client.workers.echoes import count_echo
@@ -82,6 +85,7 @@ from trilogue.client.workers.effects import (
     Effect,
     HandledSession,
     LoadCommitEffect,
+    LoadLogEffect,
     LoadStateEffect,
     PendingRun,
     ReadFramesEffect,
@@ -90,15 +94,18 @@ from trilogue.client.workers.effects import (
     ResumeCallEffect,
     SearchMessagesEffect,
     SendEffect,
+    TrimLogsEffect,
     TrimSessionEffect,
     Waiter,
     WriteCheckpointEffect,
     WriteChunksEffect,
     WriteCommitEffect,
+    WriteLogsEffect,
     named_run,
 )
 from trilogue.client.workers.failures import Failures
 from trilogue.client.workers.imports import displaced_writes, pause_before
+from trilogue.client.workers.log_keeper import parked_without_log, with_cached_timers
 from trilogue.client.workers.next_commits import commit_after, has_run_cancelled, passing_deleted, starting_after
 from trilogue.client.workers.partition_progress import NEVER, PartitionProgress
 from trilogue.client.workers.pending_events import (
@@ -144,12 +151,15 @@ class Dispatcher:
         token: bytes,
         cache: StateCache | None = None,
         may_log: Callable[[], bool] = lambda: False,
+        may_log_records: Callable[[], bool] = lambda: False,
     ) -> None:
         """`handler_of` returns None for a session that has no handler. `worker` and `token` identify this worker's claims.
 
-        A worker's dispatchers share one `cache`. `may_log` returns whether states may have change logs (rule 29).
+        A worker's dispatchers share one `cache`. `may_log` returns whether states may have change logs (rule 29), and
+        `may_log_records` whether record logs may begin (rule 33).
         """
         self._is_careful = False
+        self._may_log_records = may_log_records
         self._worker = worker
         self._token = token
         self.now_us = 0
@@ -316,6 +326,8 @@ class Dispatcher:
             handled.waiting_bytes = 0
             handled.fired_us = 0
             handled.tries = 0
+            if handled.commit is not None and handled.commit.logs is not None:
+                handled.commit = without_records(handled.commit)
             self._idle[handled.session] = handled
             self._idle_bytes += handled.commit_bytes
             while len(self._idle) > self._limits.idle_sessions_max or self._idle_bytes > self._limits.idle_bytes_max:
@@ -374,6 +386,9 @@ class Dispatcher:
         if commit.is_forgotten:
             self._block(handled, Phase.DELETING, DeletePastEffect(handled, commit.cursor, handled.number))
             return True
+        if commit.logs is not None and commit.logs.spent:
+            self._block(handled, Phase.TRIMMING_LOGS, TrimLogsEffect(handled, commit.logs.spent))
+            return True
         if parked is not None and not 0 < parked.retry_us <= self.now_us:
             if parked.retry_us and not commit.alarm_us:
                 self._commit(handled, commit._replace(claim=None))
@@ -383,6 +398,9 @@ class Dispatcher:
         is_claimed = claim is not None and claim.token != self._token
         if is_claimed and handled.number not in (handled.claims.dead, handled.claims.expired):
             self._block(handled, Phase.CHECKING, CheckCommitEffect(handled, claim))
+            return True
+        if commit.logs is not None and unread_log(commit):
+            self._load_log(handled, commit)
             return True
         runs = runs_after(handled, commit.cursor) if handled.head > commit.cursor else []
         if not runs and handled.head > commit.cursor:
@@ -413,9 +431,9 @@ class Dispatcher:
             self.backlog.finish(handled)
             self._block(handled, Phase.LOADING_STATE, LoadStateEffect(handled, commit.state))
             return
-        effect = _new(
-            CallHandlerEffect, (handled, commit, timer, runs, Claiming.ON_DEMAND, 0, state, self.states.splits(state))
-        )
+        journal = () if commit.logs is None else commit.logs.entries
+        splits, may_log = self.states.splits(state), self._may_log_records()
+        effect = _new(CallHandlerEffect, (handled, commit, timer, runs, Claiming.ON_DEMAND, 0, state, splits, journal, may_log))
         if commit.claim is not None or self._is_careful or commit.cursor < handled.claims.singly_upto:
             effect = guarded(effect, self._is_careful)
             if effect.deaths >= DEATHS_MAX:
@@ -466,6 +484,7 @@ class Dispatcher:
                 handled.waiting, handled.waiting_bytes = [], 0
         if not commit.state:
             self.states.cache.drop(handled.session)
+            self.states.cache.put_timers(handled.session, None)
         if before is None or before.cursor != handled.commit.cursor:
             handled.tries = 0
         handled.delay_ms = 0
@@ -511,7 +530,7 @@ class Dispatcher:
 
     # ------------------------------------------------------------------ cancelling and forgetting
 
-    def _supersede(self, handled: HandledSession, write: WriteCommitEffect | None = None) -> None:
+    def _supersede(self, handled: HandledSession, write: WriteCommitEffect | WriteLogsEffect | None = None) -> None:
         """Drop the cached commit, because another writer may have stored a newer one. `write` has failed because of that."""
         if handled.is_called and handled.commit is not None and handled.handler.runner is not None:
             self._block(handled, Phase.REBASING, RebaseEffect(handled, handled.commit, write))
@@ -668,10 +687,10 @@ class Dispatcher:
             if following := self._failures.after_failure(handled, last, commit, result, self.now_us):
                 self._commit(handled, *following)
         elif waiter is None:
-            if (sends or result.steps_timer) and (warning := count_echo(handled, last.cursor, commit, sends, self.now_us)):
+            if (sends or result.steps_timer) and (warning := count_echo(handled, last, commit, sends, self.now_us)):
                 self.effects.append(warning)
             self._commit(handled, commit, sends)
-        elif result.is_claim and cursor == last.cursor and self._holds(last) and not sends:
+        elif result.is_claim and cursor == last.cursor and self._holds(last) and not sends and not result.journal:
             # Concurrent steps share one claim. All earlier sends are stored by now, so their seqs are known.
             self._note_call_seqs(handled, last)
             self.effects.append(ResumeCallEffect(waiter, True))
@@ -691,6 +710,43 @@ class Dispatcher:
             handled.results[0] = handled.results[0]._replace(stored=effect.write.stored(seqs))
         self._advance(handled)
 
+    # ------------------------------------------------------------------ record logs
+
+    def _load_log(self, handled: HandledSession, commit: HandlerCommit) -> None:
+        handled.commit = with_cached_timers(self.states.cache, handled.session, commit)
+        if handled.commit is commit:
+            self.backlog.finish(handled)
+            self._block(handled, Phase.LOADING_LOG, LoadLogEffect(handled, commit))
+
+    def log_loaded(self, effect: LoadLogEffect, commit: HandlerCommit | None) -> None:
+        """Handle the commit with one more log read. It is None if it is outdated, and unchanged if chunks are missing."""
+        handled = effect.handled
+        handled.unblock(Phase.LOADING_LOG)
+        handled.commit = commit
+        if commit is effect.commit:
+            self._commit(handled, parked_without_log(commit, self.now_us))
+        elif commit is not None:
+            self.states.cache.put_timers(handled.session, commit.logs)
+        self._advance(handled)
+
+    def logs_written(self, effect: WriteLogsEffect, commit: HandlerCommit | None) -> None:
+        """Write the commit that lists the new chunks. It is None if another writer has stored a newer one."""
+        handled = effect.handled
+        handled.unblock(Phase.WRITING_LOGS)
+        if commit is None:
+            self._supersede(handled, effect)
+        else:
+            self._write_commit(handled, commit, effect.waiter)
+        self._advance(handled)
+
+    def logs_trimmed(self, handled: HandledSession) -> None:
+        """Resume a session whose spent chunks are trimmed (rule 32)."""
+        handled.unblock(Phase.TRIMMING_LOGS)
+        assert handled.commit is not None
+        assert handled.commit.logs is not None
+        handled.commit = handled.commit._replace(logs=handled.commit.logs._replace(spent={}))
+        self._advance(handled)
+
     # ------------------------------------------------------------------ commits and sends
 
     def _commit(
@@ -707,7 +763,7 @@ class Dispatcher:
                 sends = [*sends, (self._names.parked, handled.session.encode())]
             due_us = parked.retry_us or None
         elif commit.timers:
-            due_us = min(due_us for due_us, _ in commit.timers.values())
+            due_us = first_due_us(commit.timers)
         elif commit.alarm_us:
             commit = commit._replace(alarm_us=0)
         if due_us is not None and not 0 < commit.alarm_us <= due_us:
@@ -718,8 +774,17 @@ class Dispatcher:
         self._write(handled, commit, waiter)
 
     def _write(self, handled: HandledSession, commit: HandlerCommit, waiter: Waiter | None = None) -> None:
+        if commit.logs is not None or type(commit.timers) is not dict:
+            write = LogsWrite(commit, self._limits)
+            if write.has_chunks:
+                self._block(handled, Phase.WRITING_LOGS, WriteLogsEffect(handled, handled.number, write, waiter))
+                return
+            commit = write.stored({})
+        self._write_commit(handled, commit, waiter)
+
+    def _write_commit(self, handled: HandledSession, commit: HandlerCommit, waiter: Waiter | None) -> None:
         handled.enter(COMMITTING)
-        self.effects.append(_new(WriteCommitEffect, (handled, handled.number + 1, pack(commit), commit, waiter)))
+        self.effects.append(_new(WriteCommitEffect, (handled, handled.number + 1, commit.packed(), commit, waiter)))
 
     def _send(self, handled: HandledSession) -> None:
         handled.enter(Phase.SENDING)
@@ -760,6 +825,8 @@ class Dispatcher:
                 self.effects.append(TrimSessionEffect(handled.name, number))
             if handled.next_stored is not None and handled.commit is not None:
                 self.effects += self.states.committed(handled, handled.commit.state, commit.state)
+            if commit.logs is not None:
+                self.states.cache.put_timers(handled.session, commit.logs)
             handled.number = number
             handled.commit = commit
             handled.unsent = commit.writes(self._names, handled.session)

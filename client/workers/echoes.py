@@ -10,6 +10,7 @@ from trilogue.actors.protocol.ids import sender_of
 from trilogue.client.durable.commits import (
     HandlerCommit,
 )
+from trilogue.client.durable.timers import first_due_us
 from trilogue.client.workers.effects import (
     HandledSession,
     WarnEffect,
@@ -21,13 +22,13 @@ DUE_AT_ONCE_US: Final = 50_000
 
 
 def count_echo(
-    handled: HandledSession, after: int, commit: HandlerCommit, sends: Sequence[tuple[str, Content]], now_us: int
+    handled: HandledSession, last: HandlerCommit, commit: HandlerCommit, sends: Sequence[tuple[str, Content]], now_us: int
 ) -> WarnEffect | None:
-    """Count a commit that has handled the messages after seq `after`, and return a warning if one is due."""
-    feeds_itself = any(target == handled.session for target, _ in sends) or any(
-        due_us <= now_us + DUE_AT_ONCE_US for due_us, _ in commit.timers.values()
-    )
-    new_runs = (run for run in handled.waiting if run.first_seq + len(run.bodies) > after + 1)
+    """Count the commit after `last`, and return a warning if one is due."""
+    # Many timers that are due together are no loop, because each firing leaves one fewer.
+    sets_timer = len(commit.timers) >= len(last.timers) and first_due_us(commit.timers) <= now_us + DUE_AT_ONCE_US
+    feeds_itself = sets_timer or any(target == handled.session for target, _ in sends)
+    new_runs = (run for run in handled.waiting if run.first_seq + len(run.bodies) > last.cursor + 1)
     if not feeds_itself or any(sender_of(run.sender_id) != handled.sender for run in new_runs):
         handled.echoes = 0
         return None

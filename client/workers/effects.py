@@ -12,8 +12,10 @@ from trilogue.actors.protocol.format.handler_sessions import Results
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.invariants import violated
-from trilogue.client.durable.commits import Claim, HandlerCommit, Parked, Send, Timers
+from trilogue.client.durable.commits import Claim, HandlerCommit, Parked, Send
+from trilogue.client.durable.record_logs import LogsWrite
 from trilogue.client.durable.state_log import LogWrite, StoredState
+from trilogue.client.durable.timers import Timers
 from trilogue.client.values.collections.references import State
 from trilogue.client.workers.phases import BLOCKED, IDLE, READY, RUNNING, TRANSITIONS, Phase
 
@@ -71,6 +73,7 @@ class CallResult(NamedTuple):
     awaited_positions: Collection[int] = ()  # The positions in `sends` of calls that the unfinished event awaits.
     forgets: bool = False  # True if the last finished event has forgotten the session.
     stored: StoredState | None = None  # The dispatcher sets this once it has written the state's chunks.
+    journal: Sequence[bytes] = ()  # New entries for the log of the unfinished event. That log ends when `steps` is empty.
 
 
 class Claiming(Enum):
@@ -218,6 +221,8 @@ class CallHandlerEffect(NamedTuple):
     deaths: int = 0  # Number of workers that have died during this event.
     state: State | None = None  # The state, unless the commit itself holds it.
     splits: bool = False  # True if the call may keep the state's collections apart.
+    journal: Sequence[bytes] = ()  # All logged entries of the unfinished event.
+    may_log: bool = False  # True if the call may begin a record log, for its journal or for the timers.
 
     @property
     def timer_body(self) -> bytes:
@@ -239,6 +244,34 @@ class WriteChunksEffect(NamedTuple):
     number: int
     last_seq: int
     write: LogWrite
+
+
+class LoadLogEffect(NamedTuple):
+    """Read the next unread record log of `commit` (`load_log`). Respond with `Dispatcher.log_loaded`."""
+
+    handled: HandledSession
+    commit: HandlerCommit
+
+
+class WriteLogsEffect(NamedTuple):
+    """Write the chunks of record logs for the commit after `number` (`write_logs`). Respond with `Dispatcher.logs_written`."""
+
+    handled: HandledSession
+    number: int
+    write: LogsWrite
+    waiter: Waiter | None
+
+    @property
+    def commit(self) -> HandlerCommit:
+        """The commit that needs the chunks."""
+        return self.write.commit
+
+
+class TrimLogsEffect(NamedTuple):
+    """Trim the spent chunks of record logs (`trim_spent`). Respond with `Dispatcher.logs_trimmed`."""
+
+    handled: HandledSession
+    spent: Mapping[str, int]
 
 
 class CancelCallEffect(NamedTuple):
@@ -302,7 +335,7 @@ class RebaseEffect(NamedTuple):
 
     handled: HandledSession
     superseded: HandlerCommit
-    lost_write: WriteCommitEffect | None  # The write that has failed because of the newer commit.
+    lost_write: WriteCommitEffect | WriteLogsEffect | None  # The write that has failed because of the newer commit.
 
 
 class DelayEffect(NamedTuple):
@@ -355,6 +388,9 @@ Effect = (
     | CallHandlerEffect
     | LoadStateEffect
     | WriteChunksEffect
+    | LoadLogEffect
+    | WriteLogsEffect
+    | TrimLogsEffect
     | CancelCallEffect
     | CheckCommitEffect
     | DeletePastEffect

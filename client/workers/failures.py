@@ -70,7 +70,7 @@ class Failures:
             failure = failure._replace(retry_us=now_us + round(1e6 * delay_s))
             return NextCommit(commit._replace(parked=failure), result.sends)
         handled.delay_ms = round(1000 * delay_s)
-        if commit.cursor > last.cursor or last.claim is not None or commit.steps != last.steps:
+        if commit.cursor > last.cursor or last.claim is not None or commit.steps != last.steps or result.journal:
             return NextCommit(commit, result.sends)
         return None
 
@@ -116,7 +116,7 @@ class Failures:
             session = handled.session
             sender = sender_of(sender_id) if runner is None else runner.sender_of(event)
             letter = partial(DeadLetter, group, session, seq, failure.timer, sender, failure.attempts, failure.reason)
-            room_bytes = self._limits.commit_bytes_max - len(pack((commit, sends)))
+            room_bytes = self._limits.commit_bytes_max - commit.size_without_logs() - len(pack(sends))
             for one in (letter(body, headers), letter(None, headers), letter(None)):
                 if len(encoded := one.to_bytes()) <= room_bytes:
                     break

@@ -131,7 +131,7 @@ class HandlerCall:
         self.runner: MethodRunner | None = handled.handler.runner
         self.is_async: bool = handled.handler.is_async
         self.cursor = commit.cursor
-        self.timers = TimerTable(commit.timers)
+        self.timers = TimerTable(commit.timers, effect.may_log)
         self.forgets = False
         self.sends: list[tuple[str, Content]] = []
         self.results: dict[int, bytes] = {}
@@ -219,7 +219,7 @@ class HandlerCall:
         """Add the current event to the next commit, and return whether that commit should take no further event (rule 5)."""
         limits, timers = self.limits, self.timers
         state_bytes = len(state) if type(state) is bytes else commit_bytes_of(state, limits)
-        size = state_bytes + self.sends_bytes + (timers.size_bytes if timers.is_used else 0)
+        size = state_bytes + self.sends_bytes + (timers.commit_bytes if timers.is_used else 0)
         sends = len(self._done_sends) + len(self.sends)
         is_full = 2 * size > limits.commit_bytes_max or 2 * sends > limits.commit_sends_max
         if is_full:
@@ -338,7 +338,7 @@ class HandlerCall:
     def send_early(self, sends: Sequence[tuple[str, Content]], awaited_positions: Sequence[int], record_bytes: int) -> None:
         """See `AwaitingHost`."""
         steps_bytes = sum(len(record) for name, record in self._steps.items() if name != RECORD_NAME)
-        size = commit_bytes_of(self._done_state, self.limits) + self.timers.size_bytes + steps_bytes + record_bytes
+        size = commit_bytes_of(self._done_state, self.limits) + self.timers.commit_bytes + steps_bytes + record_bytes
         sends_bytes = sum(len(session) + len(content) + SEND_OVERHEAD_BYTES for session, content in (*self._done_sends, *sends))
         self._check_room(size + sends_bytes, len(self._done_sends) + len(sends))
         self._awaited_positions += [len(self._done_sends) + position for position in awaited_positions]
@@ -379,7 +379,7 @@ class HandlerCall:
     def record_steps(self, records: Mapping[str, bytes]) -> None:
         """See `StepHost`."""
         self._check_room(
-            commit_bytes_of(self._done_state, self.limits) + self.sends_bytes + self.timers.size_bytes + len(pack(records)), 0
+            commit_bytes_of(self._done_state, self.limits) + self.sends_bytes + self.timers.commit_bytes + len(pack(records)), 0
         )
         self._steps = records
 
@@ -411,7 +411,7 @@ class HandlerCall:
         return result._replace(forgets=True) if self._done_forgets else result
 
     def _events(self) -> Iterator[Event]:
-        handled, commit, timer, runs, _, _, _, _ = self._effect
+        handled, commit, timer, runs = self._effect[:4]
         if timer:
             due_us, body = commit.timers[timer]
             yield Event(handled.session, 0, handled.sender, body, False, timer, due_us)

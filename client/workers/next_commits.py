@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from trilogue.client.durable.commits import (
+    NO_LOGS,
     HandlerCommit,
     Parked,
 )
@@ -30,6 +31,7 @@ def commit_after(last: HandlerCommit, result: CallResult, state: bytes, number: 
         last.next_n,
         trail=trail,
         cancelled=last.cancelled,
+        logs=(last.logs or NO_LOGS)._replace(new_entries=result.journal) if result.journal else last.logs,
     )
     if steps:
         commit = commit._replace(call_seqs=last.call_seqs).awaiting(result.sends, result.awaited_positions, number)

@@ -24,12 +24,15 @@ class Phase(IntEnum):  # A plain `Enum` computes its hash in Python, which would
     RUNNING = auto()  # It waits only for its call.
     LOADING = auto()  # `LoadCommitEffect`
     LOADING_STATE = auto()  # `LoadStateEffect`
+    LOADING_LOG = auto()  # `LoadLogEffect`
+    TRIMMING_LOGS = auto()  # `TrimLogsEffect`
     READING = auto()  # `ReadMessagesEffect`
     SEARCHING = auto()  # `SearchMessagesEffect`
     DELETING = auto()  # `DeletePastEffect`
     CHECKING = auto()  # `CheckCommitEffect`
     DELAYED = auto()  # `DelayEffect`
     WRITING_CHUNKS = auto()  # `WriteChunksEffect`
+    WRITING_LOGS = auto()  # `WriteLogsEffect`
     COMMITTING = auto()  # `WriteCommitEffect`
     SENDING = auto()  # One or more of `SendEffect`
     REBASING = auto()  # `RebaseEffect`
@@ -41,8 +44,16 @@ READY: Final = Phase.READY
 RUNNING: Final = Phase.RUNNING
 COMMITTING: Final = Phase.COMMITTING
 
-_ONLY_BETWEEN_CALLS: Final = {Phase.LOADING, Phase.LOADING_STATE, Phase.READING, Phase.SEARCHING, Phase.DELETING}
-_ALSO_DURING_CALLS: Final = {Phase.CHECKING, Phase.DELAYED, Phase.WRITING_CHUNKS, COMMITTING, Phase.SENDING}
+_ONLY_BETWEEN_CALLS: Final = {
+    Phase.LOADING,
+    Phase.LOADING_STATE,
+    Phase.LOADING_LOG,
+    Phase.TRIMMING_LOGS,
+    Phase.READING,
+    Phase.SEARCHING,
+    Phase.DELETING,
+}
+_ALSO_DURING_CALLS: Final = {Phase.CHECKING, Phase.DELAYED, Phase.WRITING_CHUNKS, Phase.WRITING_LOGS, COMMITTING, Phase.SENDING}
 
 BLOCKED: Final = frozenset({*_ONLY_BETWEEN_CALLS, *_ALSO_DURING_CALLS, Phase.REBASING})
 
@@ -52,12 +63,15 @@ TRANSITIONS: Final[Mapping[Phase, Set[Phase]]] = {
     RUNNING: {READY, Phase.REBASING, *_ALSO_DURING_CALLS},
     Phase.LOADING: {READY},
     Phase.LOADING_STATE: {READY},
+    Phase.LOADING_LOG: {READY},
+    Phase.TRIMMING_LOGS: {READY},
     Phase.READING: {READY},
     Phase.SEARCHING: {READY},
     Phase.DELETING: {READY},
     Phase.CHECKING: {READY, RUNNING},
     Phase.DELAYED: {READY, RUNNING},
     Phase.WRITING_CHUNKS: {READY, RUNNING},
+    Phase.WRITING_LOGS: {READY, RUNNING},
     COMMITTING: {READY, RUNNING},
     Phase.SENDING: {READY, RUNNING},
     Phase.REBASING: {READY, RUNNING},

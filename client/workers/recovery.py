@@ -19,6 +19,7 @@ from trilogue.actors.protocol.delivery.shares import ALL_SHARES, pack_shares, un
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.client.durable.commits import GroupSessionNames, pack, unpack
 from trilogue.client.durable.partition_io import PartitionAccess, retry_forever
+from trilogue.client.durable.timers import first_due_us
 from trilogue.client.workers.dispatcher import Dispatcher
 from trilogue.client.workers.effects import HandledSession
 
@@ -68,4 +69,4 @@ def _may_kill_unnoticed(dispatcher: Dispatcher, handled: HandledSession, head: i
         return False
     if commit is None:
         return True
-    return commit.claim is None and (commit.cursor < head or any(due <= dispatcher.now_us for due, _ in commit.timers.values()))
+    return commit.claim is None and (commit.cursor < head or first_due_us(commit.timers) <= dispatcher.now_us)

@@ -9,8 +9,10 @@ from typing import Final
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.connection.routes import Divided
-from trilogue.client.durable.commits import GroupSessionNames
+from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.durable.partition_io import PartitionAccess, retry_forever
+from trilogue.client.durable.record_io import load_log
+from trilogue.client.durable.record_logs import unread_log
 from trilogue.client.durable.state_io import read_state
 from trilogue.client.durable.state_log import StoredState, is_manifest, manifest_of, states_of
 from trilogue.client.durable.states import views_in
@@ -46,6 +48,14 @@ class StateLoader:
             done = self._loading[access.log, session, packed] = asyncio.get_running_loop().create_future()
             self._tasks.spawn(self._load(access, names, session, kind, packed), "trilogue-state")
         return await asyncio.shield(done)
+
+    async def load_log(
+        self, access: PartitionAccess, names: GroupSessionNames, session: str, commit: HandlerCommit
+    ) -> HandlerCommit | None:
+        """Run `load_log` within the same bounds as the loads of states."""
+        _, packed = unread_log(commit) or (None, b"")
+        async with self._large if manifest_of(packed).cost_bytes >= LARGE_LOG_BYTES else self._small:
+            return await load_log(access, names, session, commit, retry_forever)
 
     async def _load(self, access: PartitionAccess, names: GroupSessionNames, session: str, kind: type, packed: bytes) -> None:
         manifest = manifest_of(packed)

@@ -42,6 +42,9 @@ def _rules_of(handled: HandledSession) -> Iterator[tuple[bool, str]]:
     if runs or handled.waiting_bytes:
         yield handled.waiting_bytes == sum(run.size_bytes for run in runs), "the buffer's size is that of its runs"
         yield all(one.first_seq + len(one.bodies) == two.first_seq for one, two in pairwise(runs)), "the buffer has no gap"
+    if commit is not None and (logs := commit.logs) is not None:
+        yield not logs.new_entries and bool(commit.steps or not logs.journal), "its journal is stored, and has an event"
+        yield phase is not IDLE or not (logs.spent or logs.entries or logs.logged_timers), "it is idle without records"
     if phase is IDLE:
         yield not runs and handled.party is None and handled.stored is None, "it holds no messages, turn or state"
         yield commit is not None and not handled.is_new and not handled.is_stale, "it has a stored commit"

@@ -53,6 +53,7 @@ from trilogue.client.durable.commits import WRITER, Claim, GroupSessionNames
 from trilogue.client.durable.forgetting import delete_past
 from trilogue.client.durable.parked_list import retry_parked, review_parked
 from trilogue.client.durable.partition_io import Partition, PartitionAccess, access_to, retry_forever
+from trilogue.client.durable.record_io import trim_spent, write_logs
 from trilogue.client.durable.state_io import write_chunks
 from trilogue.client.handlers.group import Group
 from trilogue.client.handlers.resources import Resources, opened
@@ -75,6 +76,7 @@ from trilogue.client.workers.effects import (
     LoadAlarmsEffect,
     LoadCheckpointEffect,
     LoadCommitEffect,
+    LoadLogEffect,
     LoadStateEffect,
     ReadFramesEffect,
     ReadMessagesEffect,
@@ -82,16 +84,19 @@ from trilogue.client.workers.effects import (
     ResumeCallEffect,
     SearchMessagesEffect,
     SendEffect,
+    TrimLogsEffect,
     TrimSessionEffect,
     WarnEffect,
     WriteCheckpointEffect,
     WriteChunksEffect,
     WriteCommitEffect,
     WriteEffect,
+    WriteLogsEffect,
 )
 from trilogue.client.workers.group_start import begin_group, retention_warnings
 from trilogue.client.workers.group_version import GroupVersion, shares_and_version
 from trilogue.client.workers.handler_call import HandlerCall, may_wait
+from trilogue.client.workers.log_keeper import RECORD_LOGS_SINCE
 from trilogue.client.workers.notices import Notices
 from trilogue.client.workers.partition_progress import NEVER
 from trilogue.client.workers.permits import Permits
@@ -308,6 +313,7 @@ class _PartitionWorker:
             worker.token,
             worker.states.cache,
             may_log=lambda: worker.version.lowest >= SHARES_SINCE,
+            may_log_records=lambda: worker.version.lowest >= RECORD_LOGS_SINCE,
         )
         self.resources = worker.resources
         self._loop = asyncio.get_running_loop()
@@ -572,6 +578,8 @@ class _PartitionWorker:
             self.warn(*effect)
         elif isinstance(effect, LoadStateEffect | WriteChunksEffect):
             self.tasks.spawn(self._do_for_state(effect), "trilogue-state")
+        elif isinstance(effect, LoadLogEffect | WriteLogsEffect | TrimLogsEffect):
+            self.tasks.spawn(self._do_for_logs(effect), "trilogue-logs")
         else:
             self.tasks.spawn(self._do_async(effect), "trilogue-answer")
 
@@ -645,6 +653,19 @@ class _PartitionWorker:
             chunks = effect.write.chunks or ()
             seqs = await write_chunks(access, names, handled.session, effect.number, effect.last_seq, chunks, retry_forever)
             self._now().chunks_written(effect, seqs)
+
+    async def _do_for_logs(self, effect: LoadLogEffect | WriteLogsEffect | TrimLogsEffect) -> None:
+        session = effect.handled.session
+        if isinstance(effect, LoadLogEffect):
+            load = partial(self._worker.states.load_log, session=session, commit=effect.commit)
+            commit = await self.in_partition_of(session, load)
+            self._now().log_loaded(effect, commit)
+        elif isinstance(effect, WriteLogsEffect):
+            commit = await write_logs(*self._partition_of(session), session, effect.number, effect.write, retry_forever)
+            self._now().logs_written(effect, commit)
+        else:
+            await self.in_partition_of(session, partial(trim_spent, session=session, spent=effect.spent))
+            self._now().logs_trimmed(effect.handled)
 
     def _commits_of(self, handled: HandledSession, names: GroupSessionNames) -> str:
         return handled.name if names is self._names else names.renamed(handled.name)

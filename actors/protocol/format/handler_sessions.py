@@ -10,6 +10,7 @@ outcome of a cancelled call, so that the caller need not wait until the actor ha
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from enum import StrEnum
 from hashlib import blake2b
 from typing import Final
 
@@ -51,6 +52,20 @@ CANCELLED_OUTCOME: Final[bytes] = b"\x02" + msgpack.packb(
 
 Results = Mapping[int, bytes]
 """{seq of a call: its outcome}, in ascending order."""
+
+
+class LogKind(StrEnum):
+    """What a session under `STATES` holds the chunks of. The value follows the group's name, which cannot contain a colon."""
+
+    STATE = ""
+    JOURNAL = ":journal"
+    TIMERS = ":timers"
+
+
+def commits_name_for(chunks: str) -> str:
+    """Return the name of the commits that list these chunks, apart from its number K."""
+    group, slash, session = chunks.removeprefix(STATES).partition("/")
+    return f"{COMMITS}{group.partition(':')[0]}{slash}{session}"
 
 
 def plain_name(session: str) -> str:

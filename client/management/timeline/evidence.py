@@ -41,6 +41,7 @@ class EventRecord:
 
     ending: Ending | None = None
     steps: Mapping[str, bytes] = field(default_factory=dict)
+    entries: Sequence[bytes] = ()  # The logged part of the steps.
     reason: str = ""  # The traceback of the last failed attempt.
     failures: dict[int, int] = field(default_factory=dict)  # By the first one's time, because a retry command resets the count.
     cursor: int = 0
@@ -101,6 +102,7 @@ class Evidence:
             return
         record = self._timer_record(commit, key) if isinstance(key, Firing) else self._records.setdefault(key, EventRecord())
         record.steps = commit.steps or record.steps
+        record.entries = (commit.logs and commit.logs.entries) or record.entries
         if (parked := commit.parked) is not None and has_failed(parked):
             record.reason = parked.reason
             record.failures[parked.since_us] = parked.attempts

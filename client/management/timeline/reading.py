@@ -1,4 +1,4 @@
-"""Reads one page of an actor's past. The cost depends on the page, not on the number of the actor's calls."""
+"""Reads one page of an actor's past. The cost depends on the page, the timers and the steps, not on the number of calls."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.connection.queries import History
 from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit, commit_of
 from trilogue.client.durable.partition_io import PartitionAccess, with_partition_for
+from trilogue.client.management.timeline.logged import with_logs
 from trilogue.client.parts import ClientParts
 
 PAGE_BYTES: Final = 1 << 20
@@ -99,6 +100,10 @@ async def _read_past(
     outcomes, lowest = await _outcomes(access.parts, names.group, session, handled, newest)
     page = page._replace(messages=[message for message in page.messages if message.seq >= lowest])
     commits = [*(commit_of(message.body) for message in earlier if message.body), newest]
+    if not (commits := await with_logs(access, names, session, commits)):
+        if (await access.newest_commit(names, session))[0] > number:  # A snapshot has just replaced the log of the timers.
+            return await _read_past(session, before, limit, access, names)
+        commits = [newest._replace(timers={})]  # The log is damaged, which the worker gives as its reason for parking.
     return ActorPast(names.group, page, commits, outcomes, workers, blocked_s, wall_us())
 
 

@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import selectors
 import sys
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextvars import Context, copy_context
+from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakSet
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.runtime.loop_thread import LoopThread, run_inline
+from trilogue.testing.completion_order import CompletionOrder
 
 T = TypeVar("T")
 TIMERS_UNPRUNED_MAX: Final = 1_024
@@ -53,7 +55,8 @@ class _HandlerTimer(NamedTuple):
 class WorkerLoop(asyncio.SelectorEventLoop):
     """A loop that can end handlers' sleeps early.
 
-    The handlers' sleeps and timeouts still fire in the order of their due times. The worker's own timers are unaffected.
+    The handlers' sleeps and timeouts still fire in the order of their due times, unless `order` is set. The worker's own timers
+    are unaffected.
     """
 
     def __init__(self) -> None:
@@ -65,6 +68,28 @@ class WorkerLoop(asyncio.SelectorEventLoop):
         self._timers: dict[object, _HandlerTimer] = {}
         self._prune_at = TIMERS_UNPRUNED_MAX
         self._skipped_s = 0.0
+        self._last_read_s = 0.0
+        self.order: CompletionOrder | None = None
+
+    def time(self) -> float:
+        self._last_read_s = now_s = super().time()
+        return now_s
+
+    async def in_turn(self, description: str, work: Awaitable[T]) -> T:
+        """Await `work`. If `order` is set, hold back the result or the error until its turn."""
+        try:
+            result = await work
+        except Exception:
+            await self._turn(description)
+            raise
+        await self._turn(description)
+        return result
+
+    async def _turn(self, description: str) -> None:
+        if self.order is not None:
+            turn = self.create_future()
+            self.order.hold(description, 0, partial(turn.set_result, None), turn.cancelled, is_sleep=False)
+            await turn
 
     async def idle(self) -> None:
         """Wait until nothing else is ready to run."""
@@ -106,8 +131,16 @@ class WorkerLoop(asyncio.SelectorEventLoop):
         frame, is_sleep = sys._getframe(1), False
         while frame.f_back is not None and frame.f_globals.get("__package__") == "asyncio":
             frame, is_sleep = frame.f_back, is_sleep or frame.f_code is asyncio.sleep.__code__
-        if not _belongs_to_handler(frame.f_globals.get("__name__", ""), callback):
+        module = frame.f_globals.get("__name__", "")
+        is_step = is_sleep and frame.f_code.co_name == "work"  # The step's function is `asyncio.sleep` itself.
+        if not is_step and not _belongs_to_handler(module, callback):
             return super().call_at(when, callback, *args, context=context)
+        context = context or copy_context()
+        if self.order is not None:
+            # The sleeps of trilogue itself are deadlines or delays between retries, so they keep their place.
+            is_work = is_sleep and not module.startswith(_HANDLER_MODULES)
+            sleeper = frame.f_code.co_qualname if is_work else None
+            return self._hold_timer(self.order, when, partial(context.run, callback, *args), sleeper, is_sleep)
 
         def fire() -> None:
             del self._timers[fire]
@@ -115,9 +148,20 @@ class WorkerLoop(asyncio.SelectorEventLoop):
 
         if len(self._timers) >= self._prune_at:
             self._prune()
-        context = context or copy_context()
         handle = super().call_at(when, fire, context=context)
         self._timers[fire] = _HandlerTimer(when + self._skipped_s, is_sleep, handle, fire, context)
+        return handle
+
+    def _hold_timer(
+        self, order: CompletionOrder, when: float, fire: Callable[[], object], sleeper: str | None, is_sleep: bool
+    ) -> asyncio.TimerHandle:
+        def elapse() -> None:
+            held.has_elapsed = True
+
+        # The caller has just added its delay to the time. A new reading would give another delay in each run.
+        delay_s = round(when - self._last_read_s, 6)
+        handle = super().call_at(when, elapse)
+        held = order.hold(sleeper and f"sleep {sleeper} {delay_s}", delay_s, fire, handle.cancelled, is_sleep)
         return handle
 
     def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]

@@ -284,8 +284,8 @@ class TestSystem:
     def _plan(self) -> CrashPlan:
         return self._workers.seen.plan
 
-    def _twin(self, apps: list[App]) -> TestSystem:
-        """Return a new, empty system with the same settings."""
+    def _twin(self, apps: list[App], order: int) -> TestSystem:
+        """Return a new, empty system with the same settings. Unless `order` is 0, it seeds the order of concurrent work."""
         twin = TestSystem(real=self._real, partitions=self._partitions, timeout_s=self._timeout_s, now=self._start)
         twin._allows_failures = self._allows_failures
         twin._resources |= self._resources
@@ -293,6 +293,8 @@ class TestSystem:
         with contextlib.ExitStack() as on_error:
             on_error.enter_context(twin)
             twin.start(*apps)
+            if order:
+                twin._wait(twin._workers.vary_order(order))
             on_error.pop_all()
         return twin
 

@@ -302,13 +302,16 @@ class ProbedPartition(_PartitionWorker):
 
     async def work(self, session: str, step: str, function: Callable[[], Any]) -> Any:
         self._pass("before_step", session, step)
-        result = await super().work(session, step, function)
+        result = await self._loop.in_turn(f"step {session} {step}", super().work(session, step, function))
         self._pass("after_step", session, step)
         return result
 
     # ------------------------------------------------------------------ waits that are not sleeps
 
     async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
+        return await self._loop.in_turn(f"call {call.session} {seq}", self._counted_wait(handled, call, seq))
+
+    async def _counted_wait(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
         self._waits[handled] += 1
         try:
             return await super().outcome_of(handled, call, seq)

@@ -6,6 +6,7 @@
 3. While they are settling, a handler's sleep ends as soon as nothing else can happen. The sleep takes no virtual time.
 4. A retry also runs without `advance`: once its delay has passed in real time, the clock jumps to the retry's due time.
    The same holds for the timeout of an awaited call.
+5. After `vary_order`, held work is released whenever nothing else can happen, also while the workers are not settling.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.client import Client
 from trilogue.client.handlers.group import Group
 from trilogue.client.handlers.resources import Resources
+from trilogue.testing.completion_order import CompletionOrder
 from trilogue.testing.crashes import Crashed
 from trilogue.testing.failures import Failure, HandlerFailed, NotSettled
 from trilogue.testing.loops import WorkerLoop
@@ -41,6 +43,10 @@ Checkpoints are a week apart, so that moving the clock rarely causes one to be w
 """
 POLL_S: Final = 0.002
 QUIET_POLL_S: Final = 0.05
+HOLD_S_MAX: Final = 1.0
+"""How long held work waits for a thread or a busy worker, which may in turn be waiting for that work."""
+SOCKET_HOLD_S_MAX: Final = 0.02
+"""How long held work waits while a handler has a socket open. A pool's socket never closes."""
 SESSIONS_DESCRIBED_MAX: Final = 10
 
 
@@ -104,6 +110,8 @@ class Workers:
                     async with worker.client:
                         await worker.run(lambda: None if ready.done() else ready.set_result(None))
                     return
+                if self._loop.order is not None:
+                    self._loop.order.crashed()
         finally:
             self._workers.pop(group.name, None)
             del self._running[group.name]
@@ -159,6 +167,44 @@ class Workers:
         if due_us > self._clock.us and due_us in dues_us:
             self._tasks.spawn(catch_up(), "the clock")
 
+    # ------------------------------------------------------------------ the order of concurrent work
+
+    async def vary_order(self, seed: int) -> None:
+        """From now on, let concurrent work complete in the order that `seed` determines (rule 5)."""
+        self._loop.order = CompletionOrder(seed)
+        self._tasks.spawn(self._release_work(self._loop.order), "the order of concurrent work")
+
+    async def _release_work(self, order: CompletionOrder) -> None:
+        loop = self._loop
+        since_s = loop.time()
+        while True:
+            await loop.idle()
+            if self._holds_work:
+                is_quiet = await self._is_quiet()
+                skips_sleeps = is_quiet and loop.is_undisturbed and not self._all(lambda one: one.is_idle)
+                patience_s = SOCKET_HOLD_S_MAX if is_quiet and not loop.jobs else HOLD_S_MAX
+                is_due = skips_sleeps or (is_quiet and order.has_elapsed_timeout) or loop.time() > since_s + patience_s
+                if is_due and (held := order.next(skips_sleeps)) is not None:
+                    order.release(held)
+                    self.seen.effects += 1
+                    since_s = loop.time()
+                    continue
+            else:
+                since_s = loop.time()
+            await asyncio.sleep(POLL_S)
+
+    @property
+    def _holds_work(self) -> bool:
+        return self._loop.order is not None and self._loop.order.next(skips_sleeps=True) is not None
+
+    async def _is_quiet(self) -> bool:
+        """Return whether the workers only wait for their handlers, and no handler is ready to run."""
+        effects = self.seen.effects
+        if not self._all(lambda one: one.waits_for_handlers) or not await self._stays(lambda one: one.waits_for_handlers):
+            return False
+        await self._loop.idle()
+        return effects == self.seen.effects
+
     # ------------------------------------------------------------------ settling
 
     def _partitions(self) -> list[ProbedPartition]:
@@ -178,11 +224,13 @@ class Workers:
             if self._all(lambda one: one.is_idle):
                 if await self._stays(lambda one: one.is_idle):
                     return
+            elif self._holds_work:
+                poll_s = POLL_S
             elif self._all(lambda one: one.waits_for_handlers):
                 if not any(one.waits for one in self._partitions()) or await self._stays(lambda one: one.waits_for_handlers):
                     if self._loop.skip_sleep():
                         continue
-                    if self._loop.is_undisturbed and self._all(lambda one: one.waits_for_actors):
+                    if self._loop.is_undisturbed and not self._holds_work and self._all(lambda one: one.waits_for_actors):
                         return
                 poll_s = POLL_S  # Poll more often, because a handler does not signal progress when it begins to sleep.
             with contextlib.suppress(TimeoutError):

@@ -35,4 +35,4 @@ def test_a_documented_test_with_timers_passes_against_a_real_system(tmp_path):
 
 @pytest.mark.long
 def test_the_documented_tests_pass_against_a_real_system(tmp_path):
-    assert summary_of(tmp_path, "--trilogue=real") == f"{COUNT - 1} passed, 1 skipped"
+    assert summary_of(tmp_path, "--trilogue=real") == f"{COUNT - 2} passed, 2 skipped"

@@ -6,6 +6,7 @@ partition's log has ended, because the names of its internal sessions are then o
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
 import secrets
@@ -15,12 +16,13 @@ from typing import Any, TypeVar
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.feeds import in_feed
-from trilogue.actors.protocol.errors import ConflictingRetry, NumberTooHigh, Unavailable
+from trilogue.actors.protocol.errors import ConflictingRetry, NumberTooHigh, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import is_compacted, payload_of_records
 from trilogue.actors.protocol.format.records import KEYED, RUN, Run, size_of, unpack_items
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import check_session, partition_of, sender_of
 from trilogue.actors.protocol.layout import Layout
+from trilogue.actors.protocol.sequencing.conditional_writes import Written
 from trilogue.actors.protocol.sequencing.mutations import ANY, DELETE, Mutation, MutationResult
 from trilogue.actors.status import BlockingCall
 from trilogue.client.connection.queries import History
@@ -163,6 +165,17 @@ class PartitionAccess:
         except (ConflictingRetry, NumberTooHigh):
             return False
         return True
+
+    async def write_new(self, session: str, number: int, body: bytes) -> bool:
+        """Like `write_next`, but return whether this very write has certainly stored the message."""
+        done: asyncio.Future[Written | TrilogueError] = asyncio.get_running_loop().create_future()
+        self.writes.post(self.log, session, WRITER, number, [body], lambda one: None if done.done() else done.set_result(one))
+        outcome = await done
+        if isinstance(outcome, Written):
+            return not outcome.code and not outcome.duplicate
+        if isinstance(outcome, Unavailable):
+            return False
+        raise outcome
 
     async def note(self, session: str, body: bytes) -> int:
         """Append a message to an internal `$trilogue/` session unconditionally, and return its seq."""

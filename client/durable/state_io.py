@@ -14,11 +14,9 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
-from trilogue.actors.protocol.errors import TrilogueError, Unavailable
 from trilogue.actors.protocol.format.handler_sessions import LogKind
-from trilogue.actors.protocol.sequencing.conditional_writes import Written
 from trilogue.client.connection.routes import Divided
-from trilogue.client.durable.commits import WRITER, GroupSessionNames, HandlerCommit, commit_of
+from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit, commit_of
 from trilogue.client.durable.partition_io import PartitionAccess, partition_for
 from trilogue.client.durable.record_logs import RecordReader
 from trilogue.client.durable.state_log import LogReader, StoredState, inline, is_manifest, states_of
@@ -56,7 +54,7 @@ async def write_chunks(
     for chunk in chunks:
         while True:
             try:
-                if head is not None and await _write(access, states, head + 1, chunk):
+                if head is not None and await access.write_new(states, head + 1, chunk):
                     break
                 head = (await attempts(partial(access.heads, [states])))[states]
                 if (await attempts(partial(access.heads, [commits])))[commits] > number:
@@ -67,18 +65,6 @@ async def write_chunks(
         head += 1
         seqs.append(head)
     return seqs
-
-
-async def _write(access: PartitionAccess, states: str, number: int, chunk: bytes) -> bool:
-    """Return whether this write has certainly stored the chunk."""
-    done: asyncio.Future[Written | TrilogueError] = asyncio.get_running_loop().create_future()
-    access.writes.post(access.log, states, WRITER, number, [chunk], lambda one: None if done.done() else done.set_result(one))
-    outcome = await done
-    if isinstance(outcome, Written):
-        return not outcome.code and not outcome.duplicate
-    if isinstance(outcome, Unavailable):
-        return False
-    raise outcome
 
 
 async def read_state(

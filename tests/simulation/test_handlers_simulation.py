@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
-from handled.bugs import BACKLOG_BUGS, BUGS, SHARES_BUGS, first_anomaly
+from handled.bugs import BACKLOG_BUGS, BUGS, LOG_BUGS, SHARES_BUGS, first_anomaly
+from handled.logged_run import play_logged
 from handled.seeded_run import FAULTS, play
 from handled.shared_run import play_shared
 from soak import play_handlers_chunk, play_shares_chunk
@@ -64,3 +67,19 @@ def test_each_planted_bug_of_the_backlog_is_detected(name: str) -> None:
 
 def test_an_alarm_that_arrives_while_the_clock_is_set_back_is_not_trimmed() -> None:
     assert play(4783)[0] == []
+
+
+def test_effects_happen_exactly_once_with_timers_and_steps_in_record_logs() -> None:
+    covered = Counter[str]()
+    for seed in range(150):
+        anomalies, counts = play_logged(seed)
+        assert anomalies == [], seed
+        covered += counts
+    assert [name for name in ("LoadLogEffect", "TrimLogsEffect", "chunks of timers") if not covered[name]] == []
+
+
+@pytest.mark.parametrize("name", LOG_BUGS)
+def test_each_planted_bug_of_record_logs_is_detected(name: str) -> None:
+    found = first_anomaly(LOG_BUGS[name], play=play_logged)
+    assert found is not None
+    assert play_logged(found[0])[0] == [], "the same seed must pass without the bug"

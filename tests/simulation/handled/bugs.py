@@ -15,11 +15,13 @@ from trilogue.actors.protocol.delivery.feeds import Feeds
 from trilogue.client.durable.checkpoints import Checkpoint
 from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.durable.partition_io import PartitionAccess
+from trilogue.client.durable.record_logs import LogsWrite
 from trilogue.client.workers import dispatcher
 from trilogue.client.workers.dispatcher import Dispatcher
 from trilogue.client.workers.failures import Failures
 from trilogue.client.workers.handler_call import HandlerCall
 from trilogue.client.workers.partition_progress import PartitionProgress
+from trilogue.client.workers.state_cache import StateCache
 
 SEEDS = 20_000
 
@@ -160,6 +162,12 @@ SHARES_BUGS = {
 BACKLOG_BUGS = {
     "a checkpoint passes the backlog": Bug(108, PartitionProgress, "_write_checkpoint", "self._begun_frame", "self.seen_frame"),
     "a refused run is not read again": Bug(25, Dispatcher, "_receive", "return is_whole", "return True"),
+}
+
+LOG_BUGS = {
+    "spent chunks are known only in memory": Bug(0, HandlerCommit, "_stored_with", "logs.spent or None", "None"),
+    "cached timers serve any manifest": Bug(86, StateCache, "_get", " or entry.manifest != manifest", ""),
+    "the last spent chunk stays": Bug(0, LogsWrite, "stored", "old.last_seq + 1", "old.last_seq"),
 }
 
 

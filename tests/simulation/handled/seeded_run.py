@@ -19,6 +19,8 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.session.retention import expiry_rules
 from trilogue.client.durable.checkpoints import Checkpoint
 from trilogue.client.durable.commits import AT_ONCE, SPAN_US, WRITER, GroupSessionNames, commit_of, pack, unpack
+from trilogue.client.durable.record_io import write_logs
+from trilogue.client.durable.record_logs import LogsWrite
 from trilogue.client.handlers.group import Group
 from trilogue.client.handlers.retries import RetryPolicy
 
@@ -236,7 +238,10 @@ class HandlerRun:
             changed = commit._replace(parked=commit.parked._replace(seq=commit.cursor + 1)).skipped()
         else:
             changed = commit.retried()
-        await self.world.write(name, WRITER, number + 1, [pack(changed)])
+        if changed.logs is not None:
+            changed = await write_logs(self.world.home_of(name), names, session, number, LogsWrite(changed, self.world.limits))
+        if changed is not None:
+            await self.world.write(name, WRITER, number + 1, [changed.packed()])
         await self._insist(names.alarms(AT_ONCE), pack((AT_ONCE, session)))
         if pauses:
             await self._insist(names.parked, session.encode())
@@ -260,7 +265,7 @@ class HandlerRun:
         one = self.dice.choice(self.world.partitions)
         if one.records:
             upto = self.dice.randint(len(one.records) // 2 + 1, len(one.records))
-            is_earlier_release = self._count % 2 == 0
+            is_earlier_release = self._count % 2 == 0 and not self.world.may_log_records
             record = LowWatermark(FLOOR, upto, 0) if is_earlier_release else Expiry(EXPIRY, expiry_rules(upto, 0), 0)
             self.world.spawn(one.note(record))
 
@@ -311,7 +316,7 @@ class HandlerRun:
         for session in dict.fromkeys(self.sessions):
             whole, last = [], []
             for commit in messages.get(self._names_of(session).commits(session), ()):
-                state = msgpack.unpackb(commit.body)[1]
+                state = msgpack.unpackb(commit.body, strict_map_key=False)[1]
                 entries = msgpack.unpackb(state)["entries"] if state else []
                 goes_on = entries[: len(last)] == last
                 if not goes_on and (commit.session, commit.seq - 1) not in expired:

@@ -35,6 +35,7 @@ from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite,
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.client.durable.commits import WRITER, GroupSessionNames
 from trilogue.client.durable.partition_io import PartitionAccess
+from trilogue.client.durable.record_io import load_log, trim_spent, write_logs
 from trilogue.client.handlers.group import Group
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.workers import effects as rules
@@ -76,6 +77,7 @@ class World:
         self.current: set[str] = set()  # The workers that accept a part of a partition. The others are of an earlier release.
         self.alive: dict[str, Worker] = {}
         self.stepping: Worker | None = None
+        self.may_log_records = False
         self.is_reliable = False  # If true, no response is lost.
         self.partitions = [kind(self, number, partitions) for number in range(partitions)]
 
@@ -132,6 +134,7 @@ class Partition(PartitionAccess):
         self._index = self._log.keeper().of(0)
         self._proposed: list[list[Any]] = []
         self._unanswered: list[Answer] = []
+        self.history = self
         self.take_over()
 
     def take_over(self) -> None:
@@ -152,6 +155,16 @@ class Partition(PartitionAccess):
     async def write(self, run: list[Any], answer: Answer) -> None:
         self._unanswered.append(answer)
         self._do(self._sequencer.submit(PendingWrite(answer, 0, [run]), [run], self._world.now_us))
+
+    async def write_new(self, session: str, number: int, body: bytes) -> bool:
+        outcome = await self._world.write(session, WRITER, number, [body])
+        return outcome is not None and not outcome.code and not outcome.duplicate
+
+    async def trim(self, session: str, before: int) -> None:
+        while self._index.first_available(session) < before:  # A takeover may lose the record.
+            if not self._proposed:
+                await self.note(TrimRecord(TRIM, session, before, 0))
+            await Answer(None)
 
     async def note(self, record: Unnumbered) -> None:
         self._do(self._sequencer.handle(submissions.LogRecordEvent(None, record)))
@@ -241,7 +254,15 @@ class Shell:
             GroupSessionNames(group.name, number, len(self._world.partitions)),
         )
         name = worker.seat.worker
-        self.dispatcher = Dispatcher(self._names, group.patterns, group.handler_of, self.limits, name, name.encode())
+        self.dispatcher = Dispatcher(
+            self._names,
+            group.patterns,
+            group.handler_of,
+            self.limits,
+            name,
+            name.encode(),
+            may_log_records=lambda: self._world.may_log_records,
+        )
         self.dispatcher.set_careful(worker.is_careful)
         self.resources: dict[Any, Any] = {}
         self.calls: dict[rules.HandledSession, HandlerCall] = {}
@@ -340,6 +361,15 @@ class Shell:
                 self.happen(dispatcher.rebase, effect, *(await self._world.home_of(handled.name).newest([handled.name]))[0])
             case rules.SearchMessagesEffect(handled, after, upto):
                 self.happen(dispatcher.searched, effect, *await home.read([SeqRange(handled.session, after, upto)]))
+            case rules.LoadLogEffect(handled, commit):
+                self.happen(dispatcher.log_loaded, effect, await load_log(home, self._names, handled.session, commit))
+            case rules.WriteLogsEffect(handled, number, write):
+                self.happen(
+                    dispatcher.logs_written, effect, await write_logs(home, self._names, handled.session, number, write)
+                )
+            case rules.TrimLogsEffect(handled, spent):
+                await trim_spent(home, self._names, handled.session, spent)
+                self.happen(dispatcher.logs_trimmed, handled)
             case rules.ResumeCallEffect(waiter, is_stored):
                 waiter.set(is_stored)
             case rules.DelayEffect(handled, ms):

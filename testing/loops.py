@@ -8,6 +8,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from contextvars import Context, copy_context
 from functools import partial
+from types import FrameType
 from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakSet
 
@@ -17,6 +18,7 @@ from trilogue.testing.completion_order import CompletionOrder
 
 T = TypeVar("T")
 TIMERS_UNPRUNED_MAX: Final = 1_024
+_RELAYING_MODULES: Final = "trilogue.client.handlers.steps.loop_hooks", "trilogue.client.handlers.steps.branches"
 _HANDLER_MODULES: Final = "trilogue.client.handlers.steps.", "trilogue.client.handlers.method_runner"
 
 
@@ -129,7 +131,7 @@ class WorkerLoop(asyncio.SelectorEventLoop):
         # asyncio does not tell a loop who sets a timer, or whether it is a sleep. A context variable cannot tell either,
         # because a handler's calls into trilogue set timers in the handler's context. Only the stack shows the caller.
         frame, is_sleep = sys._getframe(1), False
-        while frame.f_back is not None and frame.f_globals.get("__package__") == "asyncio":
+        while frame.f_back is not None and _only_relays(frame):
             frame, is_sleep = frame.f_back, is_sleep or frame.f_code is asyncio.sleep.__code__
         module = frame.f_globals.get("__name__", "")
         is_step = is_sleep and frame.f_code.co_name == "work"  # The step's function is `asyncio.sleep` itself.
@@ -178,6 +180,11 @@ class WorkerLoop(asyncio.SelectorEventLoop):
         if isinstance(protocol, Connection):
             self._connections.add(transport)
         return transport, protocol
+
+
+def _only_relays(frame: FrameType) -> bool:
+    """Whether the frame sets a timer on behalf of its caller."""
+    return frame.f_globals.get("__package__") == "asyncio" or frame.f_globals.get("__name__") in _RELAYING_MODULES
 
 
 def _belongs_to_handler(module: str, callback: Callable[..., object]) -> bool:

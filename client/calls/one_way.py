@@ -30,6 +30,7 @@ class OutgoingCall(NamedTuple):
     arguments: Arguments
     timeout_s: float | None
     send: object
+    name: str = ""
 
 
 class OneWaySender(Protocol):
@@ -38,8 +39,8 @@ class OneWaySender(Protocol):
     def _send_call(self, session: str, kind: int, body: bytes) -> object:
         """Add an encoded call to the current event's commit, and return what identifies it there."""
 
-    def _await_call(self, call: OutgoingCall) -> Awaitable[bytes]:
-        """Send a call of the current event at once, and wait for its outcome."""
+    def _await_call(self, call: OutgoingCall, value_of: Callable[[bytes], Any]) -> Awaitable[Any]:
+        """Send a call of the current event at once, and return `value_of` its outcome."""
 
     def _own_actor(self) -> tuple[ActorInterface, str] | None:
         """Return the class and the session of the running actor, or None for a plain handler."""
@@ -75,7 +76,7 @@ class ActorCall(Coroutine[Any, Any, R]):
     async def _result(self) -> R:
         if self._no_result:
             raise UsageError(f"this call of {self._method.label} {self._no_result}: remove the `await`")
-        value: R = self._method.value_of(await self._sender._await_call(self._call))
+        value: R = await self._sender._await_call(self._call, self._method.value_of)
         return value
 
     def __await__(self) -> Generator[Any, None, R]:
@@ -131,6 +132,7 @@ class OneWayMethod(Generic[P, R]):
 
     _replies: tuple[ReplyTarget | None, ReplyTarget | None] | None = None
     _timeout_s: float | None = DEFAULT_TIMEOUT_S
+    _name = ""
     _expression: Expression | None = None  # Set on the result of `options`.
 
     def __init__(self, sender: OneWaySender, group: str, session: str, method: MethodInterface) -> None:
@@ -157,6 +159,7 @@ class OneWayMethod(Generic[P, R]):
         reply_to: Callable[..., Any] | None = None,
         on_error: Callable[..., Any] | None = None,
         timeout_s: float | None = _UNCHANGED,
+        name: str | None = None,
     ) -> Self:
         """Return this method with other options: ``payment.charge.options(reply_to=self.paid)(amount)``.
 
@@ -168,6 +171,8 @@ class OneWayMethod(Generic[P, R]):
             on_error: Receives the text "Type: message" if the call raises. With `on_error`, a failed call is retried only if
                 its method declares a retry policy, just like an awaited call.
             timeout_s: How long an awaited call may wait for its turn, or None for no limit. The default is 60 s.
+            name: Identifies an awaited call among the event's calls to this method of this actor. In a later attempt, the call
+                with this name gets its outcome, whatever its arguments and its position. It has 1 to 255 characters.
         """
         self._use()
         changed = copy.copy(self)
@@ -176,6 +181,8 @@ class OneWayMethod(Generic[P, R]):
             changed._replies = self._target(reply_to) or result_target, self._target(on_error) or error_target
         if timeout_s is not _UNCHANGED:
             changed._timeout_s = check_timeout(timeout_s)
+        if name is not None:
+            changed._name = check_name("call", name)
         changed._expression = self._sender._begin_expression(Expression(self._method.label, "options"))
         return changed
 
@@ -220,7 +227,7 @@ class OneWayMethod(Generic[P, R]):
         self._use()
         name = self._method.name
         send = self._sender._send_call(self._session, kind, pack_call(kind, name, arguments, False, detail))
-        call = OutgoingCall(self._group, self._session, name, arguments, self._timeout_s, send)
+        call = OutgoingCall(self._group, self._session, name, arguments, self._timeout_s, send, self._name)
         return ActorCall(self._sender, self._method, call, no_result)
 
     def _target(self, receiver: Callable[..., Any] | None) -> ReplyTarget | None:
@@ -238,3 +245,10 @@ class OneWayMethod(Generic[P, R]):
         if {*method.required} - {first}:
             raise UsageError(f"{method.label} cannot receive a reply: only its first parameter may lack a default")
         return ReplyTarget(session, method.name, first)
+
+
+def check_name(what: str, name: object) -> str:
+    """Return the name of a call, a step or a timer, or raise `UsageError`."""
+    if not isinstance(name, str) or not 0 < len(name) <= 255:
+        raise UsageError(f"{name!r} is not a valid {what} name: pass a string of 1 to 255 characters")
+    return name

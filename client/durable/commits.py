@@ -139,7 +139,7 @@ class HandlerCommit(NamedTuple):
     # are kept outside `Send`, so that a worker of an earlier release can still deliver the bodies.
     headers: Sequence[Sequence[Any]] = ()
     # The seq of each call that the unfinished event awaits, in the called actor's session. Until the call is stored, its
-    # entry is [target, identity, n], which identifies it in `sends`.
+    # entry is [target, identity, n], which identifies it in `sends`. A first entry of -k stands for k seqs in the journal.
     call_seqs: Sequence[Any] = ()
     cancelled: Mapping[int, int] = {}  # {seq: `Cancellation`} for the waiting calls that must never run.
     is_forgotten: bool = False  # True if the messages up to `cursor` and the older commits must still be deleted.
@@ -356,6 +356,13 @@ class HandlerCommit(NamedTuple):
         """Return the commit that pauses the session. Like all operator commits, it keeps `sends`, which may still be unsent."""
         parked = Parked("an operator has paused it", now_us, self.cursor, self.unfinished_timer, is_paused=True)
         return self._replace(parked=parked, claim=None)
+
+
+def listed_seqs(call_seqs: Sequence[Any]) -> tuple[int, Sequence[Any]]:
+    """Return how many of the first awaited calls a commit's `call_seqs` omits, and the entries of the others."""
+    if call_seqs and isinstance(first := call_seqs[0], int) and first < 0:
+        return -first, call_seqs[1:]
+    return 0, call_seqs
 
 
 def rank_of(identity: int) -> int:

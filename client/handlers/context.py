@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from hashlib import sha256
 from random import Random
-from typing import Any, Final, NamedTuple, TypeVar, overload
+from typing import Any, Final, TypeVar, overload
 from urllib.parse import quote
 from uuid import UUID
 
@@ -21,16 +21,15 @@ from trilogue.actors.protocol.messages import Message
 from trilogue.client import tracing
 from trilogue.client.calls.call_messages import SEND, ActorId
 from trilogue.client.calls.interface import ActorInterface
-from trilogue.client.calls.one_way import OutgoingCall
+from trilogue.client.calls.one_way import OutgoingCall, check_name
 from trilogue.client.calls.references import OneWayRef
 from trilogue.client.calls.unfinished import Expression
 from trilogue.client.connection.queries import LIMIT_MAX, check_count
-from trilogue.client.handlers.event import Event
 from trilogue.client.handlers.former_paths import pickled_by_former_path
 from trilogue.client.handlers.resources import resource_in
 from trilogue.client.handlers.retries import RetryPolicy
 from trilogue.client.handlers.running_call import RunningCall
-from trilogue.client.handlers.steps.attempt import in_step
+from trilogue.client.handlers.steps.once import in_step
 from trilogue.client.outbox.outbox import as_bytes, with_headers
 
 A = TypeVar("A")
@@ -42,14 +41,6 @@ EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 LATER_S_MAX: Final = 100 * 365 * 86_400
 
 
-class _Streams(NamedTuple):
-    """The stable random generators of one event. UUIDs have their own, so that drawing a number does not change them."""
-
-    event: Event
-    numbers: Random
-    uuids: Random
-
-
 @pickled_by_former_path
 class Context:
     """The handler API.
@@ -57,11 +48,10 @@ class Context:
     If the handler returns, `state`, sends and timers commit atomically. If it raises, they are discarded.
     """
 
-    __slots__ = ("_call", "_streams", "state")
+    __slots__ = ("_call", "state")
 
     def __init__(self, call: RunningCall) -> None:
         self._call = call
-        self._streams: _Streams | None = None
         self.state: Any = None
 
     @property
@@ -110,13 +100,14 @@ class Context:
     def random(self) -> Random:
         """A random generator that yields the same numbers in every attempt at this event, and in a rebuild.
 
-        Whoever knows `key` and `now` can compute them, so make secrets with the module `secrets`, in a step.
+        Each task has its own generator, so do not pass it to other tasks. Whoever knows `key` and `now` can compute the
+        numbers, so make secrets with the module `secrets`, in a step.
         """
-        return self._stable("random").numbers
+        return self._series("random", "numbers")
 
     def uuid(self) -> UUID:
         """Return a new version 4 UUID. Every attempt at this event gets the same series of them, as with `random`."""
-        return UUID(int=self._stable("uuid").uuids.getrandbits(128), version=4)
+        return UUID(int=self._series("uuid", "uuids").getrandbits(128), version=4)
 
     @property
     def attempt(self) -> int:
@@ -162,6 +153,8 @@ class Context:
             span.end()
         send = session, content
         call.sends.append(send)
+        if call.scope is not None and (branches := call.scope.branches) is not None:
+            branches.senders[id(send)] = branches.current().id
         call.sends_bytes += len(session.encode()) + len(content) + SEND_OVERHEAD_BYTES
         if type(content) is HeadedBody:  # The commit stores the target's name a second time, with the headers.
             call.sends_bytes += len(session.encode()) + SEND_OVERHEAD_BYTES
@@ -208,7 +201,7 @@ class Context:
         if not total_s <= LATER_S_MAX:
             raise InvalidRange(f"a timer delay of {total_s} s is invalid: pass a number of at most 100 years")
         due_us = self._call.now_us() + math.ceil(1e6 * max(0, total_s))
-        self._call.timers.set(_check_name("timer", name), due_us, as_bytes(body))
+        self._call.timers.set(check_name("timer", name), due_us, as_bytes(body))
 
     def cancel(self, name: str) -> bool:
         """Cancel the timer with this name, and return whether it existed."""
@@ -228,7 +221,7 @@ class Context:
         """
         self._check_async("once")
         retry = options.pop("retry") if _is_step_policy(options.get("retry"), work) else None
-        return self._call.step_log().run(_check_name("step", name), work, arguments, options, retry)
+        return self._call.steps().run(check_name("step", name), work, arguments, options, retry)
 
     def history(self, last: int = 100) -> Awaitable[list[Message]]:
         """Return the session's `last` untrimmed messages up to this event, oldest first: ``await ctx.history(last=40)``."""
@@ -243,10 +236,10 @@ class Context:
             return None
         return self._send(session, body, None, is_call=True)
 
-    def _await_call(self, call: OutgoingCall) -> Awaitable[bytes]:
+    def _await_call(self, call: OutgoingCall, value_of: Callable[[bytes], Any]) -> Awaitable[Any]:
         """See `OneWaySender`."""
         self._check_committable("actor")
-        return self._call.awaited_calls().outcome(call)
+        return self._call.awaited_calls().result(call, value_of)
 
     def _begin_expression(self, expression: Expression) -> Expression:
         """See `OneWaySender`."""
@@ -257,17 +250,17 @@ class Context:
         """See `OneWaySender`."""
         self._call.warn(key, text)
 
-    def _stable(self, what: str) -> _Streams:
+    def _series(self, what: str, name: str) -> Random:
+        """Return a generator of the running branch. UUIDs have their own, so that drawing a number does not change them."""
         if in_step.get():
             raise UsageError(
                 f"ctx.{what} in a step would change later values when the step is skipped: pass the value to the step"
             )
-        event = self._call.event
-        if self._streams is None or self._streams.event is not event:
+        branch = self._call.drawing_branch()
+        if name not in branch.series:
             # Python promises that a text seed gives the same `random()` numbers in all its versions.
-            seed = f"{self.key} {event.at_us}"
-            self._streams = _Streams(event, Random(f"numbers {seed}"), Random(f"uuids {seed}"))
-        return self._streams
+            branch.series[name] = Random(f"{name} {self.key} {self._call.event.at_us} {branch.id.hex()}".rstrip())
+        return branch.series[name]
 
     def _own_actor(self) -> tuple[ActorInterface, str] | None:
         """See `OneWaySender`."""
@@ -298,9 +291,3 @@ def _is_step_policy(retry: object, work: Callable[..., Any]) -> bool:
     if retry.dead_letter is not None:
         raise UsageError("a step's retry policy cannot have a dead_letter: catch the step's last failure instead")
     return True
-
-
-def _check_name(what: str, name: object) -> str:
-    if not isinstance(name, str) or not 0 < len(name) <= 255:
-        raise UsageError(f"{name!r} is not a valid {what} name: pass a string of 1 to 255 characters")
-    return name

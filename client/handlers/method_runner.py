@@ -54,6 +54,7 @@ from trilogue.client.handlers.group import is_async_function
 from trilogue.client.handlers.resources import Resources, resource_in
 from trilogue.client.handlers.retries import DEFAULT_RETRY, LETTER_START, DeadLetter, RetryPolicy, is_expected, needs_newer_code
 from trilogue.client.handlers.running_call import FailureAnswer, RunningCall
+from trilogue.client.handlers.steps.loop_hooks import Scope
 from trilogue.client.handlers.tracebacks import traceback_of
 from trilogue.client.values.collections.references import State
 from trilogue.client.values.value_format import PRIMITIVES
@@ -107,7 +108,7 @@ class ActorRunner:
             call, method, arguments = begun
             value = _invoke(method, context, arguments)
             if method.name in self.async_methods and inspect.isawaitable(value):
-                value = await self._within_timeout(method, value)
+                value = await self._within_timeout(method, value, context._call.scope)
             self._finish(event, context, call, method, value)
 
     def may_wait(self, body: bytes) -> bool:
@@ -186,11 +187,13 @@ class ActorRunner:
         elif (receiver := _receivers(call, running.sender_id).reply_to) is not None:
             context.send(receiver.session, _reply(receiver, method.reply_of(value)))
 
-    async def _within_timeout(self, method: MethodInterface, running: Awaitable[Any]) -> Any:
+    async def _within_timeout(self, method: MethodInterface, running: Awaitable[Any], scope: Scope | None = None) -> Any:
         if (timeout_s := self._policies.get(method.name, self._retry).timeout_s) is None:
             return await running
         try:
             async with asyncio.timeout(timeout_s) as timeout:
+                if scope is not None:
+                    scope.exempt_timers()
                 return await running
         except TimeoutError as error:
             if timeout.expired():

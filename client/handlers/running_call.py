@@ -16,8 +16,10 @@ from trilogue.client.durable.commits import Parked
 from trilogue.client.handlers.event import Event
 from trilogue.client.handlers.resources import Resources
 from trilogue.client.handlers.retries import RetryPolicy
-from trilogue.client.handlers.steps.attempt import StepLog
 from trilogue.client.handlers.steps.awaited_calls import AwaitedCalls
+from trilogue.client.handlers.steps.branches import Branch
+from trilogue.client.handlers.steps.loop_hooks import Scope
+from trilogue.client.handlers.steps.once import Steps
 from trilogue.client.handlers.timer_table import TimerTable
 from trilogue.client.values.collections.references import State
 
@@ -64,6 +66,7 @@ class RunningCall(Protocol):
     is_refused: bool  # True if the current event is a restricted caller's, and was refused before its method began.
     chain: Sequence[str]  # The actors that wait for the current event, first caller first.
     is_over: bool
+    scope: Scope | None  # None unless the call runs in a task, or has needed its branch.
     expressions: list[Expression]  # The `schedule(…)` and `options(…)` expressions of the current event.
     # What the next commit will contain. These include the current event's changes.
     timers: TimerTable
@@ -94,10 +97,13 @@ class RunningCall(Protocol):
         """Report a probable mistake, once for each key."""
 
     def awaited_calls(self) -> AwaitedCalls:
-        """Return the current event's `AwaitedCalls`, for a call that begins now."""
+        """Return the current event's awaited calls."""
 
-    def step_log(self) -> StepLog:
-        """Return the current event's `StepLog`, for a step that begins now."""
+    def steps(self) -> Steps:
+        """Return the current event's steps."""
+
+    def drawing_branch(self) -> Branch:
+        """Return the branch whose random series the running code uses."""
 
     def history(self, last: int) -> Awaitable[list[Message]]:
         """Return the session's `last` untrimmed messages up to the current event."""

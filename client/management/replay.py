@@ -24,6 +24,7 @@ from trilogue.client.durable.record_io import journal_of
 from trilogue.client.durable.timers import UnreadTimers, without
 from trilogue.client.durable.trails import TIMERS_MAX, Trail, digest_with, trail_of
 from trilogue.client.handlers.resources import Resources
+from trilogue.client.handlers.steps import loop_hooks
 from trilogue.client.management.replayed_answers import ReplayedAnswers
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.values.collections.references import SplitState, State
@@ -139,7 +140,10 @@ class Replay:
         key = self._done.cursor, timer, at_us if timer else 0
         commit, journal = await self._with_steps(self._steps.get(key))
         effect = CallHandlerEffect(self._handled, commit, timer, [run] if run else (), Claiming.NEVER, 0, self._state, True)
-        result = await HandlerCall(effect._replace(journal=journal, may_log=True), self).run()
+        call = HandlerCall(effect._replace(journal=journal, may_log=True), self)
+        loop_hooks.install(asyncio.get_running_loop())
+        call.scope = loop_hooks.Scope(asyncio.current_task()).enter()
+        result = await call.run()
         if (task := asyncio.current_task()) is not None and task.cancelling():  # `run` has swallowed the cancellation.
             raise asyncio.CancelledError
         if self._needs_steps and self._steps_upto < self._number:

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import inspect
 import sys
-import traceback
-from collections.abc import AsyncIterator, Callable, Coroutine
-from contextvars import ContextVar
+from collections.abc import AsyncIterator, Coroutine
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 from weakref import WeakKeyDictionary
 
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.durable.forgetting import running_session
+from trilogue.client.handlers.steps.loop_hooks import Scope
 from trilogue.client.handlers.tracebacks import stack_of
 from trilogue.client.workers.claims import DEATHS_MAX
 from trilogue.client.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
@@ -29,8 +27,6 @@ SUSPECTS_AT_ONCE_MAX: Final = 32
 ISOLATION_S_MAX: Final = 30.0
 STRAY_GRACE_S: Final = 0.1  # If a handler cancels a task without awaiting it, the task gets this long to finish.
 
-spawned: ContextVar[Callable[[asyncio.Task[Any], str], None] | None] = ContextVar("spawned", default=None)
-"""A callback that receives each task created in this context, and the name of the module that created it."""
 _sessions_of_children: Final = WeakKeyDictionary[asyncio.Task[Any], str]()
 
 
@@ -252,7 +248,7 @@ class RunningCalls:
             if handler.retry.timeout_s is not None:
                 one.timeout = self._loop.call_later(handler.retry.timeout_s, self._time_out, one)
             children = Children(self._host, call.handled)
-            spawned.set(children.add)
+            call.scope = Scope(one.task, children.add).enter()
             running_session.set(call.session)
             if call.handled.head > call.cursor + 1:
                 self._loop.call_soon(self._host.note_yielding, call)
@@ -343,31 +339,3 @@ class Children:
                 f"the task {name} outlives the handler of session {self._handled.session!r}, so nothing that it does is durable"
             )
             self._host.warn(f"task {name}", f"{text}: await it, or use ctx.send or ctx.later")
-
-
-class TaskWatcher:
-    """An event loop's task factory that passes each new task to the callback in `spawned`."""
-
-    def __init__(self, factory: Any) -> None:
-        self._factory = factory
-
-    @classmethod
-    def install(cls, loop: asyncio.AbstractEventLoop) -> None:
-        """Wrap the loop's task factory, once."""
-        if not isinstance(factory := loop.get_task_factory(), cls):
-            loop.set_task_factory(cls(factory))
-
-    def __call__(self, loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any] | Any, /, **options: Any) -> Any:
-        """Create the task."""
-        task = self._factory(loop, work, **options) if self._factory else asyncio.Task(work, loop=loop, **options)
-        if (receive := spawned.get()) is not None:
-            receive(task, _creating_module())
-        return task
-
-
-def _creating_module() -> str:
-    """Return the name of the module that is creating a task. asyncio does not tell a task factory who called it."""
-    for frame, _ in traceback.walk_stack(inspect.currentframe()):
-        if frame.f_globals is not globals() and frame.f_globals.get("__package__") != "asyncio":
-            return str(frame.f_globals.get("__name__", ""))
-    return ""

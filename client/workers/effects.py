@@ -74,6 +74,7 @@ class CallResult(NamedTuple):
     forgets: bool = False  # True if the last finished event has forgotten the session.
     stored: StoredState | None = None  # The dispatcher sets this once it has written the state's chunks.
     journal: Sequence[bytes] = ()  # New entries for the log of the unfinished event. That log ends when `steps` is empty.
+    seqs_logged: int = 0  # That log has the seqs of this many awaited calls, so the commit's `call_seqs` can omit them.
 
 
 class Claiming(Enum):

@@ -10,13 +10,15 @@ A *call* runs a handler on one timer, or on the pending messages in order. It do
    already have run the step.
 5. A call takes no further message once it has run for `call_ms`, has run a step, or has half filled a commit that has
    sends or results. It also ends before a message that was stored after a timer was due, and when the session is forgotten.
+6. Before a failed event is retried, its running steps get `LAST_STEPS_S_MAX` to end, so that the retry does not repeat them.
 """
 
 from __future__ import annotations
 
+import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import nullcontext, suppress
 from itertools import islice
 from typing import Any, Final, Protocol
 
@@ -28,8 +30,9 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
 from trilogue.client import tracing
 from trilogue.client.calls.one_way import OutgoingCall
+from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.calls.unfinished import Expression
-from trilogue.client.durable.commits import Parked, pack
+from trilogue.client.durable.commits import Parked, listed_seqs
 from trilogue.client.durable.state_log import commit_bytes_of
 from trilogue.client.durable.states import StateCodec, largest_fields
 from trilogue.client.handlers.context import SEND_OVERHEAD_BYTES, Context
@@ -37,8 +40,13 @@ from trilogue.client.handlers.event import Event, EventWithHeaders
 from trilogue.client.handlers.resources import Resources
 from trilogue.client.handlers.retries import attempts_allowed_by
 from trilogue.client.handlers.running_call import MethodRunner
-from trilogue.client.handlers.steps.attempt import StepLog
-from trilogue.client.handlers.steps.awaited_calls import RECORD_NAME, AwaitedCalls
+from trilogue.client.handlers.steps.attempt import Attempt
+from trilogue.client.handlers.steps.awaited_calls import AwaitedCalls
+from trilogue.client.handlers.steps.branches import Branch
+from trilogue.client.handlers.steps.journal import Kind
+from trilogue.client.handlers.steps.loop_hooks import Scope
+from trilogue.client.handlers.steps.once import Steps
+from trilogue.client.handlers.steps.recorder import Recorder
 from trilogue.client.handlers.timer_table import TimerTable
 from trilogue.client.handlers.tracebacks import traceback_of
 from trilogue.client.values.collections.references import State
@@ -46,11 +54,8 @@ from trilogue.client.workers.effects import CallHandlerEffect, CallResult, Claim
 
 # A call with more messages than this always gets an asyncio task. That is cheaper than checking each for an async method.
 BODIES_CHECKED_MAX: Final = 16
+LAST_STEPS_S_MAX: Final = 5
 _new = tuple.__new__
-
-
-class Superseded(BaseException):
-    """Another worker has taken over the session, so this call's results are discarded. Handlers must not catch this."""
 
 
 class Host(Protocol):
@@ -86,6 +91,7 @@ class HandlerCall:
 
     # Without slots, CPython gives each object with this many attributes a dictionary of its own, which slows every call.
     __slots__ = (
+        "_attempt",
         "_awaited",
         "_awaited_positions",
         "_claimed_at",
@@ -93,8 +99,8 @@ class HandlerCall:
         "_done_sends",
         "_done_state",
         "_effect",
-        "_log",
         "_steps",
+        "_stored_steps",
         "chain",
         "cursor",
         "event",
@@ -112,6 +118,7 @@ class HandlerCall:
         "own_sender",
         "results",
         "runner",
+        "scope",
         "sender_id",
         "sends",
         "sends_bytes",
@@ -149,11 +156,13 @@ class HandlerCall:
         self._done_state: State = commit.state if effect.state is None else effect.state
         self._done_sends: list[tuple[str, Content]] = []  # Also has the sends that leave with an awaited call.
         self._done_forgets = False
+        self._stored_steps = commit.steps  # Those of the first event, until it has finished.
         # What the current event has recorded.
         self._awaited_positions: list[int] = []
         self._awaited: AwaitedCalls | None = None
-        self._steps: Mapping[str, bytes] = commit.steps
-        self._log: StepLog | None = None
+        self._steps: Steps | None = None
+        self._attempt: Attempt | None = None
+        self.scope: Scope | None = None
         self._claimed_at = -1  # The last handled seq when this call last claimed the session.
 
     async def run(self) -> CallResult:
@@ -172,6 +181,10 @@ class HandlerCall:
             for event in self._events():
                 self.event = event
                 self.chain = ()
+                if self.scope is not None:
+                    self.scope.branches = None
+                if self._stored_steps:
+                    self._own_attempt()  # A replay must see the handler's first timers.
                 if spans is not None:
                     span = spans.processing(event, handler, self.own_sender[1:].partition("/")[0])
                 returned = function(event, context)
@@ -179,7 +192,7 @@ class HandlerCall:
                     await returned  # type: ignore[misc]  # `is_async` says that it is awaitable
                 elif returned is not None and inspect.isawaitable(returned):
                     raise UsageError("the handler returned an awaitable: write it as `async def`")
-                has_recorded = bool(self._steps) or self._log is not None or self._awaited is not None
+                has_recorded = self._attempt is not None
                 if has_recorded or self.expressions:
                     self._check_event()
                 state, context.state = codec.save(context.state)
@@ -188,28 +201,52 @@ class HandlerCall:
                     span.close()
                 if is_full or has_recorded or now_us() > end_us:
                     break
-            self._steps = {}
-            self._awaited = None
+            self._stored_steps = {}
+            self._attempt = self._awaited = None
         except InvariantBroken:
             raise
         except BaseException as error:  # Also catches `sys.exit`, `GeneratorExit`, and awaiting a cancelled task.
             if span is not None:
                 span.__exit__(type(error), error, error.__traceback__)
-            is_outdated = self.is_outdated and not self.is_answered
-            attempts_max = 1 if self.is_refused else attempts_allowed_by(error)
-            failed = self.end(traceback_of(error), None if is_outdated else attempts_max)
-            self.outcome = failed._replace(error=error if self.is_answered else None, is_outdated=is_outdated)
+            if self._steps is not None and self._steps.is_working and isinstance(error, Exception):
+                await self._await_last_steps(self._steps, error)
+            self.outcome = self._failed(error)
         else:
             self.is_over = True
             self.outcome = self._result()
+        if self.scope is not None:
+            self.scope.leave()
         return self.outcome
+
+    async def _await_last_steps(self, steps: Steps, error: Exception) -> None:
+        """Apply rule 6."""
+        self._own_attempt().close()
+        if self.is_over or self._effect.claiming is Claiming.NEVER:
+            return
+        policy = self.handled.handler.retry
+        if self.runner is not None:
+            headers = self.event.packed_headers if type(self.event) is EventWithHeaders else b""
+            policy = self.runner.retry_of(StoredEvent(self.event.seq, self.sender_id, self.event.body, headers))
+        if all(most is None or self.attempt < most for most in (policy.attempts, attempts_allowed_by(error))):
+            with suppress(TimeoutError, asyncio.CancelledError):
+                async with asyncio.timeout(LAST_STEPS_S_MAX):
+                    await steps.idle()
+
+    def _failed(self, error: BaseException) -> CallResult:
+        if self._awaited is not None and self._awaited.must_restart and self._effect.claiming is not Claiming.NEVER:
+            return self.end()
+        is_outdated = self.is_outdated and not self.is_answered
+        attempts_max = 1 if self.is_refused else attempts_allowed_by(error)
+        failed = self.end(traceback_of(error), None if is_outdated else attempts_max)
+        return failed._replace(error=error if self.is_answered else None, is_outdated=is_outdated)
 
     def _check_event(self) -> None:
         """Report the mistakes of an event whose handler has returned, and drop the sends that have already left."""
-        if self._log is not None:
-            self._log.finish()
-        if self._awaited is not None or RECORD_NAME in self._steps:
-            self._own_awaited_calls().finish()
+        if self._attempt is not None:
+            self._attempt.finish()
+            if self._awaited is not None or self._attempt.journal.left:
+                self.awaited_calls().finish()
+                self._recount_sends()
         for expression in self.expressions:
             if not expression.is_finished:
                 self.warn(expression.mistake, expression.mistake)
@@ -251,6 +288,8 @@ class HandlerCall:
     def end(self, reason: str | None = None, attempts_max: int | None = None) -> CallResult:
         """Abort the current event and return the results to commit. With a `reason`, the event counts as failed."""
         self.is_over = True
+        if self._attempt is not None:
+            self._attempt.close()
         if reason is None:
             return self._result()
         if self._awaited is not None:
@@ -311,49 +350,65 @@ class HandlerCall:
         else:
             self.is_over = True
 
-    def step_log(self) -> StepLog:
-        """Return the current event's `StepLog`.
+    def _own_scope(self) -> Scope:
+        if self.scope is None:
+            self.scope = Scope()
+        return self.scope
 
-        A call needs only one log, because the call ends after any event that has a step.
-        """
-        if self._awaited is not None:
-            self._awaited.proceed()
-        if self._log is None:
-            self._log = StepLog(self, self.event, self._steps)
-        return self._log
+    def _own_attempt(self) -> Attempt:
+        """Return the attempt at the current event. A call has only one, because it ends after an event that makes requests."""
+        if self._attempt is None:
+            recorder = Recorder(self._stored_steps, self._effect.journal, self._effect.may_log, self._room_bytes)
+            self._attempt = Attempt(self, recorder, self._own_scope().own_branches())
+        return self._attempt
+
+    def drawing_branch(self) -> Branch:
+        """See `RunningCall`."""
+        branches = self._own_scope().own_branches()
+        is_shared = self._attempt is not None and self._attempt.journal.get(Kind.SHARED_SERIES, "")
+        return branches.root if is_shared else branches.current()
+
+    def steps(self) -> Steps:
+        """See `RunningCall`."""
+        if self._steps is None:
+            self._steps = Steps(self._own_attempt(), self._work)
+        return self._steps
 
     def awaited_calls(self) -> AwaitedCalls:
         """See `RunningCall`."""
-        if self._log is not None:
-            self._log.record_caught()
-        return self._own_awaited_calls()
-
-    def _own_awaited_calls(self) -> AwaitedCalls:
         if self._awaited is None:
             chain = self.chain if self.runner is None else [*self.chain, self.session]
-            stored_seqs = len(self._effect.commit.call_seqs)
-            self._awaited = AwaitedCalls(self, self.event, self._steps.get(RECORD_NAME), stored_seqs, chain)
+            self._awaited = AwaitedCalls(self._own_attempt(), self, chain)
         return self._awaited
+
+    def _room_bytes(self) -> int:
+        used_bytes = commit_bytes_of(self._done_state, self.limits) + self.sends_bytes + self.timers.commit_bytes
+        return self.limits.commit_bytes_max - used_bytes
+
+    def _recount_sends(self) -> None:
+        sends = (*self._done_sends, *self.sends)
+        self.sends_bytes = sum(len(session) + len(content) + 2 * SEND_OVERHEAD_BYTES for session, content in sends)
+        self.sends_bytes += sum(map(len, self.results.values()))
 
     def send_early(self, sends: Sequence[tuple[str, Content]], awaited_positions: Sequence[int], record_bytes: int) -> None:
         """See `AwaitingHost`."""
-        steps_bytes = sum(len(record) for name, record in self._steps.items() if name != RECORD_NAME)
-        size = commit_bytes_of(self._done_state, self.limits) + self.timers.commit_bytes + steps_bytes + record_bytes
+        record_bytes += self._own_attempt().recorder.commit_bytes
+        size = commit_bytes_of(self._done_state, self.limits) + self.timers.commit_bytes + record_bytes
         sends_bytes = sum(len(session) + len(content) + SEND_OVERHEAD_BYTES for session, content in (*self._done_sends, *sends))
         self._check_room(size + sends_bytes, len(self._done_sends) + len(sends))
         self._awaited_positions += [len(self._done_sends) + position for position in awaited_positions]
         self._done_sends += sends
 
-    async def seq_of(self, event: Event, index: int) -> Any:
+    def call_seqs(self) -> tuple[int, Sequence[Any]]:
         """See `AwaitingHost`."""
-        while index >= len(self.handled.call_seqs):
-            # The first of these commits sends the call. The second is not written, and returns once the sends are stored.
-            self.check_current(event)
-            if not await self.host.keep(self.handled, self._result()._replace(is_claim=True)):
-                self.is_over = True
-            self.check_current(event)
+        return listed_seqs(self.handled.call_seqs)
+
+    async def send_calls(self) -> None:
+        """See `AwaitingHost`. A commit that only repeats the claim is not written."""
+        if await self.host.keep(self.handled, self._result()._replace(is_claim=True)):
             self._claimed_at = self.cursor
-        return self.handled.call_seqs[index]
+        else:
+            self.is_over = True
 
     async def outcome_of(self, call: OutgoingCall, seq: int) -> bytes:
         """See `AwaitingHost`."""
@@ -362,52 +417,37 @@ class HandlerCall:
             work = spans.until(spans.begin_result(call.session, call.method, seq), work)
         return await work
 
-    async def check_newest(self, event: Event) -> None:
-        """See `StepHost`."""
-        self.check_current(event)
+    async def check_newest(self) -> None:
+        """See `AttemptHost`."""
         if self.can_claim:
             await self.claim()
-            self.check_current(event)
         elif not await self.host.is_newest(self.handled):
-            await self.keep(event)  # This commit will conflict, so the dispatcher will reload the session.
+            await self.keep()  # This commit will conflict, so the dispatcher will reload the session.
 
-    async def work(self, name: str, function: Callable[[], Any]) -> Any:
-        """See `StepHost`."""
+    async def _work(self, name: str, function: Callable[[], Any]) -> Any:
         with nullcontext() if tracing.spans is None else tracing.spans.step(name):
             return await self.host.work(self.session, name, function)
 
-    def record_steps(self, records: Mapping[str, bytes]) -> None:
-        """See `StepHost`."""
-        self._check_room(
-            commit_bytes_of(self._done_state, self.limits) + self.sends_bytes + self.timers.commit_bytes + len(pack(records)), 0
-        )
-        self._steps = records
-
-    async def keep(self, event: Event) -> None:
-        """See `StepHost`."""
-        self.check_current(event)
-        if not await self.host.keep(self.handled, self._result()):
+    async def keep(self) -> None:
+        """See `AttemptHost`."""
+        if not self.is_over and not await self.host.keep(self.handled, self._result()):
             self.is_over = True
-        self.check_current(event)
-
-    def check_current(self, event: Event) -> None:
-        """Raise `Superseded` unless `event` is the current event.
-
-        This keeps a leftover task from recording steps for another event.
-        """
-        if self.is_over or event is not self.event:
-            raise Superseded
 
     def _result(self, failure: Parked | None = None) -> CallResult:
         sends, self._done_sends = self._done_sends, []
         results, self.results = self.results, {}
         results.pop(self.cursor + 1, None)  # The event may have failed after its method returned.
         timers = self.timers.finished() if self.timers.is_used else self._effect.commit.timers
-        result = CallResult(self.cursor, self._done_state, timers, self._steps, self._effect.timer, sends, results, failure)
+        result = CallResult(
+            self.cursor, self._done_state, timers, self._stored_steps, self._effect.timer, sends, results, failure
+        )
+        if self._attempt is not None:
+            steps, entries = self._attempt.recorder.report()
+            result = result._replace(steps=steps, journal=entries)
         if self._awaited is not None:
             positions, self._awaited_positions = self._awaited_positions, []
-            self.sends_bytes = sum(len(session) + len(content) + 2 * SEND_OVERHEAD_BYTES for session, content in self.sends)
-            return result._replace(steps={**self._steps, RECORD_NAME: self._awaited.packed()}, awaited_positions={*positions})
+            self._recount_sends()
+            return result._replace(awaited_positions={*positions}, seqs_logged=self._awaited.seqs_logged)
         return result._replace(forgets=True) if self._done_forgets else result
 
     def _events(self) -> Iterator[Event]:

@@ -6,6 +6,7 @@ from trilogue.client.durable.commits import (
     NO_LOGS,
     HandlerCommit,
     Parked,
+    listed_seqs,
 )
 from trilogue.client.durable.trails import with_timer
 from trilogue.client.workers.effects import (
@@ -34,7 +35,9 @@ def commit_after(last: HandlerCommit, result: CallResult, state: bytes, number: 
         logs=(last.logs or NO_LOGS)._replace(new_entries=result.journal) if result.journal else last.logs,
     )
     if steps:
-        commit = commit._replace(call_seqs=last.call_seqs).awaiting(result.sends, result.awaited_positions, number)
+        omitted, seqs = listed_seqs(last.call_seqs)
+        call_seqs = [-result.seqs_logged, *seqs[result.seqs_logged - omitted :]] if result.seqs_logged else last.call_seqs
+        commit = commit._replace(call_seqs=call_seqs).awaiting(result.sends, result.awaited_positions, number)
     if result.forgets:
         commit = commit._replace(state=b"", timers={}, trail=None, is_forgotten=True)
         last = last._replace(results={})

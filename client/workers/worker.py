@@ -58,10 +58,11 @@ from trilogue.client.durable.state_io import write_chunks
 from trilogue.client.handlers.group import Group
 from trilogue.client.handlers.resources import Resources, opened
 from trilogue.client.handlers.retries import is_expected, needs_newer_code
+from trilogue.client.handlers.steps import loop_hooks
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.workers.call_outcomes import CallOutcomes
-from trilogue.client.workers.call_tasks import Children, Isolation, RunningCalls, TaskWatcher, spawned
+from trilogue.client.workers.call_tasks import Children, Isolation, RunningCalls
 from trilogue.client.workers.dispatcher import Dispatcher
 from trilogue.client.workers.effects import (
     CallHandlerEffect,
@@ -197,7 +198,7 @@ class HandlerWorker:
         self.permits = Permits(group, links, self.token, links.limits, self.tasks, self.notices.warn)
         self.turns = Turns(links.limits.worker_turn_ms / 1000)
         self.outcomes = self._new_outcomes(parts)
-        TaskWatcher.install(asyncio.get_running_loop())
+        loop_hooks.install(asyncio.get_running_loop())
         self.tasks.spawn(self._follow_divisions(parts, layout, self._start_partitions(parts, layout)), "trilogue-divisions")
         try:
             on_ready()
@@ -318,7 +319,7 @@ class _PartitionWorker:
         self.resources = worker.resources
         self._loop = asyncio.get_running_loop()
         self._context = copy_context()  # No call may inherit another call's context variables.
-        self._context.run(spawned.set, self._plain_call_spawned)
+        self._context.run(loop_hooks.Scope(None, self._plain_call_spawned).enter)
         self._plain_handled: HandledSession | None = None  # The session whose non-async handler is running.
         self._effects: deque[Effect] = deque()
         self._later_calls: deque[CallHandlerEffect] = deque()  # Of sessions that are not prompt.

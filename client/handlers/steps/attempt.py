@@ -1,329 +1,313 @@
-"""The steps of one attempt at one event: which of them run, and what is recorded about them. Rules:
+"""One attempt at an event that makes requests: what steps and awaited calls have in common. Rules:
 
-1. A step's result is committed before the handler sees it. The step then never runs again. If the result cannot be stored, an
-   error is committed in its place, and every attempt at the event fails.
-2. If a step has a result or is running, its name may be used again only for the same function with equal arguments.
-3. If a step fails and the handler requests another step, the failure is committed before the other step runs. In a later
-   attempt, each request for the failed step replays its next committed failure. After the last of these, a request gets the
-   step's result. A cancellation, such as a timeout, counts as a failure.
-4. Once its committed failures have been replayed, a step without a result runs whenever it is requested.
-
-The stored records map each step's name to its result. One extra record, under the empty name, holds the types of the results
-and the failures of the steps: ``[{name: type annotation}, {name: [[count, failure] …]}]``.
+1. A request first replays the recorded failures of its subject, one for each time that it is made. It then gets the recorded
+   result. If there is none, its work runs.
+2. A failure is recorded when another request acts on it (``caught``). Repeating the failed step does not count as that, and if
+   the repetition succeeds, the failure is forgotten.
+3. Whatever a branch has got is committed before further work begins, or else within `UNSAVED_S_MAX`.
+4. A recorded cancellation waits to recur. If a timeout does not recur, the request raises `TimeoutError`. If another
+   cancellation does not, its cause was a failure that is now retried, so the work runs.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import random
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextvars import ContextVar
-from dataclasses import dataclass, field
-from functools import cache, partial
-from typing import TYPE_CHECKING, Any, Final, Protocol
-
-import msgpack
+from collections.abc import Iterator
+from contextvars import Context
+from typing import Any, Final, Protocol
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
-from trilogue.client.durable.commits import pack, unpack
-from trilogue.client.handlers.retries import RetryPolicy, attempts_allowed_by
-from trilogue.client.handlers.steps.inputs import Input, Inputs, are_same
-from trilogue.client.values.value_format import SEALED, BadValue, Memory, join, pack_mark, split, unpack_mark
+from trilogue.client.handlers.steps.branches import Branch, Branches, BranchTimer
+from trilogue.client.handlers.steps.caught import OpenFailure, OpenFailures
+from trilogue.client.handlers.steps.inputs import Input, are_same
+from trilogue.client.handlers.steps.journal import FAILURES, Entry, Kind, Origin, Subject
+from trilogue.client.handlers.steps.recorder import Recorder
+from trilogue.client.handlers.steps.replay_order import ReplayOrder, Request
+from trilogue.client.handlers.steps.stalls import PATIENCE_S, Stalls
 
-if TYPE_CHECKING:
-    from trilogue.client.values.codec import ValueCodec
-
-in_step = ContextVar("in_step", default=False)
-_NOTES: Final = ""
-_UNSTORABLE: Final = SEALED + SEALED
-"""The prefix of the record for a result that could not be stored. The reason follows it."""
-_REASON_CHARS_MAX: Final = 400
-_CANCELLATION_MARGIN_S: Final = 5
+UNSAVED_S_MAX: Final = 1.0
+TIMERS_MAX: Final = 100_000
+INLINE_TIMERS_MAX: Final = 256  # Applies while the journal must stay in the commit.
 
 
-class StepHost(Protocol):
-    """The services that a handler call provides to its steps. `event` identifies the event that a step belongs to."""
-
-    async def check_newest(self, event: Any) -> None:
-        """Raise `Superseded` if another worker has written a newer commit for the session."""
-
-    async def work(self, name: str, function: Callable[[], Any]) -> Any:
-        """Call a step's function without blocking other sessions."""
-
-    def check_current(self, event: Any) -> None:
-        """Raise `Superseded` if the call has ended, or has moved on to another event."""
-
-    def record_steps(self, records: Mapping[str, bytes]) -> None:
-        """Add these step records to the call's next commit. If they do not fit, raise `MessageTooLarge` and change nothing."""
-
-    async def keep(self, event: Any) -> None:
-        """Commit the step records. Raises `Superseded` if the commit fails."""
+class Superseded(BaseException):
+    """The attempt has ended, as when another worker takes over, so its results are discarded. Handlers must not catch this."""
 
 
-@dataclass
-class _Use:
-    """The state of one step name within an attempt."""
+class AttemptHost(Protocol):
+    """The services that a handler call provides to its attempt."""
 
-    inputs: list[Input]
-    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    running: int = 0
-    has_returned: bool = False
-    failures_seen: int = 0
+    is_over: bool
 
+    async def check_newest(self) -> None:
+        """Claim the session. Set `is_over` if another worker has written a newer commit."""
 
-@dataclass(eq=False)
-class _Failure:
-    """A step failure that is not yet recorded.
-
-    `record` describes the exception. For a cancelled step, `record` is the number of seconds for which the step ran.
-    """
-
-    name: str
-    inputs: list[Input]
-    record: Any
-    task: asyncio.Task[Any] | None
-
-    def was_seen(self) -> bool:
-        """Return False if the failure has ended a task that nobody has awaited yet. Asyncio has no public API for this."""
-        return self.task is None or not (self.task.done() and getattr(self.task, "_log_traceback", False))
+    async def keep(self) -> None:
+        """Commit the journal. Set `is_over` if the commit fails."""
 
 
-class StepLog:
-    """The steps of one attempt. `stored` has the records of earlier attempts at the same event."""
+class Attempt:
+    """Follows the requests and the branches of one attempt, and records them."""
 
-    def __init__(self, host: StepHost, event: object, stored: Mapping[str, bytes]) -> None:
+    def __init__(self, host: AttemptHost, recorder: Recorder, branches: Branches) -> None:
+        self.recorder = recorder
+        self.journal = recorder.journal
+        self.branches = branches
+        self.order = ReplayOrder(self.journal, branches, self._timer_fires)
+        self.stalls = Stalls(self.journal, branches, self.order)
+        self.order.on_stall = self.stalls.look
+        self.works = 0  # How many steps have begun to run, and how many calls have left.
+        self.is_closed = False
         self._host = host
-        self._event = event
-        self._records = self._committed = stored
-        self._uses: dict[str, _Use] = {}
-        self._unrecorded: list[_Failure] = []
-        self._inputs = Inputs()
-        self._memory = Memory()
+        self._failures = OpenFailures(branches)
+        self._by_subject: dict[Subject, list[OpenFailure]] = {}
+        self._timeouts: dict[Branch, tuple[BranchTimer, OpenFailure]] = {}  # Each branch's last.
+        self._slept: list[Entry] = []  # The sleeps that have ended since the last request.
+        self._replayed = Counter[Subject]()  # How many of each subject's recorded failures this attempt has got.
+        self._open_requests = 0
         self._mistake: UsageError | None = None
+        self._committed = 0  # A number of entries.
+        self._checks = 0  # How often the commit has proved to be the newest.
+        self._checking = asyncio.Lock()
+        self._committing = asyncio.Lock()
+        self._saving: asyncio.TimerHandle | None = None
+        self._saves: set[asyncio.Task[None]] = set()
+        branches.listener = self
 
-    def run(
-        self,
-        name: str,
-        function: Callable[..., Any],
-        arguments: tuple[Any, ...],
-        options: Mapping[str, Any],
-        retry: RetryPolicy | None = None,
-    ) -> Awaitable[Any]:
-        """Implement `Context.once`."""
-        work = partial(function, *arguments, **options)
-        inputs = self._inputs.observe(work)
-        seen = [one for one in self._unrecorded if one.was_seen()]
-        is_repeat = all(one.name == name and are_same(one.inputs, inputs) for one in seen)
-        attempt = partial(self._host.work, name, work)
-        return self._run(
-            name, attempt if retry is None else partial(_retried, attempt, retry), inputs, [] if is_repeat else seen
-        )
-
-    def record_caught(self) -> None:
-        """Record the failures that the handler has caught, because it begins work other than a step (rule 3)."""
-        self.finish()
-        self._record_failures([one for one in self._unrecorded if one.was_seen()])
-
-    def finish(self) -> None:
-        """If the handler misused a step, raise the resulting `UsageError` again, because the handler may have caught it."""
+    def check(self) -> None:
+        """Raise `Superseded` if the attempt has ended. Raise its mistake again, because the handler may have caught it."""
+        if self.is_closed or self._host.is_over:
+            raise Superseded
         if self._mistake is not None:
             raise self._mistake
 
-    async def _run(self, name: str, work: Callable[[], Any], inputs: list[Input], caught: list[_Failure]) -> Any:
-        self.finish()
-        use = self._uses.setdefault(name, _Use(inputs))
-        if not (use.running or use.has_returned):
-            use.inputs = inputs
-        elif not are_same(use.inputs, inputs):
-            text = "was already used for another function or other arguments: give each step of an event its own name"
-            raise self._fail(f"the step name {name!r} {text}")
-        use.running += 1
-        try:
-            self._record_failures(caught)
-            async with use.lock:
-                await self._replay_failure(name, use)
-                await self._complete(name, use, work)
-                result = self._result(name)
-                use.has_returned = True
-                self._unrecorded = [one for one in self._unrecorded if one.name != name]
-                return result
-        finally:
-            use.running -= 1
-
-    async def _complete(self, name: str, use: _Use, work: Callable[[], Any]) -> None:
-        """Run the step unless it has a result, and commit the records."""
-        task = _current_task()
-        began_s = task.get_loop().time() if task else 0
-        try:
-            if name not in self._records:
-                await self._host.check_newest(self._event)
-                self.finish()
-                self._record_result(name, await self._work(name, use, work))
-            if name not in self._committed:  # Also true if an earlier wait for the commit was cancelled.
-                await self._commit()
-        except asyncio.CancelledError:
-            if task is not None and task.cancelling():
-                self._unrecorded.append(_Failure(name, use.inputs, task.get_loop().time() - began_s, None))
-            raise
-
-    async def _work(self, name: str, use: _Use, work: Callable[[], Any]) -> Any:
-        outside = in_step.set(True)
-        try:
-            return await work()
-        except Exception as error:
-            from trilogue.client.handlers.steps.failures import describe
-
-            self._unrecorded.append(_Failure(name, use.inputs, describe(error), _current_task()))
-            raise
-        finally:
-            with contextlib.suppress(ValueError):  # The reset fails if garbage collection runs this in another context.
-                in_step.reset(outside)
-            self._inputs.accept_changes(use.inputs)
-
-    def _record_result(self, name: str, result: Any) -> None:
-        self._host.check_current(self._event)
-        try:
-            packed = _results().dump(result, self._memory)
-            _results().load(packed, self._memory)
-            records = {**self._records, name: packed}
-            data, mark = split(packed)
-            # Store the type annotations separately, so that older workers can read the result.
-            if mark is not None and _is_msgpack(result):
-                marks, failures = self._notes()
-                records |= {name: join(data, None), _NOTES: pack([{**marks, name: pack_mark(mark)}, failures])}
-            self._record(records)
-        except (BadValue, MessageTooLarge) as error:
-            try:
-                self._record({**self._records, name: _UNSTORABLE + str(error)[:_REASON_CHARS_MAX].encode(errors="replace")})
-            except MessageTooLarge:
-                self._record({**self._records, name: _UNSTORABLE})
-
-    def _result(self, name: str) -> Any:
-        packed = self._records[name]
-        if packed.startswith(_UNSTORABLE):
-            reason = packed[len(_UNSTORABLE) :].decode(errors="replace") or "the commit is full"
-            raise self._fail(f"step {name!r} succeeded and will not run again, but its result cannot be stored: {reason}")
-        try:
-            marks, _ = self._notes()
-            mark = unpack_mark(marks.get(name))
-            codec, memory = _results(), self._memory
-            return codec.load(packed, memory) if mark is None else codec.decode(unpack(packed), mark, memory)
-        except BadValue as error:
-            raise self._fail(f"the stored result of step {name!r} cannot be loaded: {error}") from None
-
-    def _record_failures(self, caught: list[_Failure]) -> None:
-        """Record these step failures, so that later attempts see them too and take the same code path as this attempt."""
-        if not caught:
-            return
-        self._host.check_current(self._event)
-        marks, failures = self._notes()
-        new = [one for one in caught if one in self._unrecorded]
-        for one in new:
-            runs = failures.setdefault(one.name, [])
-            count, record = runs[-1] if runs else (0, None)
-            if count and record == one.record:
-                runs[-1] = [count + 1, record]
-            else:
-                runs.append([1, one.record])
-        if new:
-            try:
-                self._record({**self._records, _NOTES: pack([marks, failures])})
-            except MessageTooLarge as error:
-                raise self._fail(f"the failure of step {new[0].name!r} cannot be recorded: {error}") from None
-        for name, count in Counter(one.name for one in new).items():
-            self._uses[name].failures_seen += count
-        self._unrecorded = [one for one in self._unrecorded if one not in new]
-
-    async def _replay_failure(self, name: str, use: _Use) -> None:
-        """Raise the step's next recorded failure, if there is one. Commit any uncommitted failure records first."""
-        if self._records.get(_NOTES) != self._committed.get(_NOTES):
-            await self._commit()
-        position = 0
-        _, failures = self._notes()
-        for count, record in () if use.has_returned else failures.get(name, ()):
-            position += count
-            if use.failures_seen < position:
-                use.failures_seen += 1
-                if isinstance(record, list):
-                    from trilogue.client.handlers.steps.failures import restore
-
-                    error = restore(record)
-                else:  # The step was cancelled in the earlier attempt, so wait until the handler cancels it again.
-                    await asyncio.sleep(2 * record + _CANCELLATION_MARGIN_S)
-                    error = TimeoutError(f"step {name!r} was cancelled")
-                error.add_note(f"Step {name!r} failed in an earlier attempt, which then continued with another step.")
-                raise error
-
-    def _notes(self) -> tuple[dict[str, Any], dict[str, list[Any]]]:
-        return _notes_in(self._records)
-
-    def _record(self, records: Mapping[str, bytes]) -> None:
-        self._host.record_steps(records)
-        self._records = records
-
-    async def _commit(self) -> None:
-        records = self._records
-        await self._host.keep(self._event)
-        self._committed = {**self._committed, **records}
-
-    def _fail(self, text: str) -> UsageError:
+    def mistake(self, text: str) -> UsageError:
+        """Return an error with which the attempt fails, even if the handler catches it."""
         self._mistake = UsageError(text)
         return self._mistake
 
+    def finish(self) -> None:
+        """End the attempt, whose handler has returned. Raises its mistake."""
+        self.close()
+        if self._mistake is not None:
+            raise self._mistake
 
-def _notes_in(records: Mapping[str, bytes]) -> tuple[dict[str, Any], dict[str, list[Any]]]:
-    marks, failures = unpack(records[_NOTES])[:2] if _NOTES in records else ({}, {})
-    return marks, failures
+    def close(self) -> None:
+        """End the attempt. Each request that remains raises `Superseded`."""
+        if not self.is_closed:
+            self.is_closed = True
+            self.branches.listener = None
+            self.order.close()
+            self.stalls.close()
+            if self._saving is not None:
+                self._saving.cancel()
 
+    # ------------------------------------------------------------------ requests
 
-def stored_steps(records: Mapping[str, bytes]) -> Iterator[tuple[str, bytes | None, str | None]]:
-    """Yield the name, the encoded result and the last recorded error of each step in these records."""
-    _, failures = _notes_in(records)
-    for name in dict.fromkeys([*filter(None, records), *failures]):
-        result, error = records.get(name), None
-        if result is not None and result.startswith(_UNSTORABLE):
-            result, error = None, "its result cannot be stored"
-        elif name in failures:
-            _, record = failures[name][-1]
-            classes, text, *_ = record if isinstance(record, list) else (["CancelledError"], f"after {record:.1f} s")
-            error = f"{next(iter(classes), 'Exception').rpartition(':')[2]}: {text}"
-        yield name, result, error
-
-
-async def _retried(attempt: Callable[[], Awaitable[Any]], policy: RetryPolicy) -> Any:
-    """Run a step under its own policy, and raise the error of its last attempt."""
-    failures = 0
-    while True:
+    @contextlib.contextmanager
+    def request(self, name: str | None = None, inputs: list[Input] | None = None) -> Iterator[Request]:
+        """Follow a request of the running branch. A step has a `name` and `inputs`."""
+        self.check()
+        branch = self.branches.current()
+        self._record_caught(branch, name, inputs)
+        while self._slept:
+            self.recorder.add(self._slept.pop())
+        request = Request(branch, self.branches.now_s())
+        was_inside, branch.is_inside = branch.is_inside, True
+        self._open_requests += 1
+        self.order.stir()
         try:
-            async with asyncio.timeout(policy.timeout_s):
-                return await attempt()
-        except Exception as error:
-            failures += 1
-            if any(most is not None and failures >= most for most in (policy.attempts, attempts_allowed_by(error))):
-                raise
-        await asyncio.sleep(policy.delay_s(failures, random.random()))
+            yield request
+        except asyncio.CancelledError:
+            if branch.task is not None and branch.task.cancelling() and not self.is_closed:
+                self._cancelled(request, inputs)
+            raise
+        finally:
+            branch.is_inside = was_inside
+            branch.resumed_s = self.branches.now_s()
+            self._open_requests -= 1
+            self.order.drop(request.entry)
+            self._record_timers()
 
+    def identify(self, request: Request, subject: Subject) -> None:
+        """Note the request's subject."""
+        request.subject = subject
+        request.is_retry = self.journal.get(Kind.RETRIED, subject) is not None
+        request.branch.requests(subject)
+        self.order.drop(self.journal.get(Kind.REQUESTED, subject))
 
-@cache
-def _results() -> ValueCodec:
-    """Return the codec of step results. It is imported on first use, because pydantic would slow down the command line."""
-    from trilogue.client.values.codec import ValueCodec
+    async def replay_failure(self, request: Request, label: str) -> None:
+        """Raise the next recorded failure of the request's subject, if there is one (rules 1 and 4)."""
+        assert request.subject is not None
+        failures = self.journal.failures.get(request.subject, ())
+        while (position := self._replayed[request.subject]) < len(failures):
+            self._replayed[request.subject] += 1
+            await self.deliver(request, failure := failures[position])
+            if failure.kind == Kind.CANCELLED:
+                await self.order.defer(request)
+                request.entry = None
+                continue
+            if failure.kind == Kind.FAILED:
+                from trilogue.client.handlers.steps.failures import restore
 
-    return ValueCodec(Any, "result", msgpack_compatible=True)
+                error = restore(failure.value)
+            else:
+                self.order.resume_timeouts(request.branch)
+                await asyncio.sleep(2 * failure.value + PATIENCE_S)
+                error = TimeoutError(f"{label} was cancelled")
+            error.add_note(f"In an earlier attempt, {label} failed, and the handler continued with other work.")
+            raise error
 
+    async def defer(self, request: Request) -> None:
+        """Wait until the request's work may begin."""
+        await self.order.defer(request)
+        self.check()
 
-def _current_task() -> asyncio.Task[Any] | None:
-    try:
-        return asyncio.current_task()
-    except RuntimeError:  # a host may drive the call without an event loop
-        return None
+    def begin(self, request: Request) -> None:
+        """Record that the request's work begins."""
+        assert request.subject is not None
+        if request.is_inserted:
+            self.order.resume_timeouts(request.branch)
+        if self.journal.get(Kind.REQUESTED, request.subject) is None:
+            origin = Origin(request.branch.id, max(0, round(1000 * (request.began_s - request.branch.resumed_s))))
+            self.recorder.add(Entry(Kind.REQUESTED, request.subject, self.order.place_for(request), origin))
+        self._record_timers()
 
+    def arrive(self, request: Request, kind: Kind, value: Any) -> Entry:
+        """Give a new outcome its place, and record it unless it is a failure."""
+        assert request.subject is not None
+        entry = Entry(kind, request.subject, self.order.place_for(request), value)
+        self._record_timers()
+        self.order.enqueue(request, entry)
+        return entry if kind in FAILURES else self.recorder.add(entry)
 
-def _is_msgpack(value: Any) -> bool:
-    try:
-        unpack(msgpack.packb(value))
-    except (TypeError, ValueError, OverflowError):
-        return False
-    return True
+    async def deliver(self, request: Request, entry: Entry) -> None:
+        """Wait until the branch may have this outcome."""
+        await self.order.turn(request, entry)
+        self.check()
+
+    # ------------------------------------------------------------------ failures
+
+    def failed(self, failure: OpenFailure, branch: Branch) -> None:
+        """Note that the branch gets a new failure."""
+        self._failures.add(failure, branch)
+        self._by_subject.setdefault(failure.subject, []).append(failure)
+
+    def succeeded(self, name: str) -> None:
+        """Forget the step's open failures (rule 2)."""
+        for failure in self._by_subject.pop(name, ()):
+            self._failures.discard(failure)
+
+    def _cancelled(self, request: Request, inputs: list[Input] | None) -> None:
+        subject = request.subject
+        if subject is None or request.entry in self.journal.failures.get(subject, ()):
+            return
+        if self.order.recorded and not (request.is_inserted and request.entry is None):
+            return  # The journal already says how this request ended.
+        expired = next((one.expired for one in request.branch.lineage() if one.expired), None)
+        kind = Kind.CANCELLED if expired is None else Kind.TIMED_OUT
+        entry = Entry(kind, subject, self.order.place_for(request), self.branches.now_s() - request.began_s)
+        self.failed(OpenFailure(entry, subject, inputs), request.branch)
+        if expired is not None and expired.branch in self._timeouts:
+            timer, timeout = self._timeouts.pop(expired.branch)
+            if timer is expired:
+                timeout.entry.value = True
+                timeout.subject = subject
+                timeout.inputs = inputs
+                self._by_subject[subject].append(timeout)
+
+    def _record_caught(self, branch: Branch, name: str | None, inputs: list[Input] | None) -> None:
+        caught = self._failures.acted_on_by(branch)
+        if all(one.subject == name and one.inputs and inputs and are_same(one.inputs, inputs) for one in caught):
+            return
+        for failure in caught:
+            try:
+                self.recorder.check_room(len(failure.entry.packed()))
+            except MessageTooLarge as error:
+                raise self.mistake(f"the failure of {failure.subject!r} cannot be recorded: {error}") from None
+            self._failures.discard(failure)
+            self.recorder.add(failure.entry)
+            failure.error = failure.traceback = failure.task = None
+            if failure.entry.kind in FAILURES:
+                self._replayed[failure.subject] += 1
+
+    # ------------------------------------------------------------------ commits
+
+    async def prepare_work(self) -> None:
+        """Commit what the work may depend on, and make sure that no other worker has taken over."""
+        checks = self._checks
+        await self.commit()
+        async with self._checking:  # Concurrent steps share one check.
+            if checks == self._checks and not self._host.is_over:
+                await self._host.check_newest()
+                self._checks += 1
+        self.check()
+        self.works += 1
+
+    async def commit(self) -> None:
+        """Wait until all outcomes so far are committed, or the call is over. Concurrent requests share commits."""
+        wanted = self.recorder.decisive
+        if self._committed >= wanted:
+            return
+        async with self._committing:
+            if self._committed < wanted and not self._host.is_over:
+                count = len(self.journal.entries)
+                await self._host.keep()
+                self._committed = count
+                self._checks += 1
+
+    def commit_soon(self) -> None:
+        """Commit the outcomes so far, unless the attempt ends first (rule 3)."""
+        if self._saving is None:
+            self._saving = asyncio.get_running_loop().call_later(UNSAVED_S_MAX, self._save, context=Context())
+
+    def _save(self) -> None:
+        self._saving = None
+        task = asyncio.create_task(self.commit())
+        self._saves.add(task)
+        task.add_done_callback(self._saves.discard)
+
+    # ------------------------------------------------------------------ the `Listener` of the branches
+
+    def branch_began(self) -> None:
+        self.order.stir()
+
+    def branch_ended(self, branch: Branch) -> None:
+        self._failures.branch_ended(branch)
+        self._timeouts.pop(branch, None)
+        self.order.stir()
+
+    def timer_set(self, timer: BranchTimer) -> None:
+        self.order.timer_set(timer)
+
+    def timer_ended(self, timer: BranchTimer) -> None:
+        self.order.release(timer)
+
+    def timer_due(self, timer: BranchTimer) -> None:
+        if timer.is_held:
+            self.order.stir()
+            return
+        if self._open_requests:
+            self._record_timers()
+        if not self.order.recorded and self.journal.get(Kind.SET, timer.id) and not self.journal.get(Kind.FIRED, timer.id):
+            self.order.enqueue_timer(timer)
+        else:
+            timer.fire()
+
+    def _timer_fires(self, timer: BranchTimer, entry: Entry) -> None:
+        if timer.is_sleep:
+            self._slept.append(entry)
+        else:
+            self._failures.add(failure := OpenFailure(entry, entry.subject), timer.branch)
+            self._timeouts[timer.branch] = timer, failure
+
+    def _record_timers(self) -> None:
+        timers = self.branches.new_timers
+        if timers and not self.order.recorded and not self.is_closed:
+            most = TIMERS_MAX if self.recorder.may_log else INLINE_TIMERS_MAX
+            for id in [timer.id for timer in timers]:
+                if self.journal.timers < most and self.journal.get(Kind.SET, id) is None:
+                    self.recorder.add(Entry(Kind.SET, id))
+            timers.clear()

@@ -1,23 +1,19 @@
-"""The calls to actors that one event awaits. Like steps, they are recorded, so that each counts once in all attempts. Rules:
+"""The calls to actors that one attempt awaits. Like steps, they are recorded, so that each counts once in all attempts. Rules:
 
 1. An awaited call is one of the session's sends. It leaves with a commit that records it, while the event is still unfinished.
    The calls that begin in one iteration of the event loop share that commit.
 2. The event's earlier one-way sends to the same actor leave just before it. Later attempts do not send them again.
-3. In a later attempt, a call takes the record of a call to the same method of the same actor, and gets that call's outcome. It
-   prefers a record with equal arguments, and otherwise takes the first that no other call has taken.
-4. An outcome never changes, and the called actor keeps it. So it is only recorded with the next commit, and if it is small.
-5. If a call fails, and the attempt then fails without beginning other work, the next attempt makes a new call.
-
-The stored record is ``[[[session, method, digest, outcome, is_open] …], [[session, method, sends that have left] …]]``.
+3. In a later attempt, a call takes an earlier call's record (``matching``), and gets that call's outcome. If it has taken the
+   wrong one, the attempt starts again and avoids that. If new work may have relied on the wrong outcome, the attempt fails.
+4. An outcome never changes, and the called actor keeps it. So the handler may see it before it is committed.
+5. If a call fails, and the attempt then fails without having acted on that, the next attempt makes a new call.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from hashlib import blake2b
 from typing import Any, Final, Protocol
 
 from trilogue.actors.protocol.errors import CallTimeout, MessageTooLarge, NoResult, UsageError
@@ -26,155 +22,187 @@ from trilogue.client.calls.call_messages import CALL, pack_call, unpack_call
 from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
 from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.calls.outcomes import ERROR
-from trilogue.client.durable.commits import pack, unpack
+from trilogue.client.durable.commits import pack
+from trilogue.client.handlers.steps.attempt import Attempt
+from trilogue.client.handlers.steps.caught import OpenFailure
+from trilogue.client.handlers.steps.journal import JOURNAL_BYTES_MAX, CallRecord, Entry, Kind
+from trilogue.client.handlers.steps.matching import CallMatcher, Mismatch, SendMatcher, call_record, digest_of
+from trilogue.client.handlers.steps.replay_order import Request
 
-RECORD_NAME: Final = "\0awaited calls"
-"""The name of the record among the event's steps."""
 CHAIN_CALLS_MAX: Final = 64
-OUTCOMES_BYTES_MAX: Final = 64 * 1024
-RECORD_OVERHEAD_BYTES: Final = 32
-REMATCH_S: Final = 0.02
-"""How long a call whose arguments match no record lets the attempt's other tasks take theirs."""
+INLINE_OUTCOMES_BYTES_MAX: Final = 64 * 1024  # While the journal must stay in the commit, it omits outcomes beyond this size.
+CALL_SEQ_BYTES: Final = 24  # An entry of a commit's `call_seqs`, without its session.
 
 Send = tuple[str, Content]
 
 
 class AwaitingHost(Protocol):
-    """The services that a handler call provides to its awaited calls. `event` identifies the event that they belong to."""
+    """The services that a handler call provides to its awaited calls."""
 
     sends: list[Send]  # The current event's sends that have not left.
-
-    def check_current(self, event: Any) -> None:
-        """Raise `Superseded` if the call has ended, or has moved on to another event."""
 
     def send_early(self, sends: Sequence[Send], awaited_positions: Sequence[int], record_bytes: int) -> None:
         """Add these sends to the call's next commit. If they do not fit, raise `MessageTooLarge` and change nothing."""
 
-    async def seq_of(self, event: Any, index: int) -> Any:
-        """Commit and send the event's awaited call with this index, if necessary, and return its entry in `call_seqs`."""
+    def call_seqs(self) -> tuple[int, Sequence[Any]]:
+        """Return the index of the first call that the commit's `call_seqs` lists, and the entries from there on."""
+
+    async def send_calls(self) -> None:
+        """Commit the early sends. If there are none, wait until all earlier ones are stored, and `call_seqs` has them."""
 
     async def outcome_of(self, call: OutgoingCall, seq: int) -> bytes:
         """Wait for the outcome of a stored call."""
 
 
 @dataclass(slots=True, eq=False)
-class _Record:
-    session: str
-    method: str
-    digest: bytes  # Of the arguments.
-    outcome: bytes | None = None
-    is_open: bool = True  # Whether a later attempt's call may take this record.
-
-
-@dataclass(slots=True, eq=False)
 class _Wait:
+    """A call that is still among the host's sends."""
+
     call: OutgoingCall
-    digest: bytes
-    index: int | None = None  # The call's record.
-    is_decided: bool = False  # False while it is unknown whether the call takes a stored record.
-    is_issued: bool = False
+    request: Request
+    record: CallRecord
+    is_new: bool = False  # False while it may take a stored record.
     error: Exception | None = None
 
 
 class AwaitedCalls:
-    """The awaited calls of one attempt.
+    """Sends and replays awaited calls. `chain` has the actors that wait for this event, including its own."""
 
-    `stored` is the record of earlier attempts, and `stored_seqs` the length of their commit's `call_seqs`. `chain` has the
-    actors that wait for this event, including its own.
-    """
-
-    def __init__(self, host: AwaitingHost, event: object, stored: bytes | None, stored_seqs: int, chain: Sequence[str]) -> None:
+    def __init__(self, attempt: Attempt, host: AwaitingHost, chain: Sequence[str]) -> None:
+        self.must_restart = False
+        self._attempt = attempt
+        self._journal = attempt.journal
         self._host = host
-        self._event = event
         self._chain = chain
-        records, left, *_ = unpack(stored) if stored else ((), ())
-        self._records = [_Record(*fields) for fields in records]
-        self._has_seqs = stored_seqs == len(self._records)  # An earlier release drops them when it rewrites the commit.
-        self._untaken: dict[tuple[str, str], list[int]] = {}
-        for index, record in enumerate(self._records):
-            if record.is_open:
-                self._untaken.setdefault((record.session, record.method), []).append(index)
-        # By session and method: how many one-way sends have left in any attempt, and how many this attempt has made.
-        self._left = Counter({(session, method): count for session, method, count in left})
-        self._made = Counter[tuple[str, str]]()
-        self._waits: dict[int, _Wait] = {}  # The calls that are still among the host's sends, by the `id` of their send.
-        self._unhandled: list[_Record] = []  # The failed calls that no other work has followed.
-        self._outcomes_bytes = sum(len(record.outcome or b"") for record in self._records)
+        self._calls = CallMatcher(self._journal)
+        self._one_way = SendMatcher[Send](self._journal.left)
+        self.seqs_logged, seqs = host.call_seqs()  # The journal has the seqs of this many calls.
+        self._has_seqs = self.seqs_logged + len(seqs) == len(self._journal.calls)  # An earlier release may have dropped them.
+        # These two are indexed by the `id` of a send.
+        self._waits: dict[int, _Wait] = {}
+        self._dropped: dict[int, object] = {}  # Calls that must not leave. They are removed from the sends in one pass.
+        self._failed: dict[int, None] = {}  # The calls whose failures have reached this attempt.
+        self._works_before_guess = 0
         self._sending = asyncio.Lock()
 
-    def packed(self) -> bytes:
-        """Return the record to store."""
-        left = [(session, method, count) for (session, method), count in self._left.items()]
-        packed: bytes = pack(([(one.session, one.method, one.digest, one.outcome, one.is_open) for one in self._records], left))
-        return packed
-
-    async def outcome(self, call: OutgoingCall) -> bytes:
-        """Send the call, unless an earlier attempt has, and wait for its outcome."""
-        self._host.check_current(self._event)
-        self.proceed()
-        index = await self._record_of(call)
-        record = self._records[index]
-        if (outcome := record.outcome) is None:
-            self._check_seqs()
-            async with self._sending:
-                seq = await self._host.seq_of(self._event, index)
-            if not isinstance(seq, int):
-                raise NoResult(f"{call.session!r} has refused the call of {call.method}, and an operator has skipped it")
-            outcome = await self._host.outcome_of(call, seq)
-            self._host.check_current(self._event)
-            if self._outcomes_bytes + len(outcome) <= OUTCOMES_BYTES_MAX:
-                self._outcomes_bytes += len(outcome)
-                record.outcome = outcome
-        if outcome.startswith(ERROR):
-            self._unhandled.append(record)
-        if outcome == cancelled_outcome(Cancellation.TIMED_OUT):
-            why = "does that actor wait for this one, is it parked, or does it have no worker?"
-            raise CallTimeout(f"the call of {call.method} to {call.session!r} did not begin in time, and will never run: {why}")
-        return outcome
-
-    def proceed(self) -> None:
-        """Note that the handler begins other work, so that later attempts must see the same failures (rule 5)."""
-        self._unhandled.clear()
+    async def result(self, call: OutgoingCall, value_of: Callable[[bytes], Any]) -> Any:
+        """Send the call, unless an earlier attempt has. Return `value_of` its outcome, which raises a failure."""
+        attempt, label = self._attempt, f"the call of {call.method} to {call.session!r}"
+        with attempt.request() as request:
+            index = await self._index_of(call, request)
+            await attempt.replay_failure(request, label)
+            outcome = await self._outcome(call, request, index)
+            try:
+                if outcome == cancelled_outcome(Cancellation.TIMED_OUT):
+                    why = "does that actor wait for this one, is it parked, or does it have no worker?"
+                    raise CallTimeout(f"{label} did not begin in time, and will never run: {why}")
+                return value_of(outcome)
+            except Exception as error:
+                if outcome.startswith(ERROR) and self._journal.get(Kind.CAUGHT, index) is None:
+                    attempt.failed(OpenFailure(Entry(Kind.CAUGHT, index), index, None, error), request.branch)
+                raise
 
     def fail(self) -> None:
         """Note that the attempt has failed (rule 5)."""
-        for record in self._unhandled:
-            record.is_open = False
+        for index in self._failed:
+            if self._journal.get(Kind.CAUGHT, index) is None and index not in self._journal.failures:
+                self._attempt.recorder.add(Entry(Kind.RETRIED, index))
+        self._failed.clear()
 
     def finish(self) -> None:
-        """Remove those of the event's one-way sends that have left in an earlier attempt (rule 2)."""
-        if self._left:
-            self._host.sends = [send for send in self._host.sends if not self._has_left(_kind_of(send), self._made)]
+        """Remove those of the event's sends that have left in an earlier attempt (rule 2)."""
+        self._dropped |= {key: wait.call.send for key, wait in self._waits.items() if not wait.is_new}
+        sends = self._remaining_sends()
+        if self._journal.left:
+            sends = [*filter(None, self._one_way.unsent([(self._record_of(send), send) for send in sends], is_last=True))]
+        self._host.sends = sends
 
-    async def _record_of(self, call: OutgoingCall) -> int:
-        wait = self._waits[id(call.send)] = _Wait(call, blake2b(pack(call.arguments), digest_size=8).digest())
-        try:
-            self._check_chain(call)
-            untaken = self._untaken.get((call.session, call.method), [])
-            wait.index = next((index for index in untaken if self._records[index].digest == wait.digest), None)
-            if wait.index is None and untaken:
-                await asyncio.sleep(REMATCH_S)
-                wait.index = untaken[0] if untaken else None
-            if wait.index is not None:
-                untaken.remove(wait.index)
-            else:
-                self._check_seqs()
-            wait.is_decided = True
-            await asyncio.sleep(0)  # Let the other calls of a `gather` begin.
-            self._host.check_current(self._event)
-            if not wait.is_issued:
-                self._issue()
-        finally:
-            if self._waits.pop(id(call.send), None) is not None:  # A call that was meant to be awaited must not leave one-way.
-                self._host.sends = [send for send in self._host.sends if send is not call.send]
-        if wait.error is not None:
-            raise wait.error
-        assert wait.index is not None
-        return wait.index
+    # ------------------------------------------------------------------ outcomes
+
+    async def _outcome(self, call: OutgoingCall, request: Request, index: int) -> bytes:
+        attempt, recorder = self._attempt, self._attempt.recorder
+        request.entry = entry = self._journal.get(Kind.RETURNED, index)
+        if entry is None:
+            await attempt.defer(request)
+            attempt.begin(request)
+        outcome: bytes | None = None if entry is None else entry.value
+        if outcome is None:
+            if not (seq := await self._seq_of(index)):
+                raise NoResult(f"{call.session!r} has refused the call of {call.method}, and an operator has skipped it")
+            outcome = await self._host.outcome_of(call, seq)
+            attempt.check()
+        if entry is None:
+            bytes_max = JOURNAL_BYTES_MAX if recorder.may_log else INLINE_OUTCOMES_BYTES_MAX
+            fits = self._journal.size_bytes + len(outcome) <= bytes_max
+            entry = attempt.arrive(request, Kind.RETURNED, outcome if fits else None)
+            attempt.commit_soon()
+        if outcome.startswith(ERROR):
+            self._failed[index] = None
+        await attempt.deliver(request, entry)
+        return outcome
+
+    async def _seq_of(self, index: int) -> int:
+        """Send the call if it has not left, and return its seq, or 0 if it was refused."""
+        self._check_seqs()
+        async with self._sending:
+            while (stored := self._journal.get(Kind.STORED, index)) is None:
+                first, seqs = self._host.call_seqs()
+                if index >= first + len(seqs):
+                    self._attempt.check()
+                    await self._host.send_calls()
+                    self._attempt.check()
+                elif not self._attempt.recorder.is_logged:
+                    return _as_seq(seqs[index - first])
+                else:
+                    for seq in seqs[self.seqs_logged - first :]:
+                        self._attempt.recorder.add(Entry(Kind.STORED, self.seqs_logged, 0, _as_seq(seq)))
+                        self.seqs_logged += 1
+        return int(stored.value)
 
     def _check_seqs(self) -> None:
         if not self._has_seqs:
             raise UsageError("the outcome of a call that an earlier attempt awaited is not stored any more")
+
+    # ------------------------------------------------------------------ records
+
+    async def _index_of(self, call: OutgoingCall, request: Request) -> int:
+        record = request.call = call_record(call.session, call.method, call.arguments, request.branch.id, call.name)
+        wait = self._waits[id(call.send)] = _Wait(call, request, record)
+        try:
+            self._check_chain(call)
+            if (index := await self._match(request, record)) is not None:
+                request.is_inserted = False
+                self._attempt.identify(request, index)
+                return index
+            self._check_seqs()
+            wait.is_new = True
+            await asyncio.sleep(0)  # Let the other calls of a `gather` begin.
+            self._attempt.check()
+            if id(call.send) in self._waits:
+                self._issue()
+        finally:
+            if self._waits.pop(id(call.send), None) is not None:  # A call that was meant to be awaited must not leave one-way.
+                self._dropped[id(call.send)] = call.send
+        if not isinstance(request.subject, int):
+            advice = "await the calls to one actor in the order in which they were made, or with asyncio.gather"
+            raise wait.error or UsageError(f"the call of {call.method} to {call.session!r} has left one-way: {advice}")
+        return request.subject
+
+    async def _match(self, request: Request, record: CallRecord) -> int | None:
+        attempt = self._attempt
+        if not self._calls.has_guessed:
+            self._works_before_guess = attempt.works
+        try:
+            if (index := self._calls.at_once(record)) is not None:
+                return index
+            request.is_retry = self._calls.is_retry(record)
+            await attempt.defer(request)
+            return self._calls.at_last(record, attempt.stalls.is_on_its_way)
+        except Mismatch as mismatch:
+            if attempt.works == self._works_before_guess:
+                attempt.recorder.add(Entry(Kind.PINNED, mismatch.index, 0, mismatch.is_same_shape))
+                self.must_restart = True
+            raise attempt.mistake(str(mismatch)) from None
 
     def _check_chain(self, call: OutgoingCall) -> None:
         if call.session in self._chain:
@@ -183,69 +211,70 @@ class AwaitedCalls:
         if len(self._chain) > CHAIN_CALLS_MAX:
             raise UsageError(f"more than {CHAIN_CALLS_MAX} actors wait for each other in one chain, from {self._chain[0]} on")
 
+    def _record_of(self, send: Send) -> CallRecord:
+        """Describe a one-way send. Its method is "" if it is not a call."""
+        session, content = send
+        body = content.body if isinstance(content, HeadedBody) else content
+        branch = self._attempt.branches.senders.get(id(send), b"")
+        if (call := unpack_call(body)) is None:
+            return CallRecord(session, "", digest_of(body), branch)
+        return call_record(session, call.method, call.arguments, branch)._replace(preview="")
+
+    # ------------------------------------------------------------------ sending
+
+    def _remaining_sends(self) -> list[Send]:
+        dropped, self._dropped = self._dropped, {}
+        return [send for send in self._host.sends if id(send) not in dropped]
+
     def _issue(self) -> None:
-        """Move the decided calls, and the one-way sends that precede them, to the next commit (rules 1 and 2)."""
-        waits = {key: wait for key, wait in self._waits.items() if wait.is_decided}
-        last = {waits[id(send)].call.session: position for position, send in enumerate(self._host.sends) if id(send) in waits}
-        made = self._made.copy()
-        staying, leaving, positions, new = list[Send](), list[Send](), list[int](), list[_Wait]()
-        for position, send in enumerate(self._host.sends):
-            session, content = send
-            wait = self._waits.get(id(send))
-            if position > last.get(session, -1) or (wait is not None and not wait.is_decided):
-                staying.append(send)
-            elif wait is None:
-                if not self._has_left(_kind_of(send), made):
-                    leaving.append(send)
-            elif wait.index is None:
-                positions.append(len(leaving))
-                leaving.append((session, self._as_awaited(wait.call, content)))
-                new.append(wait)
-        records = [_Record(wait.call.session, wait.call.method, wait.digest) for wait in new]
+        """Move the new calls, and the one-way sends that precede them, to the next commit (rules 1 and 2)."""
+        waits = {key: self._waits.pop(key) for key, wait in [*self._waits.items()] if wait.is_new}
+        sends = self._remaining_sends()
+        last = {waits[id(send)].call.session: position for position, send in enumerate(sends) if id(send) in waits}
+        staying, due = list[Send](), list[Send]()
+        for position, send in enumerate(sends):
+            session, _ = send
+            (staying if position > last.get(session, -1) or id(send) in self._waits else due).append(send)
+        one_way = [(self._record_of(send), send) for send in due if id(send) not in waits]
+        unsent = iter(self._one_way.unsent(one_way, is_last=False))
+        leaving = [*filter(None, (send if id(send) in waits else next(unsent) for send in due))]
         try:
-            self._host.send_early(leaving, positions, sum(map(_size_of, (*self._records, *records))) + self._outcomes_bytes)
+            self._send(leaving, waits)
         except MessageTooLarge as error:
-            self._refuse(waits, error)
-            return
+            staying = [*(send for send in leaving if id(send) not in waits), *staying]
+            for wait in waits.values():
+                wait.error = error
         self._host.sends = staying
-        self._made = made
-        self._left |= made
-        for index, wait in enumerate(new, len(self._records)):
-            wait.index = index
-        self._records += records
-        for key, wait in waits.items():
-            del self._waits[key]
-            wait.is_issued = True
-            if wait.index is None:
-                advice = "await the calls to one actor in the order in which they were made, or with asyncio.gather"
-                wait.error = UsageError(f"the call of {wait.call.method} to {wait.call.session!r} has left one-way: {advice}")
 
-    def _refuse(self, waits: dict[int, _Wait], error: MessageTooLarge) -> None:
-        """Fail calls that do not fit into one commit. None of them leaves."""
-        self._host.sends = [send for send in self._host.sends if id(send) not in waits]
-        for key, wait in waits.items():
-            del self._waits[key]
-            wait.is_issued = True
-            wait.error = MessageTooLarge(f"{len(waits):,} awaited calls do not fit into one commit: await them in batches")
-            wait.error.__cause__ = error
-
-    def _has_left(self, kind: tuple[str, str], made: Counter[tuple[str, str]]) -> bool:
-        """Count a one-way send in `made`, and return whether an earlier attempt has sent it."""
-        made[kind] += 1
-        return made[kind] <= self._left[kind]
+    def _send(self, sends: list[Send], waits: dict[int, _Wait]) -> None:
+        attempt, recorder = self._attempt, self._attempt.recorder
+        new = {position: waits[id(send)] for position, send in enumerate(sends) if id(send) in waits}
+        leaving = [
+            (session, self._as_awaited(new[position].call, content) if position in new else content)
+            for position, (session, content) in enumerate(sends)
+        ]
+        records = [new[position].record if position in new else self._record_of(send) for position, send in enumerate(sends)]
+        records_bytes = len(pack(records))
+        seqs_bytes = sum(len(wait.call.session.encode()) + CALL_SEQ_BYTES for wait in new.values())
+        self._journal.check_room(records_bytes, len(new))
+        try:
+            self._host.send_early(leaving, [*new], seqs_bytes + (0 if recorder.may_log else 2 * records_bytes))
+        except MessageTooLarge as error:
+            raise MessageTooLarge(f"{len(new):,} awaited calls do not fit into one commit: await them in batches") from error
+        attempt.works += len(new)
+        for position, record in enumerate(records):
+            if position in new:
+                index = len(self._journal.calls)
+                recorder.add(Entry(Kind.CALLED, index, 0, record))
+                attempt.identify(new[position].request, index)
+                attempt.begin(new[position].request)
+            else:
+                recorder.add(Entry(Kind.LEFT, "", 0, record))
 
     def _as_awaited(self, call: OutgoingCall, content: Content) -> Content:
         body = pack_call(CALL, call.method, call.arguments, False, [*self._chain])
         return HeadedBody(body, content.headers) if isinstance(content, HeadedBody) else body
 
 
-def _kind_of(send: Send) -> tuple[str, str]:
-    """Return the session and the method of a send. The method is "" if the send is not a call."""
-    session, content = send
-    call = unpack_call(content.body if isinstance(content, HeadedBody) else content)
-    return session, "" if call is None else call.method
-
-
-def _size_of(record: _Record) -> int:
-    """Return about how much a record takes in a commit, with its entry in `call_seqs`."""
-    return 2 * len(record.session.encode()) + len(record.method) + RECORD_OVERHEAD_BYTES
+def _as_seq(entry: Any) -> int:
+    return entry if isinstance(entry, int) else 0

@@ -2,6 +2,7 @@
 
 A loop may rebind a captured variable, or change an argument in place. So the inputs are copied when a step is requested, and
 the copies are compared. The comparison ignores changes that a step makes to its own inputs, such as appending to a log.
+After many steps, only the length and the ends of a large container are copied, so that a growing argument costs linear time.
 """
 
 from __future__ import annotations
@@ -10,12 +11,15 @@ import dataclasses
 from collections import deque
 from collections.abc import Iterator, Mapping
 from functools import partial
+from itertools import islice
 from types import BuiltinMethodType, CellType, CodeType, FunctionType, MethodType
 from typing import Any, Final, NamedTuple
 
 from trilogue.client.values.value_format import PRIMITIVES
 
 _DEPTH_MAX: Final = 32
+WHOLE_COPIES_STEPS_MAX: Final = 100
+END_ITEMS: Final = 16
 
 
 class Input(NamedTuple):
@@ -31,12 +35,14 @@ class Inputs:
 
     def __init__(self) -> None:
         self._latest: dict[int, Input] = {}
+        self._steps = 0
 
     def observe(self, work: partial[Any]) -> list[Input]:
         """Return the inputs of a step that is requested now."""
         found = []
+        self._steps += 1
         for value in _parts(work):
-            snapshot, last = _snapshot(value, {}), self._latest.get(id(value))
+            snapshot, last = self._copy(value), self._latest.get(id(value))
             version = 0 if last is None else last.version + (last.snapshot != snapshot)
             self._latest[id(value)] = Input(value, snapshot, version)
             found.append(self._latest[id(value)])
@@ -45,7 +51,14 @@ class Inputs:
     def accept_changes(self, inputs: list[Input]) -> None:
         """Record the changes that a step has just made to its own inputs."""
         for one in inputs:
-            self._latest[id(one.value)] = self._latest[id(one.value)]._replace(snapshot=_snapshot(one.value, {}))
+            self._latest[id(one.value)] = self._latest[id(one.value)]._replace(snapshot=self._copy(one.value))
+
+    def _copy(self, value: Any) -> Any:
+        if type(value) in PRIMITIVES:
+            return value
+        seen = _Seen()
+        seen.is_whole = self._steps <= WHOLE_COPIES_STEPS_MAX
+        return _snapshot(value, seen)
 
 
 def are_same(first: list[Input], second: list[Input]) -> bool:
@@ -90,18 +103,46 @@ class _Opaque:
             return False
 
 
-def _snapshot(value: Any, seen: dict[int, tuple[Any, Any]], depth: int = 0) -> Any:
+class _Seen(dict[int, tuple[Any, Any]]):
+    """The objects that one snapshot has met, with their copies."""
+
+    is_whole = True
+
+
+@dataclasses.dataclass(eq=False)
+class _Large:
+    """A large container. `whole` is None if only its outline was copied."""
+
+    outline: Any
+    whole: Any
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, _Large):
+            return False
+        return bool(self.outline == other.outline if self.whole is None or other.whole is None else self.whole == other.whole)
+
+
+def _snapshot(value: Any, seen: _Seen, depth: int = 0) -> Any:
     """Return a snapshot of the value's current contents. Snapshots can be compared with `==`."""
     if type(value) in PRIMITIVES:
         return value
     if id(value) not in seen:
         seen[id(value)] = value, "cycle"
-        seen[id(value)] = value, _Opaque(value) if depth > _DEPTH_MAX else _contents(value, seen, depth + 1)
+        seen[id(value)] = value, _Opaque(value) if depth > _DEPTH_MAX else _bounded(value, seen, depth + 1)
     _, snapshot = seen[id(value)]
     return snapshot
 
 
-def _contents(value: Any, seen: dict[int, tuple[Any, Any]], depth: int) -> Any:
+def _bounded(value: Any, seen: _Seen, depth: int) -> Any:
+    if not isinstance(value, dict | list | tuple | deque | set) or len(value) <= 2 * END_ITEMS:
+        return _contents(value, seen, depth)
+    items = value.items() if isinstance(value, dict) else () if isinstance(value, set) else value
+    ends = [*islice(items, END_ITEMS), *islice(reversed(items), END_ITEMS)]
+    outline = len(value), [_snapshot(one, seen, depth) for one in ends]
+    return _Large(outline, _contents(value, seen, depth) if seen.is_whole else None)
+
+
+def _contents(value: Any, seen: _Seen, depth: int) -> Any:
     copy, cls = partial(_snapshot, seen=seen, depth=depth), type(value)
     if cls is CellType:
         try:

@@ -210,7 +210,7 @@ class _Entries:
             status, result = "succeeded", result_of(outcome, self._bytes_max)
         failures = sum(record.failures.values())
         has_further_attempt = status in ("succeeded", "running", "hung") or (status == "failed" and outcome is not None)
-        steps = steps_of(record.steps, self._bytes_max)
+        steps = steps_of(record.steps, self._bytes_max, record.entries)
         return Entry(
             key=str(key) if isinstance(key, int) else f"{key.due_us} {key.timer}",
             seq=key if isinstance(key, int) else None,

@@ -7,15 +7,15 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, Literal, TypedDict
 
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage
 from trilogue.client.calls.outcomes import JSON, failure_in
 from trilogue.client.catalogue.readable import readable, schedule_text
-from trilogue.client.durable.commits import unpack
-from trilogue.client.handlers.steps.attempt import stored_steps
-from trilogue.client.handlers.steps.awaited_calls import RECORD_NAME
+from trilogue.client.handlers.steps.inline_form import journal_of
+from trilogue.client.handlers.steps.journal import FAILURES, Journal, Kind, StepResult
+from trilogue.client.handlers.steps.once import UNSTORABLE
 
 DEPTH_MAX: Final = 100
 ARGUMENTS_MAX: Final = 64
@@ -93,25 +93,35 @@ def summary_of(call: CallMessage, bytes_max: float) -> CallSummary:
     )
 
 
-def steps_of(records: Mapping[str, bytes], bytes_max: float) -> list[Step]:
-    """Describe the last `STEPS_MAX` steps and awaited calls in a commit's records."""
-    steps = [
-        Step(name=name, status="succeeded", result=value_of(result, bytes_max), error=error)
-        if result is not None
-        else Step(name=name, status="failed", result=None, error=error)
-        for name, result, error in stored_steps(records)
-        if name != RECORD_NAME
+def steps_of(records: Mapping[str, bytes], bytes_max: float, entries: Sequence[bytes] = ()) -> list[Step]:
+    """Describe the last `STEPS_MAX` steps and awaited calls in a commit's records, or in the `entries` of its log."""
+    journal = journal_of(records, entries)
+    subjects = dict.fromkeys(one.subject for one in journal.entries if one.kind in (Kind.CALLED, Kind.RETURNED, *FAILURES))
+    return [
+        _awaited_call(journal, subject, bytes_max) if isinstance(subject, int) else _step(journal, str(subject), bytes_max)
+        for subject in [*subjects][-STEPS_MAX:]
     ]
-    return [*steps, *_awaited_calls(records, bytes_max)][-STEPS_MAX:]
 
 
-def _awaited_calls(records: Mapping[str, bytes], bytes_max: float) -> Iterator[Step]:
-    calls, *_ = unpack(records[RECORD_NAME]) if RECORD_NAME in records else ((),)
-    for session, method, _, outcome, *_ in calls:
-        name = f"await {session} {method}"
-        if outcome is None:
-            yield Step(name=name, status="waiting", result=None, error=None)
-        elif (failure := failure_in(outcome)) is not None:
-            yield Step(name=name, status="failed", result=None, error=str(failure))
-        else:
-            yield Step(name=name, status="succeeded", result=result_of(outcome, bytes_max), error=None)
+def _step(journal: Journal, name: str, bytes_max: float) -> Step:
+    error = None
+    if name in journal.failures:
+        failure = journal.failures[name][-1]
+        is_raised = failure.kind == Kind.FAILED
+        classes, text, *_ = failure.value if is_raised else (["CancelledError"], f"after {failure.value:.1f} s")
+        error = f"{next(iter(classes), 'Exception').rpartition(':')[2]}: {text}"
+    if (returned := journal.get(Kind.RETURNED, name)) is None:
+        return Step(name=name, status="failed", result=None, error=error)
+    if (result := StepResult(*returned.value).packed).startswith(UNSTORABLE):
+        return Step(name=name, status="failed", result=None, error="its result cannot be stored")
+    return Step(name=name, status="succeeded", result=value_of(result, bytes_max), error=error)
+
+
+def _awaited_call(journal: Journal, index: int, bytes_max: float) -> Step:
+    name = f"await {journal.calls[index].session} {journal.calls[index].method}"
+    if (returned := journal.get(Kind.RETURNED, index)) is None or returned.value is None:
+        is_waiting = returned is None and index not in journal.failures
+        return Step(name=name, status="waiting" if is_waiting else "done", result=None, error=None)
+    if (failure := failure_in(returned.value)) is not None:
+        return Step(name=name, status="failed", result=None, error=str(failure))
+    return Step(name=name, status="succeeded", result=result_of(returned.value, bytes_max), error=None)

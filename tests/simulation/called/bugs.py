@@ -36,8 +36,8 @@ BUGS = {
         1,
         HandlerCall,
         "run",
-        "failed = self.end(",
-        "self._done_state = pack({'entries': [*map(str, context.state.entries)]}); failed = self.end(",
+        "self.outcome = self._failed(",
+        "self._done_state = pack({'entries': [*map(str, context.state.entries)]}); self.outcome = self._failed(",
     ),
     "a failed call keeps its schedules": Bug(
         2,

@@ -13,8 +13,11 @@ from functools import partial, wraps
 import msgpack
 import pytest
 
-from trilogue.client import MessageTooLarge, UsageError
-from trilogue.client.handlers.steps.attempt import StepLog
+from trilogue.client import UsageError
+from trilogue.client.handlers.steps import loop_hooks
+from trilogue.client.handlers.steps.attempt import Attempt
+from trilogue.client.handlers.steps.once import Steps
+from trilogue.client.handlers.steps.recorder import Recorder
 
 Level = enum.IntEnum("Level", "LOW HIGH")
 
@@ -30,38 +33,37 @@ class Crash(BaseException):
 class Disk:
     """The committed records of one event. Each commit has two crash points, and `crashes` selects among them."""
 
+    is_over = False
+
     def __init__(self, *crashes):
-        self.committed, self._pending, self._crashes, self._point = {}, {}, crashes, 0
+        self.committed, self._crashes, self._point = {}, crashes, 0
 
     async def attempt(self, handler):
         """Run the handler until it ends without a crash."""
+        loop_hooks.install(asyncio.get_running_loop())
         while True:
-            log = StepLog(self, None, self.committed)
+            self._recorder = Recorder(self.committed, (), False, lambda: 10_000)
+            attempt = Attempt(self, self._recorder, loop_hooks.Scope(asyncio.current_task()).enter().own_branches())
+            run = Steps(attempt, self.work).run
             try:
-                result = await handler(lambda name, work, *args, log=log, **options: log.run(name, work, args, options))
-                log.finish()
+                result = await handler(lambda name, work, *args, run=run, **options: run(name, work, args, options))
+                attempt.finish()
                 return result
             except Crash:
                 continue
+            finally:
+                attempt.close()
 
-    async def check_newest(self, event):
-        pass
-
-    def check_current(self, event):
+    async def check_newest(self):
         pass
 
     async def work(self, name, function):
         result = function()
         return await result if asyncio.iscoroutine(result) else result
 
-    def record_steps(self, records):
-        if len(msgpack.packb(records)) > 10_000:
-            raise MessageTooLarge("too large")
-        self._pending = records
-
-    async def keep(self, event):
+    async def keep(self):
         self._pass_point()
-        self.committed = self._pending
+        self.committed, _ = self._recorder.report()
         self._pass_point()
 
     def _pass_point(self):

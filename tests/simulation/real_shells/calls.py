@@ -16,6 +16,7 @@ from planting import first_detection, plant
 
 from real_shells.seeded_run import CLIENTS, FAULTS_END_S, PATIENCE_S, Plan, Step, SystemRun, play
 from real_shells.system import PORT, TOKEN, System
+from real_shells.validated import ValidatedWorker
 from real_shells.world import BEGIN_S
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.actors.protocol.delivery.shares import divide, share_of
@@ -24,7 +25,6 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.client import Client, Limits
 from trilogue.client.durable import commits
-from trilogue.client.workers.worker import HandlerWorker
 from trilogue.cluster import App, read_only
 from trilogue.cluster.files import SUPERVISOR
 
@@ -69,7 +69,7 @@ class CallsSystem(System):
         async with client:
             work = [self._call(client, *call) for call, owner in self.unfinished.items() if owner == name]
             work += [loop for actor in ACTORS for loop in (self._write(client, name, actor), self._read(client, actor))]
-            await asyncio.gather(HandlerWorker(app.group, client, slot).run(), *work)
+            await asyncio.gather(ValidatedWorker(app.group, client, slot).run(), *work)
 
     async def _write(self, client: Client, name: str, actor: str) -> None:
         rng = self.world.rng

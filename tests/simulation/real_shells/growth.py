@@ -17,6 +17,7 @@ from growing.callers import Callers
 from growing.snapshots import watching_snapshots
 from real_shells.seeded_run import PATIENCE_S, Outcome, Plan, Step, SystemRun, play
 from real_shells.system import PORT, TOKEN, System
+from real_shells.validated import ValidatedWorker
 from real_shells.world import BEGIN_S, Process
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
@@ -24,7 +25,6 @@ from trilogue.client import Client, Limits
 from trilogue.client.durable import checkpoints, commits, state_log
 from trilogue.client.values.collections import paged, stored
 from trilogue.client.workers import dispatcher, group_start, partition_progress, state_cache, worker
-from trilogue.client.workers.worker import HandlerWorker
 from trilogue.cluster.files import SUPERVISOR
 
 WORKERS = ("worker-0", "worker-1", "worker-2")
@@ -62,7 +62,7 @@ class GrowthSystem(System):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments[:-1], WORKERS)
         self.clients = (*WORKERS, LATE_WORKER)
-        self.workers: dict[str, HandlerWorker] = {}
+        self.workers: dict[str, ValidatedWorker] = {}
         rng = self.world.rng
         self._rival = WORKERS[-1] if rng.random() < 0.2 else ""
         self._checkpoint_ms = rng.choice((100, 300, 1_000))
@@ -80,7 +80,7 @@ class GrowthSystem(System):
         worker_name.set(name)
         slot = WorkerSlot("rival" if name == self._rival else app.group.name, name, self.clients.index(name), len(self.clients))
         async with self.client(name) as client:
-            self.workers[name] = HandlerWorker(app.group, client, slot)
+            self.workers[name] = ValidatedWorker(app.group, client, slot)
             await self.workers[name].run()
 
     def _ended(self, process: Process) -> None:

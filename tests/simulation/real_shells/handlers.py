@@ -7,6 +7,7 @@ from typing import Any
 
 from real_shells.seeded_run import CLIENTS, FAULTS_END_S, PATIENCE_S, SystemRun
 from real_shells.system import PORT, SESSIONS, TOKEN, System
+from real_shells.validated import ValidatedWorker
 from real_shells.world import Process
 from recording_handler import DOINGS, TARGETS, RecordingHandler, anomalies_of
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
@@ -14,7 +15,6 @@ from trilogue.client import Client, Limits
 from trilogue.client.handlers.group import Group
 from trilogue.client.handlers.retries import RetryPolicy
 from trilogue.client.management import operator_commands
-from trilogue.client.workers.worker import HandlerWorker
 from trilogue.cluster.files import SUPERVISOR
 
 GAP_S = 0.1
@@ -35,7 +35,7 @@ class HandlersSystem(System):
 
     async def _run_program(self, name: str) -> None:
         async with self.client() as client:
-            await HandlerWorker(
+            await ValidatedWorker(
                 self.group, client, WorkerSlot(name if self._compete else "g", name, CLIENTS.index(name), 2)
             ).run()
 

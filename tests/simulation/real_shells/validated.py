@@ -1,0 +1,37 @@
+"""A real worker whose dispatchers check their invariants after every input."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import Any
+
+from trilogue.client.durable.partition_io import PartitionAccess
+from trilogue.client.workers.dispatcher import Dispatcher
+from trilogue.client.workers.worker import HandlerWorker, _PartitionWorker
+
+# An input is a public method that returns nothing.
+INPUTS = [
+    name
+    for name, method in inspect.getmembers(Dispatcher, inspect.isfunction)
+    if not name.startswith("_") and name != "validate" and method.__annotations__["return"] == "None"
+]
+
+
+def _validated(name: str) -> Callable[..., None]:
+    def give_input(self: Dispatcher, *arguments: Any, **options: Any) -> None:
+        getattr(Dispatcher, name)(self, *arguments, **options)  # A planted bug may have replaced the method.
+        self.validate()
+
+    return give_input
+
+
+class _ValidatedPartition(_PartitionWorker):
+    _dispatcher_class = type("ValidatedDispatcher", (Dispatcher,), {name: _validated(name) for name in INPUTS})
+
+
+class ValidatedWorker(HandlerWorker):
+    """Stops with `InvariantBroken` as soon as a dispatcher's state is inconsistent."""
+
+    def _new_partition(self, access: PartitionAccess) -> _PartitionWorker:
+        return _ValidatedPartition(self, access)

@@ -7,8 +7,9 @@ from typing import Any
 from planting import Patch, first_detection
 
 from real_shells.growth import play_growth
-from trilogue.client.durable import state_io, state_log
+from trilogue.client.durable import state_log
 from trilogue.client.durable.checkpoints import Checkpoint
+from trilogue.client.durable.partition_io import PartitionAccess
 from trilogue.client.workers import state_keeper
 from trilogue.client.workers.partition_progress import PartitionProgress
 
@@ -19,7 +20,7 @@ def _trims_one_more(former: Any, manifest: Any) -> int:
     return (seq := state_log.trimmed_before(former, manifest)) and seq + 1
 
 
-async def _always_stored(*arguments: Any, write: Any = state_io._write) -> bool:
+async def _always_stored(*arguments: Any, write: Any = PartitionAccess.write_new) -> bool:
     await write(*arguments)
     return True
 
@@ -47,7 +48,7 @@ def _skips_alarms(
 
 GROWTH_BUGS: dict[str, Patch] = {
     "a snapshot's first chunk is trimmed": (state_keeper, "trimmed_before", _trims_one_more),
-    "a crashed worker's chunk counts as the next one": (state_io, "_write", _always_stored),
+    "a crashed worker's chunk counts as the next one": (PartitionAccess, "write_new", _always_stored),
     "a loader ignores the changes in the commit": (state_log.LogReader, "finish", _without_tail),
     "a snapshot omits the items of one collection": (state_log, "_contents_of", _without_last_collection),
     "a worker trusts its cache after an actor has returned": (state_keeper.StateKeeper, "state_of", _keeps_any_state),

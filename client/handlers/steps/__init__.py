@@ -1,1 +1,1 @@
-"""A handler's steps: side effects whose results are recorded."""
+"""The journal of an unfinished event: its steps and awaited calls, and how a later attempt repeats them."""

@@ -58,7 +58,6 @@ class Attempt:
         self.order = ReplayOrder(self.journal, branches, self._timer_fires)
         self.stalls = Stalls(self.journal, branches, self.order)
         self.order.on_stall = self.stalls.look
-        self.works = 0  # How many steps have begun to run, and how many calls have left.
         self.is_closed = False
         self._host = host
         self._failures = OpenFailures(branches)
@@ -244,7 +243,6 @@ class Attempt:
                 await self._host.check_newest()
                 self._checks += 1
         self.check()
-        self.works += 1
 
     async def commit(self) -> None:
         """Wait until all outcomes so far are committed, or the call is over. Concurrent requests share commits."""

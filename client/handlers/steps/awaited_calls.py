@@ -82,7 +82,6 @@ class AwaitedCalls:
         self._waits: dict[int, _Wait] = {}
         self._dropped: dict[int, object] = {}  # Calls that must not leave. They are removed from the sends in one pass.
         self._failed: dict[int, None] = {}  # The calls whose failures have reached this attempt.
-        self._works_before_guess = 0
         self._sending = asyncio.Lock()
 
     async def result(self, call: OutgoingCall, value_of: Callable[[bytes], Any]) -> Any:
@@ -189,20 +188,21 @@ class AwaitedCalls:
         return request.subject
 
     async def _match(self, request: Request, record: CallRecord) -> int | None:
-        attempt = self._attempt
-        if not self._calls.has_guessed:
-            self._works_before_guess = attempt.works
+        attempt, journal = self._attempt, self._journal
         try:
-            if (index := self._calls.at_once(record)) is not None:
-                return index
-            request.is_retry = self._calls.is_retry(record)
-            await attempt.defer(request)
-            return self._calls.at_last(record, attempt.stalls.is_on_its_way)
+            if (index := self._calls.at_once(record)) is None:
+                request.is_retry = self._calls.is_retry(record)
+                await attempt.defer(request)
+                index = self._calls.at_last(record, attempt.stalls.is_on_its_way)
         except Mismatch as mismatch:
-            if attempt.works == self._works_before_guess:
+            guessed = journal.get(Kind.GUESSED, mismatch.index)
+            if guessed is not None and guessed.value == journal.works:
                 attempt.recorder.add(Entry(Kind.PINNED, mismatch.index, 0, mismatch.is_same_shape))
                 self.must_restart = True
             raise attempt.mistake(str(mismatch)) from None
+        if index is not None and journal.calls[index].digest != record.digest and not journal.get(Kind.GUESSED, index):
+            attempt.recorder.add(Entry(Kind.GUESSED, index, 0, journal.works))
+        return index
 
     def _check_chain(self, call: OutgoingCall) -> None:
         if call.session in self._chain:
@@ -261,7 +261,6 @@ class AwaitedCalls:
             self._host.send_early(leaving, [*new], seqs_bytes + (0 if recorder.may_log else 2 * records_bytes))
         except MessageTooLarge as error:
             raise MessageTooLarge(f"{len(new):,} awaited calls do not fit into one commit: await them in batches") from error
-        attempt.works += len(new)
         for position, record in enumerate(records):
             if position in new:
                 index = len(self._journal.calls)

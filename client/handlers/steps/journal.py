@@ -46,6 +46,7 @@ class Kind(IntEnum):
     SET = 12  # None. The timer was pending when something else was recorded.
     FIRED = 13  # Whether the timer has cancelled a request.
     SHARED_SERIES = 14  # None. An earlier release began the event, so all branches draw from one random series.
+    GUESSED = 15  # The journal's `works` when a call with other arguments first took this call's record.
 
 
 FAILURES: Final = (Kind.FAILED, Kind.TIMED_OUT, Kind.CANCELLED)
@@ -108,6 +109,7 @@ class Journal:
         self.left: list[CallRecord] = []
         self.failures: dict[Subject, list[Entry]] = {}
         self.requests = 0
+        self.works = 0  # Grows with each new request, and each step's result.
         self.timers = 0
         self._last_place = 0
         self._single: dict[tuple[int, Subject], Entry] = {}
@@ -136,6 +138,7 @@ class Journal:
         else:
             self._single[entry.kind, entry.subject] = entry
             self.requests += entry.kind == Kind.REQUESTED
+            self.works += entry.kind == Kind.REQUESTED or (entry.kind == Kind.RETURNED and isinstance(entry.subject, str))
             self.timers += entry.kind == Kind.SET
 
     def check_room(self, size_bytes: int, requests: int = 0) -> None:

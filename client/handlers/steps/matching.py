@@ -111,11 +111,6 @@ class CallMatcher:
                 own = [("equal", one.digest, one.branch), ("shape", one.shape, one.branch), ("any", one.branch)]
                 self._untaken.add(index, one, [*own, ("equal", one.digest), ("shape", one.shape)])
 
-    @property
-    def has_guessed(self) -> bool:
-        """Whether a call has taken a record with other arguments."""
-        return bool(self._guesses)
-
     def is_retry(self, call: CallRecord) -> bool:
         """Return whether the call may replace one that has failed."""
         return (call.session, call.method) in self._void

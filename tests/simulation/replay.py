@@ -8,6 +8,7 @@
 --real simulates the real processes (``real_shells``), and takes bugs from `real_shells/bugs.py`.
 --handlers simulates handlers (``handled``). These runs are short, so all stored messages are printed.
 --shares is like --handlers, on workers that divide partitions.
+--logs is like --handlers, with all timers and steps in record logs.
 --calls simulates calls to durable actors (``called``), and prints the same.
 --features is like --real, with patterns, headers and retention rules (`real_shells/features.py`).
 --growth is like --real, with growing actors on more workers than partitions (`real_shells/growth.py`).
@@ -28,6 +29,7 @@ sys.path.append(str(Path(__file__).parents[1] / "support"))
 
 from called.seeded_run import CallsRun
 from handled import seeded_run as handled
+from handled.logged_run import LoggedRun
 from handled.shared_run import SharedRun
 from planting import plant
 from real_shells.bugs import REAL_BUGS
@@ -130,6 +132,7 @@ def main() -> int:
     parser.add_argument("--real", action="store_true")
     parser.add_argument("--handlers", action="store_true")
     parser.add_argument("--shares", action="store_true")
+    parser.add_argument("--logs", action="store_true")
     parser.add_argument("--calls", action="store_true")
     parser.add_argument("--features", action="store_true")
     parser.add_argument("--growth", action="store_true")
@@ -141,8 +144,8 @@ def main() -> int:
     options = parser.parse_args()
     only = {int(number) for number in options.only.split(",")} if options.only is not None else None
     first, _, last = options.seed.partition("-")
-    if options.handlers or options.shares or options.calls:
-        run = CallsRun if options.calls else SharedRun if options.shares else handled.HandlerRun
+    if options.handlers or options.shares or options.logs or options.calls:
+        run = CallsRun if options.calls else SharedRun if options.shares else LoggedRun if options.logs else handled.HandlerRun
         return int(replay_handlers(run(int(first))))
     if options.real or options.features or options.growth or options.division or options.one_copy:
         kind, plans = SystemRun, plan_of

@@ -4,6 +4,7 @@
 .venv/bin/python tests/simulation/soak.py --real             simulate the real processes (``real_shells``)
 .venv/bin/python tests/simulation/soak.py --handlers         simulate handlers (``handled``)
 .venv/bin/python tests/simulation/soak.py --shares           the same, on workers that divide partitions
+.venv/bin/python tests/simulation/soak.py --logs             the same, with all timers and steps in record logs
 .venv/bin/python tests/simulation/soak.py --calls            simulate calls to durable actors (``called``)
 .venv/bin/python tests/simulation/soak.py --features         simulate patterns, headers and retention rules (``real_shells``)
 .venv/bin/python tests/simulation/soak.py --growth           simulate growing actors on many workers (``real_shells``)
@@ -35,6 +36,7 @@ sys.path.append(str(Path(__file__).parents[1] / "support"))
 
 from called import seeded_run as called
 from handled import seeded_run as handled
+from handled.logged_run import play_logged
 from handled.shared_run import play_shared
 from real_shells.seeded_run import Outcome, play
 from simulated.seeded_run import PartitionRun
@@ -120,11 +122,13 @@ def play_handlers_chunk(first: int, count: int, play: Callable[[int], Any] = han
 
 play_calls_chunk = partial(play_handlers_chunk, play=called.play)
 play_shares_chunk = partial(play_handlers_chunk, play=play_shared)
+play_logs_chunk = partial(play_handlers_chunk, play=play_logged)
 KINDS = {
     "": play_chunk,
     " --real": play_real_chunk,
     " --handlers": play_handlers_chunk,
     " --shares": play_shares_chunk,
+    " --logs": play_logs_chunk,
     " --calls": play_calls_chunk,
     " --features": play_features_chunk,
     " --growth": play_growth_chunk,
@@ -209,6 +213,7 @@ def main() -> int:
         "--real": "the real processes",
         "--handlers": "handlers",
         "--shares": "handlers on workers that divide partitions",
+        "--logs": "handlers with record logs",
         "--calls": "calls to actors",
         "--features": "patterns, headers and retention rules",
         "--growth": "growing actors on many workers",

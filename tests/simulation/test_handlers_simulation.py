@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections import Counter
-
 import pytest
 from handled.bugs import BACKLOG_BUGS, BUGS, LOG_BUGS, SHARES_BUGS, first_anomaly
 from handled.logged_run import play_logged
 from handled.seeded_run import FAULTS, play
 from handled.shared_run import play_shared
-from soak import play_handlers_chunk, play_shares_chunk
+from soak import play_handlers_chunk, play_logs_chunk, play_shares_chunk
 
 from trilogue.client.workers.backlog import Backlog
 
@@ -70,12 +68,10 @@ def test_an_alarm_that_arrives_while_the_clock_is_set_back_is_not_trimmed() -> N
 
 
 def test_effects_happen_exactly_once_with_timers_and_steps_in_record_logs() -> None:
-    covered = Counter[str]()
-    for seed in range(150):
-        anomalies, counts = play_logged(seed)
-        assert anomalies == [], seed
-        covered += counts
-    assert [name for name in ("LoadLogEffect", "TrimLogsEffect", "chunks of timers") if not covered[name]] == []
+    played = play_logs_chunk(0, 150)
+    assert played.failed == []
+    wanted = "LoadLogEffect", "TrimLogsEffect", "chunks of timers", "chunks of journal"
+    assert [name for name in wanted if not played.covered[name]] == []
 
 
 @pytest.mark.parametrize("name", LOG_BUGS)

@@ -12,6 +12,7 @@ from handled.seeded_run import GROUP, HandlerRun
 from trilogue.actors.protocol.format.records import TRIM
 from trilogue.client.durable import record_logs
 from trilogue.client.handlers import timer_table
+from trilogue.client.handlers.steps import recorder
 
 STORED_LOGS = {"timers": 2, "journal": 4}
 """The field of a stored commit that has each log's manifest."""
@@ -33,6 +34,7 @@ class LoggedRun(HandlerRun):
                 (record_logs, "TAIL_BYTES_MAX", (0, 40)),
                 (record_logs, "CHUNK_BYTES_MAX", (24, 1000)),
                 (record_logs, "SLACK_BYTES", (0, 1000)),
+                (recorder, "INLINE_ENTRIES_MAX", (0, 1)),
             ):
                 stack.enter_context(patch.object(module, name, self.dice.choice(values)))
             return super().play()

@@ -203,3 +203,56 @@ async def test_schedules_whose_chunks_are_missing_park_their_actor(system):
             await jobs.job.fire.schedules()
         await system.client.forget("Job/a")
         assert await jobs.job.fire(2) == [2]
+
+
+@in_system
+async def test_steps_are_written_about_once_and_survive_a_crash_and_a_division(system, written):
+    jobs = Jobs(system)
+    async with system.working(jobs.app) as first:
+        call = await jobs.job.run.start(200)
+        await jobs.halfway.wait()
+        first.cancel()
+    assert len((await jobs.timeline())["entries"][0]["steps"]) == 100
+    await system.divide(4)
+    jobs.gate.set()
+    async with system.working(jobs.app):
+        await call.result()
+        await jobs.until_gone(JOURNAL)
+    assert jobs.runs == [*range(200)]
+    assert 200 * 20_000 <= sum(written) < 2 * 200 * 20_000
+
+
+@in_system
+async def test_cancelling_a_later_call_repeats_no_logged_step(system):
+    jobs = Jobs(system)
+    async with system.working(jobs.app):
+        await jobs.job.plan(0, 200)
+        call = await jobs.job.run.start(10, 100_000)
+        await jobs.halfway.wait()
+        assert await (await jobs.job.fire.start(1)).cancel()
+        jobs.gate.set()
+        await call.result()
+        assert (jobs.runs, await jobs.job.fire(2)) == ([*range(10)], [2])
+
+
+@pytest.mark.parametrize("how", ["skip", "forget", "remove", "damage"])
+@in_system
+async def test_the_chunks_of_steps_are_deleted_with_their_call(system, how):
+    jobs = Jobs(system)
+    async with system.working(jobs.app) as first:
+        await jobs.job.run.start(10, 100_000)
+        await jobs.halfway.wait()
+        first.cancel()
+    chunk, *_ = await jobs.stored(JOURNAL)
+    jobs.gate.set()
+    if how == "remove":
+        await operator_commands.remove(system.client, "jobs")
+    elif how == "forget":
+        await system.client.forget("Job/a")
+    else:
+        await (jobs.order("pause") if how == "skip" else jobs.parts.history.trim(chunk.session, 2))
+        async with system.working(jobs.app):
+            await jobs.timeline("paused" if how == "skip" else "parked")
+            await jobs.order("skip")
+            assert await jobs.job.fire(1) == [1]
+    assert (await jobs.stored(JOURNAL), jobs.runs) == ([], [*range(5)])

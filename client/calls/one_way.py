@@ -172,7 +172,8 @@ class OneWayMethod(Generic[P, R]):
                 its method declares a retry policy, just like an awaited call.
             timeout_s: How long an awaited call may wait for its turn, or None for no limit. The default is 60 s.
             name: Identifies an awaited call among the event's calls to this method of this actor. In a later attempt, the call
-                with this name gets its outcome, whatever its arguments and its position. It has 1 to 255 characters.
+                with this name gets its outcome, whatever its arguments and its position. It has 1 to 255 characters. Using it
+                again raises `UsageError`, unless its call has failed.
         """
         self._use()
         changed = copy.copy(self)

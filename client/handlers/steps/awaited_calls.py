@@ -12,7 +12,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
@@ -82,12 +83,13 @@ class AwaitedCalls:
         self._waits: dict[int, _Wait] = {}
         self._dropped: dict[int, object] = {}  # Calls that must not leave. They are removed from the sends in one pass.
         self._failed: dict[int, None] = {}  # The calls whose failures have reached this attempt.
+        self._names: set[tuple[str, str, str]] = set()
         self._sending = asyncio.Lock()
 
     async def result(self, call: OutgoingCall, value_of: Callable[[bytes], Any]) -> Any:
         """Send the call, unless an earlier attempt has. Return `value_of` its outcome, which raises a failure."""
         attempt, label = self._attempt, f"the call of {call.method} to {call.session!r}"
-        with attempt.request() as request:
+        with attempt.request() as request, self._named(call):
             index = await self._index_of(call, request)
             await attempt.replay_failure(request, label)
             outcome = await self._outcome(call, request, index)
@@ -164,6 +166,21 @@ class AwaitedCalls:
 
     # ------------------------------------------------------------------ records
 
+    @contextlib.contextmanager
+    def _named(self, call: OutgoingCall) -> Iterator[None]:
+        """Reserve the call's name, unless the call fails."""
+        if (key := (call.session, call.method, call.name)) in self._names:
+            self._dropped[id(call.send)] = call.send
+            text = f"the name {call.name!r} was already used for a call of {call.method} to {call.session!r}"
+            raise self._attempt.mistake(f"{text}: give each call its own name")
+        if call.name:
+            self._names.add(key)
+        try:
+            yield
+        except BaseException:
+            self._names.discard(key)
+            raise
+
     async def _index_of(self, call: OutgoingCall, request: Request) -> int:
         record = request.call = call_record(call.session, call.method, call.arguments, request.branch.id, call.name)
         wait = self._waits[id(call.send)] = _Wait(call, request, record)
@@ -193,7 +210,8 @@ class AwaitedCalls:
             if (index := self._calls.at_once(record)) is None:
                 request.is_retry = self._calls.is_retry(record)
                 await attempt.defer(request)
-                index = self._calls.at_last(record, attempt.stalls.is_on_its_way)
+                waiting = [one.id for one in request.branch.lineage() if one is request.branch or not one.is_inside]
+                index = self._calls.at_last(record, waiting, attempt.stalls.is_on_its_way)
         except Mismatch as mismatch:
             guessed = journal.get(Kind.GUESSED, mismatch.index)
             if guessed is not None and guessed.value == journal.works:

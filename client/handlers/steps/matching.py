@@ -6,7 +6,8 @@ A call can take only the record of a call to the same method of the same actor, 
    equal arguments, it takes its branch's first of the same *shape*: one that differs only in times and UUIDs.
 2. Any other call decides when the other branches have taken their records, or cannot proceed without it. It prefers equal
    arguments, because pools move work between branches. Next comes the same shape, if that record's branch is not on its way to
-   it. Last comes the first record of the call's own branch, because any argument may vary. Otherwise the call is new.
+   it. Last comes the next record of its own branch, or of an ancestor that waits for it, because any argument may vary.
+   Otherwise the call is new.
 3. If a call fits a record better than the call that has taken it, that record has gone to other work: a `Mismatch`.
 """
 
@@ -77,6 +78,12 @@ class _Untaken:
         for key in keys:
             self._indices.setdefault((record.session, record.method, key), deque()).append(index)
 
+    def pass_over(self, call: CallRecord, key: Hashable, index: int) -> None:
+        """Remove the lower indices from this key."""
+        indices = self._indices.get((call.session, call.method, key))
+        while indices and indices[0] < index:
+            indices.popleft()
+
     def first(self, call: CallRecord, *keys: Hashable) -> int | None:
         """Return the first index under the first of these keys that has any."""
         for key in keys:
@@ -106,7 +113,7 @@ class CallMatcher:
             if journal.is_void(index):
                 self._void.add((one.session, one.method))
             elif one.name:
-                self._untaken.add(index, one, [("name", one.name), ("named", one.digest)])
+                self._untaken.add(index, one, [("name", one.name), ("named", one.shape)])
             else:
                 own = [("equal", one.digest, one.branch), ("shape", one.shape, one.branch), ("any", one.branch)]
                 self._untaken.add(index, one, [*own, ("equal", one.digest), ("shape", one.shape)])
@@ -124,18 +131,23 @@ class CallMatcher:
             index = first(call, ("shape", call.shape, call.branch))
         return self._take(index, call)
 
-    def at_last(self, call: CallRecord, is_on_its_way: Callable[[int], bool]) -> int | None:
+    def at_last(self, call: CallRecord, lineage: Sequence[bytes], is_on_its_way: Callable[[int], bool]) -> int | None:
         """Take the call's record by rule 2, and return its index, or None for a new call. Raises `Mismatch`."""
         first = self._untaken.first
-        index = first(call, ("equal", call.digest), None if call.name else ("named", call.digest))
+        index = first(call, ("equal", call.digest), None if call.name else ("named", call.shape))
         if index is None and self._may_guess(call):
             self._check(call, call.digest)
             index = first(call, ("shape", call.shape))
             if index is None or is_on_its_way(index):
                 self._check(call, call.shape)
-                is_pinned = (call.session, call.method) in self._pinned
-                index = None if is_pinned else first(call, ("any", call.branch), ("any", None))
+                index = self._next_in(call, lineage, is_on_its_way)
         return self._take(index, call)
+
+    def _next_in(self, call: CallRecord, lineage: Sequence[bytes], is_on_its_way: Callable[[int], bool]) -> int | None:
+        if (call.session, call.method) in self._pinned:
+            return None
+        index = self._untaken.first(call, *(("any", branch) for branch in lineage))
+        return self._untaken.first(call, ("any", None)) if index is None or is_on_its_way(index) else index
 
     def _may_guess(self, call: CallRecord) -> bool:
         return (call.session, call.method, call.shape) not in self._pinned_shapes
@@ -149,6 +161,8 @@ class CallMatcher:
         if index is not None:
             self._untaken.taken.add(index)
             record = self._records[index]
+            if record.branch == call.branch:
+                self._untaken.pass_over(call, ("any", call.branch), index)
             if not record.name and record.digest != call.digest:
                 for lacked in {record.digest, record.shape} - {call.shape}:
                     self._guesses[call.session, call.method, lacked] = index, call

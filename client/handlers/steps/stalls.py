@@ -63,7 +63,8 @@ class Stalls:
 
     def is_on_its_way(self, subject: Subject) -> bool:
         """Return whether the branch that made this recorded request may yet make it by itself."""
-        return waiting_of(self._owner_of(subject), self._branches) in (Waiting.LOCK, Waiting.OTHER)
+        owner = self._owner_of(subject)
+        return not owner.is_inside and waiting_of(owner, self._branches) in (Waiting.LOCK, Waiting.OTHER)
 
     async def _look_later(self, entry: Entry) -> None:
         delay_s = min(LOOK_FIRST_S + self._waited_s / 2, LOOK_S_MAX)

@@ -91,6 +91,20 @@ def test_calls_with_times_keep_their_records_when_a_loop_becomes_a_gather():
         return asyncio.gather(*(pay(ctx, one, time.time()) for one in "cba"))
 
     assert run(in_turn("ab", time.time), at_once) == ([*"cba"], [*"abc"])
+    assert run(at_once, in_turn("abcd", time.time)) == ([*"abcd"], [*"abcd"])
+
+
+def test_a_call_keeps_its_record_when_it_gains_a_timeout_and_an_argument():
+    assert run(in_turn("a"), lambda ctx: asyncio.wait_for(pay(ctx, "a", 7), 60)) == ("a", ["a"])
+
+
+def test_a_new_call_does_not_take_a_record_that_its_branch_has_passed():
+    assert run(in_turn("abc"), in_turn("bcd")) == ([*"bcd"], [*"abcd"])
+
+
+def test_a_name_serves_one_call():
+    with pytest.raises(UsageError, match="'a' was already used"):
+        run(in_turn("aa", int, True))
 
 
 @pytest.mark.parametrize("clock", [int, time.time])

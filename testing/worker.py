@@ -7,7 +7,7 @@ import contextlib
 import heapq
 import math
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
@@ -35,6 +35,7 @@ from trilogue.client.workers.effects import (
     HandledSession,
     LoadAlarmsEffect,
     SendEffect,
+    WriteBookmarksEffect,
     WriteCommitEffect,
     WriteEffect,
 )
@@ -247,6 +248,8 @@ class ProbedPartition(_PartitionWorker):
                 for due_us, _ in map(unpack, alarms):
                     heapq.heappush(seen.alarms_us, due_us)
                     seen.spans.add(due_us // SPAN_US)
+        elif isinstance(effect, WriteBookmarksEffect):
+            seen.spans.add(effect.span)
         super()._do(effect)
 
     async def _load_alarms(self, effect: LoadAlarmsEffect, span: int | None) -> None:
@@ -320,8 +323,8 @@ class ProbedPartition(_PartitionWorker):
             if not self._waits[handled]:
                 del self._waits[handled]
 
-    async def _in_thread(self, function: Callable[[], Any]) -> Any:
-        return await self._job(super()._in_thread(function))
+    async def _in_thread(self, function: Callable[[], Any], reserve: Hashable) -> Any:
+        return await self._job(super()._in_thread(function, reserve))
 
     async def is_newest(self, handled: HandledSession) -> bool:
         return await self._job(super().is_newest(handled))

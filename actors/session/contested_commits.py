@@ -46,9 +46,9 @@ class ContestedCommits:
         if [*map(type, arguments)] != [str, str, list]:
             raise UnknownShape
         group, worker, items = arguments
-        answers = dict(map(_answer_of, items))
+        answers = [*map(_answer_of, items)]
         connection.reply(request, self._contests.answered(connection, group, worker, answers, self._partition.now_ms()))
-        self._respond(answers)
+        self._respond(dict(answers))
 
     def joined(self, connection: Connection, slot: WorkerSlot) -> None:
         """Note a worker's FEED request, before it gets a response. A worker of an earlier release cannot be asked."""

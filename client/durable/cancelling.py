@@ -1,20 +1,23 @@
 """Cancels stored calls that have not begun, and timers that have not fired, so that they never run. No worker is needed.
 
-The cancellation is the actor's next commit. A worker that begins the call must write that same commit number, so exactly one
-of the two succeeds, whatever the clocks say.
+The cancellation is an amendment of the actor's commit. A commit does not show that a brief call is running, so the connected
+workers are asked first (``protocol.delivery.contests``). Only what a crashed worker had begun stays unknown.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
+from enum import Enum, auto
 from functools import partial
+from itertools import starmap
 from typing import Final
 
 from trilogue.actors.net.request_strategies import retry_until
+from trilogue.actors.protocol.delivery.contests import Begun
 from trilogue.actors.protocol.errors import NoResult, Overloaded, Unavailable, UsageError, VersionMismatch
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.client.calls.cancellations import Cancellation, is_cancellation
-from trilogue.client.connection.queries import History
+from trilogue.client.connection.queries import History, needs
 from trilogue.client.durable.amending import CommitConflict, NumberedCommit, amend_commit
 from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.durable.partition_io import PartitionAccess, with_partition_for
@@ -27,22 +30,60 @@ CANCELLED_CALLS_MAX: Final = 4_096
 """The most cancelled calls that wait in one actor's session. Further calls can be cancelled once the actor has passed these."""
 
 
+class Verdict(Enum):
+    """The result of an attempt to cancel a call."""
+
+    CANCELLED = auto()
+    BEGUN = auto()  # A commit shows that it has begun.
+    RUNNING = auto()  # Only a worker knows that it has begun. After a crash of that worker, it can be cancelled.
+    NO_ROOM = auto()  # The actor has `CANCELLED_CALLS_MAX` cancelled calls.
+
+
 async def cancel_calls(
     access: PartitionAccess, names: GroupSessionNames, session: str, seqs: Collection[int], why: Cancellation
-) -> set[int]:
-    """Try once to cancel these calls, and return those that are now certain never to run. Raises `Unavailable`."""
+) -> dict[int, Verdict]:
+    """Try once to cancel these calls. The result omits those for which another commit came first. Raises `Unavailable`."""
+    verdicts: dict[int, Verdict] = {}
+    added: list[int] = []
 
     async def change(newest: NumberedCommit) -> HandlerCommit | None:
         commit = newest.commit
-        waiting = [seq for seq in seqs if seq not in commit.cancelled and not commit.has_begun(seq)]
-        added = dict.fromkeys(waiting[: max(0, CANCELLED_CALLS_MAX - len(commit.cancelled))], int(why))
-        return commit._replace(cancelled={**commit.cancelled, **added}) if added else None
+        verdicts.update({seq: Verdict.BEGUN for seq in seqs if commit.has_begun(seq)})
+        verdicts.update({seq: Verdict.CANCELLED for seq in seqs if seq in commit.cancelled})
+        if not (waiting := sorted({*seqs} - verdicts.keys())):
+            return None
+        begun_upto = max((one.seq for one in await _contest(access, names, session, newest.number)), default=0)
+        for seq in waiting:
+            if seq <= begun_upto:
+                verdicts[seq] = Verdict.RUNNING
+            elif len(commit.cancelled) + len(added) >= CANCELLED_CALLS_MAX:
+                verdicts[seq] = Verdict.NO_ROOM
+            else:
+                added.append(seq)
+        return commit._replace(cancelled={**commit.cancelled, **dict.fromkeys(added, int(why))}) if added else None
 
     try:
-        commit = (await amend_commit(access, names, session, change, wakes=False)).commit
+        await amend_commit(access, names, session, change, wakes=False)
     except CommitConflict:
-        _, commit = await access.newest_commit(names, session)
-    return {*seqs} & commit.cancelled.keys()
+        return verdicts
+    return verdicts | dict.fromkeys(added, Verdict.CANCELLED)
+
+
+async def _contest(access: PartitionAccess, names: GroupSessionNames, session: str, number: int) -> list[Begun]:
+    """Return what the workers have begun. They begin nothing else on commit `number` without writing its successor first."""
+    request = MessageType.CONTEST
+    try:
+        return await access.links.ask(
+            access.log,
+            lambda items: [*starmap(Begun, items)],
+            request,
+            names.group,
+            session,
+            number,
+            check=needs(request, "asking workers"),
+        )
+    except VersionMismatch:  # During an upgrade, the commit alone decides.
+        return []
 
 
 async def check_call_exists(history: History, session: str, seq: int) -> None:
@@ -60,12 +101,13 @@ async def cancel_call(parts: ClientParts, group: str, session: str, seq: int) ->
             access.log, lambda status: group in status.get("outdated_groups", [group]), MessageType.STATUS
         ):
             raise VersionMismatch(f"an earlier release would still run the call: upgrade all machines and {group}'s workers")
-        if await cancel_calls(access, names, session, [seq], Cancellation.REQUESTED):
+        verdict = (await cancel_calls(access, names, session, [seq], Cancellation.REQUESTED)).get(seq)
+        if verdict is Verdict.CANCELLED:
             return True
-        _, commit = await access.newest_commit(names, session)
-        if seq in commit.cancelled or commit.has_begun(seq):
-            return seq in commit.cancelled or await _has_passed_cancelled(parts, group, session, seq, commit.cursor)
-        if len(commit.cancelled) >= CANCELLED_CALLS_MAX:
+        if verdict in (Verdict.BEGUN, Verdict.RUNNING):
+            _, commit = await access.newest_commit(names, session)
+            return await _has_passed_cancelled(parts, group, session, seq, commit.cursor)
+        if verdict is Verdict.NO_ROOM:
             raise Overloaded(f"{session!r} has {CANCELLED_CALLS_MAX:,} cancelled calls that it has not reached: let it run")
         await access.wake(names, session)  # This pauses a busy worker briefly, so that the next attempt wins.
         raise Unavailable(f"a worker kept changing {session!r} concurrently: try again")
@@ -90,9 +132,12 @@ async def cancel_timer(parts: ClientParts, group: str, session: str, name: str) 
         commit = await with_timers(access, names, session, newest.commit)
         if name not in commit.timers:
             return None
-        if commit.unfinished_timer == name:
+        # The next time of a repeating schedule has the same name, so the due time tells whether that has begun.
+        begun = {(one.timer, one.due_us) for one in await _contest(access, names, session, newest.number)}
+        if commit.unfinished_timer == name or (name, commit.timer_due_us(name)) in begun:
             raise UsageError("this scheduled call has begun: skip it instead")
-        if commit.claim is not None:  # A new commit would make the running event start again.
+        # A new commit would make the running event start again.
+        if commit.claim is not None or any(timer == f"!{name}" and timer in commit.timers for timer, _ in begun):
             raise UsageError(f"{session!r} is running a call: wait for its end, or pause the actor first")
         return commit._replace(
             timers=without(commit.timers, name),

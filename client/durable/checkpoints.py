@@ -5,6 +5,8 @@
 3. It may do so only if no other worker has written a part for these shares since it resumed from them. That worker may have
    fired alarms which are now trimmed, so only its list of busy sessions still leads to their work.
 4. The checkpoint's own fields hold for all shares, so an earlier release can resume from them.
+5. A busy session may have a *bookmark* instead of an entry: an alarm for the start of the checkpoint's span. A worker of any
+   release fires that span's alarms when it resumes.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from trilogue.actors.protocol.delivery.shares import ALL_SHARES, pack_shares, sh
 from trilogue.client.durable.commits import SPAN_US, unpack
 
 CHECKPOINT_BYTES_MAX: Final = 960 << 10
+BOOKMARK_SENDER: Final = "bookmarks"
 
 
 class Part(NamedTuple):
@@ -44,6 +47,7 @@ class Checkpoint(NamedTuple):
     patterns: Sequence[str]
     begin: int  # The group ignores all frames up to this number.
     parts: Sequence[Part] = ()
+    bookmarked_span: int = 0  # No later span has bookmarks that this checkpoint needs.
 
     def parts_for(self, shares: int, number: int) -> list[Part]:
         """Return the parts that have any of these shares. `number` is this checkpoint's."""
@@ -68,6 +72,7 @@ class Checkpoint(NamedTuple):
             [pattern for pattern in own.patterns if all(pattern in part.patterns for part in parts)],
             own.begin,
             parts,
+            max(self.bookmarked_span, own.bookmarked_span),
         )
 
 

@@ -29,7 +29,7 @@ import msgpack
 
 from trilogue.actors.protocol.delivery.feeds import ALARMS
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.actors.protocol.format.handler_sessions import COMMITS, RESULTS, Results, name_in_partition, plain_name
+from trilogue.actors.protocol.format.handler_sessions import COMMITS, RESULTS, STATES, Results, name_in_partition, plain_name
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, joined, split
 from trilogue.actors.protocol.ids import RESERVED, partition_of, sender_id_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
@@ -144,6 +144,9 @@ class HandlerCommit(NamedTuple):
     cancelled: Mapping[int, int] = {}  # {seq: `Cancellation`} for the waiting calls that must never run.
     is_forgotten: bool = False  # True if the messages up to `cursor` and the older commits must still be deleted.
     logs: RecordLogs | None = None  # Only `spent` is stored in this place. ``log_guard`` says where the manifests are.
+    # (identity, n, {seq: sender name}): the handlers that await some of the `results`. `identity` and `n` are as in `archive`,
+    # for the latest message of ``kept_outcomes``. This commit sends that message if it archives any such result.
+    awaited_by: Sequence[Any] = ()
 
     def packed(self) -> bytes:
         """Serialize the commit. Its record logs must be up to date (`LogsWrite`)."""
@@ -324,7 +327,14 @@ class HandlerCommit(NamedTuple):
         if not self.archive:
             return self.sends
         identity, n, is_due = self.archive
-        return [*self.sends, (names.results(session), identity, n, [pack(self.results)])] if is_due else self.sends
+        if not is_due:
+            return self.sends
+        writes = [*self.sends, (names.results(session), identity, n, [pack(self.results)])]
+        identity, n, callers = self.awaited_by or (0, 0, {})
+        if callers:
+            kept = [(seq, caller, self.results[seq]) for seq, caller in callers.items()]
+            writes.append((names.kept_outcomes(session), identity, n, [pack(kept)]))
+        return writes
 
     def retried(self) -> HandlerCommit:
         """Return the commit that resumes a parked session at the failed event."""
@@ -425,6 +435,7 @@ class GroupSessionNames:
         self.all_commits = f"{COMMITS}{group}/"
         self.all_alarms = f"{ALARMS}{group}/"
         self.all_results = f"{RESULTS}{group}/"
+        self.all_kept_outcomes = f"{STATES}{group}:awaited/"  # No release expires this prefix, and each divides it.
 
     def commits(self, session: str) -> str:
         """Return the name of the session that holds the commits of `session`."""
@@ -433,6 +444,10 @@ class GroupSessionNames:
     def results(self, session: str) -> str:
         """Return the name of the session that holds the archived results of `session`."""
         return self._here(self.all_results + plain_name(session))
+
+    def kept_outcomes(self, session: str) -> str:
+        """Return the name of the session that holds the ``kept_outcomes`` of `session`."""
+        return self._here(self.all_kept_outcomes + plain_name(session))
 
     def alarms(self, span: int) -> str:
         """Return the name of the session that holds the timer wake-ups of the ten-minute interval `span`."""

@@ -20,10 +20,9 @@ from contextvars import ContextVar
 from functools import partial
 
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError
+from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, check_writable, sender_id_of
-from trilogue.actors.protocol.sequencing.conditional_writes import Written
 from trilogue.actors.protocol.sequencing.mutations import ANY, MutationOutcome
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.durable.amending import NumberedCommit, amend_commit
@@ -65,6 +64,7 @@ async def delete_past(access: PartitionAccess, names: GroupSessionNames, session
     commits = names.commits(session)
     results = names.results(session)
     logs = [states_of(names, session, kind) for kind in LogKind]
+    logs.append(names.kept_outcomes(session))
     heads = await access.history.heads([results, *logs])
     # Read the commits' head second. If it is unchanged, nothing in those sessions is newer than the forgetting.
     if (await access.history.heads([commits]))[commits] == number:
@@ -98,6 +98,7 @@ class _Forgetting:
         upto = await self._delete(session)
         for group, one in names.items():
             await self._delete(one.results(session))
+            await self._delete(one.kept_outcomes(session))
             for kind in LogKind:
                 await self._delete_chunks(states_of(one, session, kind), may_grow=group in holds)
             await self._delete(one.commits(session), holds.get(group, ANY))
@@ -134,13 +135,8 @@ class _Forgetting:
     async def _send(self, sender: str, send: Send) -> None:
         """Store a commit's send under its recorded numbers, as a worker does. A send that its target refuses is dropped."""
         target, identity, first_n, bodies = send
-        outcome: asyncio.Future[Written | TrilogueError] = asyncio.get_running_loop().create_future()
         sender_id = sender_id_of(sender, f"{identity:0{OUTBOX_ID_HEX_DIGITS}x}")
-        self.access.writes.post(
-            self.access.layout.log_of(target), target, sender_id, first_n, bodies, partial(_resolve, outcome)
-        )
-        if isinstance(error := await outcome, TrilogueError):
-            raise error
+        await self.access.write_run(target, sender_id, first_n, bodies)
 
     async def _delete(self, session: str, if_head: int = ANY) -> int:
         """Delete a session if its last seq is `if_head`, and return the seq up to which it is deleted."""
@@ -155,8 +151,3 @@ async def _end_hold(group: str, hold: int, upto: int, newest: NumberedCommit) ->
     if newest.number != hold:
         raise Unavailable(f"{group} changed the session concurrently")
     return HandlerCommit(upto)
-
-
-def _resolve(future: asyncio.Future[Written | TrilogueError], outcome: Written | TrilogueError) -> None:
-    if not future.done():
-        future.set_result(outcome)

@@ -181,6 +181,19 @@ class PartitionAccess:
         """Append a message to an internal `$trilogue/` session unconditionally, and return its seq."""
         return (await self.writes.write(session, "operator", 1, body, secrets.token_hex(16), self.layout)).seq
 
+    async def write_run(self, session: str, sender_id: str, first_n: int, bodies: list[Any]) -> Written:
+        """Write a run to a session in any partition, and return the outcome, even if it is a refusal."""
+        future: asyncio.Future[Written | TrilogueError] = asyncio.get_running_loop().create_future()
+
+        def resolve(outcome: Written | TrilogueError) -> None:
+            if not future.done():
+                future.set_result(outcome)
+
+        self.writes.post(self.layout.log_of(session), session, sender_id, first_n, bodies, resolve)
+        if isinstance(outcome := await future, TrilogueError):
+            raise outcome
+        return outcome
+
     async def delete(self, session: str, if_head: int = ANY, seq: int = 0) -> MutationResult:
         """Delete the session if its last seq is `if_head`. `seq` is as in a `Mutation`."""
         return await self.parts.mutations.once(Mutation(session, DELETE, if_head=if_head, seq=seq), "operator", self.layout)

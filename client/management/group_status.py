@@ -11,12 +11,12 @@ from typing import Final, NotRequired, TypedDict
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.globs import matches
-from trilogue.actors.protocol.ids import HIDDEN
+from trilogue.actors.protocol.ids import HIDDEN, sender_of
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.status import BlockingCall
 from trilogue.client.client import Client, parts_of
-from trilogue.client.durable.checkpoints import checkpoint_of
-from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit, Parked
+from trilogue.client.durable.checkpoints import BOOKMARK_SENDER, Checkpoint, checkpoint_of
+from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit, Parked, unpack
 from trilogue.client.durable.parked_list import PAGE_SESSIONS, commits_of, read_from_both_ends
 from trilogue.client.durable.partition_io import Partition, PartitionAccess, with_all_partitions
 from trilogue.client.durable.timers import UnreadTimers
@@ -257,6 +257,8 @@ async def unfinished(
     clock = asyncio.get_running_loop().time
     end_s = clock() + access.limits.status_ms / 1000
     most = min(sessions_max or access.limits.status_sessions_max, access.limits.status_sessions_max)
+    bookmarked = await _bookmarked(access, names, checkpoint)
+    found |= {session: None for session in bookmarked[:most] if session not in found}
     step = 4 if sessions_max else upto
     while frame < upto and len(found) < most and clock() < end_s:
         frame, runs = await access.frames(frame, min(upto, frame + step))
@@ -268,4 +270,15 @@ async def unfinished(
                 found[session] = first_seq - 1
     if sessions_max and len(found) > sessions_max:
         return dict(islice(found.items(), sessions_max)), False
-    return found, frame >= upto and body is not None
+    return found, frame >= upto and body is not None and len(bookmarked) <= most
+
+
+async def _bookmarked(access: PartitionAccess, names: GroupSessionNames, checkpoint: Checkpoint) -> list[str]:
+    """Return the sessions that have bookmarks instead of entries in the checkpoint."""
+    sessions: dict[str, None] = {}
+    for span in {checkpoint.span, *(part.span for part in checkpoint.parts)}:
+        if span <= checkpoint.bookmarked_span:
+            _, runs = await access.alarms(names, span, span)
+            bodies = (body for run in runs if sender_of(run.sender_id) == BOOKMARK_SENDER for body in run.bodies)
+            sessions |= {session: None for _, session in map(unpack, bodies) if names.has(session)}
+    return [*sessions]

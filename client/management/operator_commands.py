@@ -74,6 +74,7 @@ async def _remove(client: Client, group: str, partitions: list[Partition]) -> in
         for kind in LogKind:
             await trim_all(access, all_states(names, kind))
         await trim_all(access, names.all_results)
+        await trim_all(access, names.all_kept_outcomes)
         await trim_all(access, names.all_alarms)
         notices = [] if names.partition else [names.workers]
         heads = await access.heads([names.checkpoints, names.parked, names.takeovers, *notices])

@@ -9,7 +9,7 @@ A worker reads its feed much faster than it runs handlers. So it reads ahead, an
    It is *starting* while it is active, except while its call runs in a task.
 3. A party with fewer than `PROMPT_SESSIONS_MAX` active sessions is served at once, and its sessions are *prompt*. Any other
    waits while `STARTING_SESSIONS_MAX` sessions are starting, or while it has its share of `calls_at_once_max`. It also leaves
-   room in the checkpoint, so that alarms keep firing.
+   room in the checkpoint, so that alarms keep firing. A party also waits while too many of its sessions do (``waits``).
 4. A session that begins gets all its queued runs, whoever sent them.
 5. If memory is full, the runs of senders with long queues are refused. They are read from a store later. Runs from a store have
    memory of their own, so they advance however many new runs arrive.
@@ -26,9 +26,10 @@ import msgpack
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS
 from trilogue.actors.protocol.limits import Limits
-from trilogue.client.calls.call_messages import kind_and_method
+from trilogue.client.calls.call_messages import CALL, kind_and_method
 from trilogue.client.durable.commits import pack
 from trilogue.client.workers.effects import HandledSession, Party
+from trilogue.client.workers.waits import Waits
 
 if TYPE_CHECKING:
     from trilogue.client.handlers.group import Handler
@@ -38,6 +39,7 @@ STARTING_SESSIONS_MAX: Final = 256
 SHORT_QUEUE_RUNS_MAX: Final = 64
 QUEUED_RUN_OVERHEAD_BYTES: Final = 300
 QUEUE_OVERHEAD_BYTES: Final = 1_200
+_AWAITED: Final = pack(CALL)
 
 
 class Arrival(NamedTuple):
@@ -55,6 +57,7 @@ class Backlog:
         # The packed runs of each session. Unlike lists, bytes add nothing to the pauses of the garbage collector.
         self.queued: dict[str, bytearray] = {}
         self.starting: set[HandledSession] = set()
+        self.waits = Waits()
         self._parties: dict[Hashable, Party] = {}
         self._waiting: OrderedDict[Party, None] = OrderedDict()  # The parties with queues, in the order of their turns.
         self._new_bytes = self._old_bytes = 0
@@ -68,11 +71,17 @@ class Backlog:
         """Return the run's party. Pass it to `begin` or to `add` next."""
         sender_id = run.sender_id
         origin = sender_id.partition("/")[0] if sender_id[0] == "@" else sender_id[-OUTBOX_ID_HEX_DIGITS:]
-        key = origin, handler.pattern, handler.runner is not None and kind_and_method(run.bodies[0]), is_old
-        return self._parties.get(key) or self._parties.setdefault(key, Party(key, is_old=is_old))
+        call = b"" if handler.runner is None else kind_and_method(run.bodies[0])
+        key = origin, handler.pattern, call, is_old
+        if (party := self._parties.get(key)) is None:
+            is_awaited = sender_id[0] == "@" and call.startswith(_AWAITED)
+            party = self._parties[key] = Party(key, (handler.pattern, call), is_old=is_old, is_awaited=is_awaited)
+        return party
 
     def has_turn(self, party: Party, busy: int) -> bool:
         """Return whether one more of the party's sessions may begin, while `busy` sessions are busy (rule 3)."""
+        if self.waits.sessions and self.waits.holds_back(party):
+            return False
         if party.active < PROMPT_SESSIONS_MAX:
             return len(self.starting) < 2 * STARTING_SESSIONS_MAX
         is_below_share = party.active * (len(self._waiting) + (not party.queues)) < self._active_max
@@ -87,6 +96,7 @@ class Backlog:
     def begin(self, handled: HandledSession, party: Party) -> None:
         """Count the session as active."""
         handled.party, handled.party_key = party, party.key
+        handled.party_method = party.method
         handled.is_prompt = party.active < PROMPT_SESSIONS_MAX
         handled.has_had_call = False
         party.active += 1

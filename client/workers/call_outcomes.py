@@ -1,38 +1,70 @@
 """Waits for the outcomes of the calls that a worker's handlers await, and ends their deadlocks. Rules:
 
 1. A call that has not begun when its timeout ends is cancelled (``durable.cancelling``), and then never runs.
-2. A call that has begun is awaited without a limit. Any cycle of waiting actors includes a call that has not begun, so rule 1
-   ends every deadlock.
+2. Once a commit shows that a call has begun, it is awaited without a limit, and without further requests. Any cycle of waiting
+   actors includes a call that has not begun, so rule 1 ends every deadlock.
+3. An outcome that retention has deleted is read from the ``durable.kept_outcomes``.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from functools import partial
-from typing import Final
+from typing import Final, Generic, TypeVar
 
-from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.errors import NoResult, Unavailable
 from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
 from trilogue.client.calls.one_way import OutgoingCall
-from trilogue.client.connection.routes import Divided
-from trilogue.client.durable.cancelling import cancel_calls
-from trilogue.client.durable.partition_io import partition_for, retry_forever
+from trilogue.client.durable.cancelling import Verdict, cancel_calls
+from trilogue.client.durable.kept_outcomes import find_kept
+from trilogue.client.durable.partition_io import retry_forever, with_partition_for
 from trilogue.client.parts import ClientParts
 
+T = TypeVar("T")
+
+ACTORS_AT_ONCE_MAX: Final = 256
+"""Calls to this many actors are cancelled or looked up at a time, so that the requests do not delay other work."""
 CANCEL_AGAIN_S: Final = 1.0
 """The interval between attempts to cancel a call. An attempt fails if the called actor commits at the same moment."""
+CANCEL_AGAIN_S_MAX: Final = 60.0
+"""The interval doubles up to this if an attempt fails for a reason that may last."""
 
 
-class _Overdue:
-    """The overdue calls to one actor. They are cancelled together, because separate commits would conflict."""
+class _Round(Generic[T]):
+    """The calls to one actor that wait for an answer, and the answers that were not fetched yet."""
 
     def __init__(self) -> None:
-        self.seqs: set[int] = set()
-        self.cancelled: set[int] = set()
-        self.tried: set[int] = set()
+        self.seqs: dict[object, int] = {}
+        self.answers: dict[object, T | None] = {}
         self.turn = asyncio.Lock()
+
+
+class _ByActor(Generic[T]):
+    """Lets concurrent calls to one actor share a run of `work`, which takes the group, the session and the seqs."""
+
+    def __init__(self, work: Callable[[str, str, Collection[int]], Awaitable[Mapping[int, T]]]) -> None:
+        self._work = work
+        self._rounds: dict[tuple[str, str], _Round[T]] = {}
+
+    async def answer(self, call: OutgoingCall, seq: int) -> T | None:
+        """Return what `work` reports for this call, if anything."""
+        actor, ticket = (call.group, call.session), object()
+        shared = self._rounds.setdefault(actor, _Round())
+        shared.seqs[ticket] = seq
+        try:
+            async with shared.turn:
+                if ticket not in shared.answers:
+                    asked = {one: wanted for one, wanted in shared.seqs.items() if one not in shared.answers}
+                    found = await self._work(*actor, {*asked.values()})
+                    shared.answers |= {one: found.get(wanted) for one, wanted in asked.items() if one in shared.seqs}
+                return shared.answers[ticket]
+        finally:
+            del shared.seqs[ticket]
+            shared.answers.pop(ticket, None)
+            if not shared.seqs:
+                del self._rounds[actor]
 
 
 class CallOutcomes:
@@ -40,19 +72,31 @@ class CallOutcomes:
 
     def __init__(self, parts: ClientParts) -> None:
         self._parts = parts
-        self._overdue: dict[tuple[str, str], _Overdue] = {}
+        self._overdue = _ByActor(self._cancel)  # Separate commits would conflict.
+        self._expired = _ByActor(self._find_kept)
+        self._requests = asyncio.Semaphore(ACTORS_AT_ONCE_MAX)
 
     async def outcome_of(self, call: OutgoingCall, seq: int) -> bytes:
         """Wait for the outcome of the stored call `seq`. Raises `NoResult`."""
+        try:
+            return await self._wait(call, seq)
+        except NoResult:
+            if (outcome := await self._expired.answer(call, seq)) is None:
+                raise
+            return outcome
+
+    async def _wait(self, call: OutgoingCall, seq: int) -> bytes:
         fetch = partial(self._parts.caller.untraced_outcome, call.group, call.session, seq, None)
-        timeout_s = call.timeout_s
+        timeout_s, again_s = call.timeout_s, CANCEL_AGAIN_S
         while True:
             with contextlib.suppress(TimeoutError):
                 async with self._limited(call, seq, timeout_s):
                     return await retry_forever(fetch)
-            if await self._cancel(call, seq):
+            verdict = await self._overdue.answer(call, seq)
+            if verdict is Verdict.CANCELLED:
                 return cancelled_outcome(Cancellation.TIMED_OUT)
-            timeout_s = CANCEL_AGAIN_S
+            again_s = CANCEL_AGAIN_S if verdict is None else min(2 * again_s, CANCEL_AGAIN_S_MAX)
+            timeout_s = None if verdict is Verdict.BEGUN else again_s
 
     @contextlib.asynccontextmanager
     async def _limited(self, call: OutgoingCall, seq: int, timeout_s: float | None) -> AsyncIterator[None]:
@@ -60,22 +104,15 @@ class CallOutcomes:
         async with asyncio.timeout(timeout_s):
             yield
 
-    async def _cancel(self, call: OutgoingCall, seq: int) -> bool:
-        """Try once to cancel the call, and return whether it will never run."""
-        actor = call.group, call.session
-        overdue = self._overdue.setdefault(actor, _Overdue())
-        overdue.seqs.add(seq)
+    async def _cancel(self, group: str, session: str, seqs: Collection[int]) -> Mapping[int, Verdict]:
+        cancel = partial(cancel_calls, session=session, seqs=seqs, why=Cancellation.TIMED_OUT)
         try:
-            async with overdue.turn:
-                if seq not in overdue.tried:
-                    seqs = overdue.seqs - overdue.tried
-                    with contextlib.suppress(Unavailable, Divided):
-                        access, names = await partition_for(self._parts, *actor)
-                        overdue.cancelled |= await cancel_calls(access, names, call.session, seqs, Cancellation.TIMED_OUT)
-                    overdue.tried |= seqs & overdue.seqs
-                return seq in overdue.cancelled
-        finally:
-            for seqs in (overdue.seqs, overdue.tried, overdue.cancelled):
-                seqs.discard(seq)
-            if not overdue.seqs:
-                del self._overdue[actor]
+            async with self._requests:
+                return await with_partition_for(self._parts, group, session, cancel)
+        except Unavailable:
+            return {}
+
+    async def _find_kept(self, group: str, session: str, seqs: Collection[int]) -> Mapping[int, bytes]:
+        find = partial(find_kept, session=session, seqs=seqs)
+        async with self._requests:
+            return await retry_forever(partial(with_partition_for, self._parts, group, session, find))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Hashable
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 from weakref import WeakKeyDictionary
@@ -18,11 +18,14 @@ from trilogue.client.workers.claims import DEATHS_MAX
 from trilogue.client.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
 from trilogue.client.workers.handler_call import HandlerCall, Host
 from trilogue.client.workers.permits import Permit
+from trilogue.client.workers.slots import Slots, reserve_of
 
 CALL_TASK: Final = "trilogue-call "
 """A task that runs a call has this name, followed by the session."""
 SWEEP_S: Final = 0.5
 """A call that runs longer than this claims its session. A worker that lost the partition renews claims at this interval."""
+HAND_OVER_S: Final = 5.0
+"""In a lost share, a call that has only awaited actors for this long continues at the new owner, which then need not poll."""
 SUSPECTS_AT_ONCE_MAX: Final = 32
 ISOLATION_S_MAX: Final = 30.0
 STRAY_GRACE_S: Final = 0.1  # If a handler cancels a task without awaiting it, the task gets this long to finish.
@@ -47,6 +50,9 @@ class CallHost(Host, Protocol):
 
     def report(self, handled: HandledSession, result: CallResult | None) -> None:
         """Report the result of a finished call to the dispatcher."""
+
+    def begin_call(self, effect: CallHandlerEffect, *, has_claimed: bool = False) -> bool:
+        """Notify the dispatcher that the call begins, or return False if it must claim its session first."""
 
     def call_permitted(self, handled: HandledSession) -> None:
         """Notify the dispatcher that the session's call has got its first permit."""
@@ -75,8 +81,8 @@ class Isolation:
         self._is_empty.set()
 
     @contextlib.asynccontextmanager
-    async def slot(self, deaths: int) -> AsyncIterator[None]:
-        """Hold a slot during the `async with` block.
+    async def slot(self, deaths: int) -> AsyncIterator[Callable[[], None]]:
+        """Hold a slot during the `async with` block, or until the yielded function is called.
 
         The slot is released after `ISOLATION_S_MAX` at the latest, so that a hung call does not block other calls.
         """
@@ -93,7 +99,7 @@ class Isolation:
                     self._count(1)
                     held.callback(self._count, -1)
             held.callback(asyncio.get_running_loop().call_later(ISOLATION_S_MAX, held.close).cancel)
-            yield
+            yield held.close
 
     def _count(self, change: int) -> None:
         self._inside += change
@@ -106,16 +112,18 @@ class Isolation:
 @dataclass(slots=True, eq=False)
 class _Running:
     call: HandlerCall
+    reserve: Hashable
     task: asyncio.Task[None] = field(init=False)
     began_s: float | None = None  # None while the call waits for a slot.
     timeout: asyncio.TimerHandle | None = None
     permit: Permit | None = None
-    lacks_permit: bool = False  # True until the call has had its first permit.
     has_permit: bool = False
     has_slot: bool = False
     waits: int = 0  # The number of calls to actors that it awaits.
     steps: int = 0  # The number of its running steps.
     adjusting: asyncio.Lock | None = None
+    changed_s: float = 0.0  # When a step or a wait last began or ended.
+    end_isolation: Callable[[], None] | None = None  # Set while the call is suspected of killing workers.
 
 
 class RunningCalls:
@@ -127,16 +135,24 @@ class RunningCalls:
         self._isolation = isolation
         self._loop = asyncio.get_running_loop()
         self._running: dict[HandledSession, _Running] = {}
-        self._slots = asyncio.Semaphore(host.limits.calls_at_once_max)
+        self._swept: dict[HandledSession, _Running] = {}  # Those that the next sweep must look at.
+        self._slots = Slots(host.limits.calls_at_once_max)
         self._sweep_timer = Timer(self._sweep)
 
     def start(self, effect: CallHandlerEffect, permit: Permit | None = None) -> None:
         """Start a call in a task. If its actor class has a concurrency cap, the call holds `permit` while it runs."""
-        one = self._running[effect.handled] = _Running(self._host.new_call(effect))
+        one = self._running[effect.handled] = _Running(self._host.new_call(effect), reserve_of(effect))
         one.permit = permit
-        one.lacks_permit = permit is not None
         work = self._work(effect, one) if permit is None else self._run_permitted(effect, one, permit)
         one.task = self._tasks.spawn(work, f"{CALL_TASK}{effect.handled.session}")
+        self._watch(one)
+
+    def reserve_of(self, handled: HandledSession | None) -> Hashable:
+        """Return the reserve of ``slots`` that the session's call may use."""
+        return self._running[handled].reserve if handled in self._running else None
+
+    def _watch(self, one: _Running) -> None:
+        self._swept[one.call.handled] = one
         if not self._sweep_timer.is_set:
             self._sweep_timer.after(SWEEP_S)
 
@@ -169,6 +185,7 @@ class RunningCalls:
         """Take or give back the call's permit and slot, according to what it waits for."""
         if one.adjusting is None and not one.waits:
             return
+        one.changed_s = self._loop.time()
         one.adjusting = one.adjusting or asyncio.Lock()
         async with one.adjusting:
             if one.steps or not one.waits:
@@ -176,7 +193,7 @@ class RunningCalls:
                     await one.permit.acquire()
                     one.has_permit = True
                 if not one.has_slot and not one.call.is_over:
-                    await self._slots.acquire()
+                    await self._slots.acquire(one.reserve)
                     one.has_slot = True
             if one.call.is_over or (one.waits and not one.steps):
                 self._release_slot(one)
@@ -185,17 +202,20 @@ class RunningCalls:
     def _release_slot(self, one: _Running) -> None:
         if one.has_slot:
             one.has_slot = False
-            self._slots.release()
+            self._slots.release(one.reserve)
 
     def _release_permit(self, one: _Running) -> None:
         if one.has_permit and one.permit is not None:
             one.has_permit = False
             one.permit.release()
 
-    def drop_unpermitted(self) -> None:
-        """Cancel the calls that wait for a permit, if their share has moved to another worker."""
-        for one in [one for one in self._running.values() if one.lacks_permit and not self._host.owns(one.call.handled)]:
-            self._interrupt(one, None)
+    def shares_lost(self) -> None:
+        """In the shares that have moved to another worker, cancel the calls that wait to begin, and watch the others."""
+        for one in [one for one in self._running.values() if not self._host.owns(one.call.handled)]:
+            if one.began_s is None:
+                self._interrupt(one, None)
+            else:
+                self._watch(one)
 
     def abandon(self) -> None:
         """Cancel all handler calls. Commit their finished events and steps, without claiming their sessions."""
@@ -209,7 +229,7 @@ class RunningCalls:
             self._forget(one)
 
     def _work(self, effect: CallHandlerEffect, one: _Running) -> Coroutine[Any, Any, None]:
-        return self._run_claimed(effect, one) if effect.claiming is Claiming.FIRST else self._run(one)
+        return self._run_claimed(effect, one) if effect.claiming is Claiming.FIRST else self._run(effect, one)
 
     async def _run_permitted(self, effect: CallHandlerEffect, one: _Running, permit: Permit) -> None:
         """Run the call, and hold the permit until the handler ends.
@@ -222,26 +242,29 @@ class RunningCalls:
         await permit.acquire()
         one.has_permit = True
         try:
-            one.lacks_permit = False
             self._host.call_permitted(effect.handled)
             await self._work(effect, one)
         finally:
             self._release_permit(one)
 
     async def _run_claimed(self, effect: CallHandlerEffect, one: _Running) -> None:
-        async with self._isolation.slot(effect.deaths):
-            await self._run(one, claims_first=True)
+        async with self._isolation.slot(effect.deaths) as end_isolation:
+            one.end_isolation = end_isolation if effect.deaths else None
+            await self._run(effect, one)
             await self._host.committed(effect.handled)
 
-    async def _run(self, one: _Running, *, claims_first: bool = False) -> None:
+    async def _run(self, effect: CallHandlerEffect, one: _Running) -> None:
         call, handler = one.call, one.call.handled.handler
-        await self._slots.acquire()
+        await self._slots.acquire(one.reserve)
         one.has_slot = True
         try:
             if self._host.owns(one.call.handled):
                 one.began_s = self._loop.time()
-                if claims_first:
+                self._watch(one)
+                if effect.claiming is Claiming.FIRST or not self._host.begin_call(effect):
                     await call.claim()
+                    if not call.is_over:
+                        self._host.begin_call(effect, has_claimed=True)
             if one.began_s is None or call.is_over:
                 self._finish(one, None)
                 return
@@ -283,6 +306,7 @@ class RunningCalls:
 
     def _forget(self, one: _Running) -> None:
         del self._running[one.call.handled]
+        self._swept.pop(one.call.handled, None)
         one.call.is_over = True
         if one.timeout is not None:
             one.timeout.cancel()
@@ -292,13 +316,24 @@ class RunningCalls:
 
         A claim makes other workers wait, appears in the status, and allows crashes to be counted.
         """
-        slow_s = self._loop.time() - SWEEP_S
-        for handled, one in [*self._running.items()]:
-            if one.began_s is not None and one.began_s <= slow_s and one.call.can_claim:
+        now_s = self._loop.time()
+        for handled, one in [*self._swept.items()]:
+            is_owned = self._host.owns(handled)
+            awaited_s = now_s - one.changed_s if one.waits and not one.steps else 0.0
+            if not is_owned and awaited_s >= HAND_OVER_S:
+                self._interrupt(one, one.call.end())
+            elif one.began_s is not None and one.began_s <= now_s - SWEEP_S and one.call.can_claim:
                 self._tasks.spawn(one.call.claim(), "trilogue-claim")
+            elif one.end_isolation is not None and awaited_s >= SWEEP_S:
+                # This commit counts as progress. Otherwise a long wait would be blamed for every crash during it.
+                one.end_isolation()
+                one.end_isolation = None
+                self._tasks.spawn(one.call.keep(), "trilogue-claim")
             else:
                 self._host.still_running(handled)
-        if self._running:
+                if is_owned and (one.began_s is None or awaited_s >= SWEEP_S):
+                    del self._swept[handled]
+        if self._swept:
             self._sweep_timer.after(SWEEP_S)
 
 

@@ -33,7 +33,7 @@ session with new messages begins. Rules 17 to 21 are in ``claims``.
 
 *Actors*
 22. A message that a commit lists as cancelled never takes effect. If the only change in a newer commit is that it cancels
-    later messages, a running call continues on that commit.
+    later messages, a call continues or commits on top of it. No event begins on a ``contested`` commit without a claim.
 23. A commit has the seq of each call that the unfinished event awaits, or else the numbers under which it sends that call.
 24. A failing timer is skipped once a later message cancels its schedule.
 25. After a commit that forgets the session, nothing runs until the session's past is deleted.
@@ -49,6 +49,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from trilogue.actors.protocol.delivery.contests import Begun
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, share_of
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.format.records import REPLACED, Run, headers_of
@@ -73,6 +74,7 @@ from trilogue.client.durable.state_log import INLINE_BYTES_MAX, MANIFEST, Stored
 from trilogue.client.durable.timers import first_due_us
 from trilogue.client.workers.backlog import Arrival, Backlog
 from trilogue.client.workers.claims import DEATHS_MAX, deaths_of, guarded, watch_claim
+from trilogue.client.workers.contested import Contested
 from trilogue.client.workers.echoes import count_echo
 from trilogue.client.workers.effects import (
     CallHandlerEffect,
@@ -106,7 +108,7 @@ from trilogue.client.workers.effects import (
 from trilogue.client.workers.failures import Failures
 from trilogue.client.workers.imports import displaced_writes, pause_before
 from trilogue.client.workers.log_keeper import parked_without_log, with_cached_timers
-from trilogue.client.workers.next_commits import commit_after, has_run_cancelled, passing_deleted, starting_after
+from trilogue.client.workers.next_commits import commit_after, has_run_cancelled, passing_deleted, starting_after, with_callers
 from trilogue.client.workers.partition_progress import NEVER, PartitionProgress
 from trilogue.client.workers.pending_events import (
     messages_of,
@@ -119,6 +121,7 @@ from trilogue.client.workers.phases import COMMITTING, IDLE, READY, RUNNING, Pha
 from trilogue.client.workers.state_cache import StateCache
 from trilogue.client.workers.state_keeper import StateKeeper
 from trilogue.client.workers.validation import validate_sessions
+from trilogue.client.workers.waits import Alarm
 
 if TYPE_CHECKING:
     from trilogue.client.handlers.group import Handler
@@ -152,6 +155,7 @@ class Dispatcher:
         cache: StateCache | None = None,
         may_log: Callable[[], bool] = lambda: False,
         may_log_records: Callable[[], bool] = lambda: False,
+        contested: Contested | None = None,
     ) -> None:
         """`handler_of` returns None for a session that has no handler. `worker` and `token` identify this worker's claims.
 
@@ -166,7 +170,7 @@ class Dispatcher:
         self.effects: list[Effect] = []
         self.shares = 0  # Those of the partition that this worker owns.
         self.busy: dict[str, HandledSession] = {}
-        self.awaiting: set[HandledSession] = set()  # The busy sessions whose running calls await actors.
+        self._contested = (contested or Contested()).numbers
         self._idle: OrderedDict[str, HandledSession] = OrderedDict()  # In LRU order.
         self._idle_bytes = 0
         self._names = names
@@ -174,6 +178,7 @@ class Dispatcher:
         self._limits = limits
         self._unseen_after = NEVER  # No worker has seen the frames after this one (rule 7).
         self.backlog = Backlog(limits)
+        self._waits = self.backlog.waits
         self.states = StateKeeper(names, limits, cache or StateCache(), may_log)
         self._failures = Failures(names.group, limits)
         self.progress = PartitionProgress(self, names, patterns, limits)
@@ -260,6 +265,7 @@ class Dispatcher:
     def _give(self, handled: HandledSession, run: Run, headers: Sequence[bytes], arrival: Arrival) -> None:
         if handled.begins_after is None or run.first_seq <= handled.begins_after:
             handled.begins_after = run.first_seq - 1
+            handled.begins_above = arrival.above
             if run.first_seq == 1 and arrival.is_unseen and handled.commit is None and handled.phase is READY:
                 handled.commit, handled.is_new = _NO_COMMIT, True
         handled.head = max(handled.head, run.first_seq + len(run.bodies) - 1)
@@ -281,6 +287,12 @@ class Dispatcher:
             else:
                 backlog.release(party)
 
+    def defers(self, alarm: Alarm) -> bool:
+        """See `Sessions`."""
+        if not self._waits.sessions or alarm.due_us == AT_ONCE or alarm.session in self.busy:
+            return False
+        return (handler := self._handler_for(alarm.session)) is not None and self._waits.defers(handler.pattern, alarm)
+
     def fire_alarm(self, due_us: int, session: str, begins_after: int | None = None) -> None:
         """See `Sessions`."""
         # An operator's wake-up pauses a busy session briefly. Otherwise the worker's commits would always beat the operator's.
@@ -290,7 +302,8 @@ class Dispatcher:
         if (handler := self.busy[session].handler if session in self.busy else self._handler_for(session)) is not None:
             handled = self.busy.get(session) or self._wake(session, handler)
             handled.is_stale, handled.fired_us = True, max(handled.fired_us, due_us)
-            handled.begins_after = min((seq for seq in (begins_after, handled.begins_after) if seq is not None), default=None)
+            if begins_after is not None and (handled.begins_after is None or begins_after < handled.begins_after):
+                handled.begins_after, handled.begins_above = begins_after, None
             self._advance(handled)
 
     # ------------------------------------------------------------------ sessions in memory
@@ -318,6 +331,10 @@ class Dispatcher:
     def _make_idle(self, handled: HandledSession) -> None:
         handled.enter(IDLE)
         del self.busy[handled.session]
+        if handled in self._waits.sessions:
+            self._waits.remove(handled)
+        handled.begun_seq = 0
+        handled.begun_timer = handled.begins_above = None
         handled.stored = handled.next_stored = None
         self.backlog.finish(handled)
         self.progress.has_changed = True
@@ -357,6 +374,7 @@ class Dispatcher:
             commit = handled.commit
             if handled.delay_ms and (handled.refused or not (handled.unsent or handled.results or phase is RUNNING)):
                 self.backlog.finish(handled)
+                self._waits.add(handled)
                 self._block(handled, Phase.DELAYED, DelayEffect(handled, handled.delay_ms))
             elif handled.unsent:
                 self._send(handled)
@@ -450,9 +468,8 @@ class Dispatcher:
 
     def _note_call_seqs(self, handled: HandledSession, commit: HandlerCommit) -> None:
         handled.call_seqs = commit.call_seqs
-        if commit.call_seqs and handled.is_called:
-            self.awaiting.add(handled)
-            self.backlog.finish(handled)
+        if commit.call_seqs:
+            self.call_awaits(handled)
 
     def loaded(self, handled: HandledSession, number: int, body: bytes | None, head: int) -> None:
         """Handle a loaded commit.
@@ -530,16 +547,48 @@ class Dispatcher:
 
     # ------------------------------------------------------------------ cancelling and forgetting
 
+    def begin_message(self, handled: HandledSession, seq: int) -> bool:
+        """Note that a running call begins its next message, or return False if the call must end before it (rule 22)."""
+        before, handled.begun_seq = handled.begun_seq, max(seq, handled.begun_seq)
+        if self._contested and self._is_contested(handled, seq):
+            handled.begun_seq = before
+            return False
+        return True
+
+    def begin_call(self, effect: CallHandlerEffect, *, has_claimed: bool = False) -> bool:
+        """Note that a call begins its first event, or return False if it must claim the session first (rule 22)."""
+        handled, seq = effect.handled, 0
+        before = handled.begun_seq, handled.begun_timer
+        if effect.timer:
+            handled.begun_timer = Begun(0, effect.timer, effect.commit.timer_due_us(effect.timer))
+        elif (seq := effect.commit.cursor + 1) > handled.begun_seq:
+            handled.begun_seq = seq
+        if self._contested and not has_claimed and self._is_contested(handled, seq):
+            handled.begun_seq, handled.begun_timer = before
+            return False
+        return True
+
+    def _is_contested(self, handled: HandledSession, seq: int) -> bool:
+        commit = handled.commit
+        return commit is None or seq in commit.cancelled or handled.number <= self._contested.get(handled.session, -1)
+
+    def begun_in(self, session: str) -> Begun:
+        """Return the last message and the last timer that have begun in a busy session. Any thread may ask."""
+        if (handled := self.busy.get(session)) is None:
+            return Begun()
+        return (handled.begun_timer or Begun())._replace(seq=handled.begun_seq)
+
     def _supersede(self, handled: HandledSession, write: WriteCommitEffect | WriteLogsEffect | None = None) -> None:
         """Drop the cached commit, because another writer may have stored a newer one. `write` has failed because of that."""
-        if handled.is_called and handled.commit is not None and handled.handler.runner is not None:
+        has_work = handled.is_called or handled.results or write is not None
+        if has_work and handled.commit is not None and handled.handler.runner is not None:
             self._block(handled, Phase.REBASING, RebaseEffect(handled, handled.commit, write))
         elif write is not None and write.waiter is not None:
             self.effects.append(ResumeCallEffect(write.waiter, False))
         handled.commit = None
 
     def rebase(self, effect: RebaseEffect, number: int, body: bytes | None) -> None:
-        """Let the running call continue on the loaded commit if that only cancels later messages (rule 22)."""
+        """Let the call continue or commit on the loaded commit if that only cancels later messages (rule 22)."""
         handled, superseded, write = effect
         handled.unblock(Phase.REBASING)
         newest = _NO_COMMIT if body is None else commit_of(body).renamed(self._names)
@@ -593,14 +642,15 @@ class Dispatcher:
     # ------------------------------------------------------------------ claims
 
     def still_running(self, handled: HandledSession) -> None:
-        """Call this regularly during a handler call.
+        """Note that the session's call is slow. In a lost share, call this regularly.
 
-        No alarms fire in a lost share, or while too many sessions are busy (rule 16). This method then checks for a newer
-        commit. In a lost share, it also renews the call's claim.
+        No alarms fire there, so this method checks for a newer commit, and renews the call's claim.
         """
-        is_lost = not self.owns(handled.session)
-        if handled.is_called and (is_lost or not self.progress.has_room):
-            handled.must_check, handled.must_renew = True, is_lost
+        if not handled.is_called:
+            return
+        self._waits.add(handled)
+        if not self.owns(handled.session):
+            handled.must_check = handled.must_renew = True
             self._advance(handled)
 
     def checked(self, effect: CheckCommitEffect, number: int, is_alive: bool) -> None:
@@ -635,6 +685,14 @@ class Dispatcher:
     def call_detached(self, handled: HandledSession) -> None:
         """Note that the session's call runs in a task, where it may wait for a long time."""
         self.backlog.starting.discard(handled)
+        if not handled.party_key or handled.fired_us:  # No turn limits such calls, so many may queue for a slot.
+            self._waits.add(handled)
+
+    def call_awaits(self, handled: HandledSession) -> None:
+        """Note that the session's call awaits an actor. It gives up its turn, because that actor may need one."""
+        if handled.is_called:
+            self._waits.add(handled, awaits_actors=True)
+            self.backlog.finish(handled)
 
     def call_permitted(self, handled: HandledSession, at_us: int) -> None:
         """Note when the session's call got its permit. A claim reports how long the call has run, not how long it waited."""
@@ -654,8 +712,8 @@ class Dispatcher:
             handled.is_called = False
             if handled.phase is RUNNING:
                 handled.enter(READY)
-            if handled.call_seqs:
-                self.awaiting.discard(handled)
+            if handled in self._waits.sessions:
+                self._waits.remove(handled)
             if handled.party is not None:
                 self.backlog.starting.add(handled)
         if result is not None:
@@ -769,6 +827,8 @@ class Dispatcher:
         if due_us is not None and not 0 < commit.alarm_us <= due_us:
             sends = [*sends, (self._names.alarms(due_us // SPAN_US), pack((due_us, handled.session)))]
             commit = commit._replace(alarm_us=due_us)
+        if commit.archive and handled.commit is not None:
+            commit = with_callers(commit, handled.commit, handled.waiting, handled.number + 1)
         if sends or commit.sends:
             commit = commit.sending(sends, handled.number + 1, self._limits.commit_targets_max)
         self._write(handled, commit, waiter)

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
+from trilogue.actors.protocol.delivery.contests import Begun
 from trilogue.actors.protocol.format.handler_sessions import Results
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.format.records import Run
@@ -88,9 +89,11 @@ class Claiming(Enum):
 class Party:
     """One party's active sessions and queues (rule 1 of the ``backlog``)."""
 
-    __slots__ = ("active", "is_old", "key", "queues")
+    __slots__ = ("active", "is_awaited", "is_old", "key", "method", "queues")
 
-    def __init__(self, key: Hashable, *, is_old: bool) -> None:
+    def __init__(self, key: Hashable, method: Hashable, *, is_old: bool, is_awaited: bool) -> None:
+        self.method = method  # Equal for all parties with the same handler, method and kind of call.
+        self.is_awaited = is_awaited  # True if actors or handlers await its calls.
         self.key = key
         self.is_old = is_old
         self.active = 0
@@ -135,6 +138,7 @@ class HandledSession:
 
     # the messages
     begins_after: int | None = None  # The seq before the first message that this worker has seen.
+    begins_above: int | None = None  # A frame that precedes that message, if it arrived since the session became busy.
     head: int = 0  # The last known seq.
     waiting: list[PendingRun] = field(default_factory=list)  # Messages to be handled, as consecutive runs without gaps.
     waiting_bytes: int = 0
@@ -142,12 +146,16 @@ class HandledSession:
     # the turn (``backlog``)
     party: Party | None = None  # The party that had the turn, while the session is active.
     party_key: Hashable = ()  # Of the party that had the last turn. It is empty if only alarms have woken the session.
+    party_method: Hashable = ()  # Of that party too.
     is_prompt: bool = False  # True if the session's work goes before that of others.
     has_had_call: bool = False  # True if the handler was called since the session's turn began.
     yields: bool = False  # True if the last call with several messages let the event loop run.
 
     # the call
     is_called: bool = False  # True until the call's last report. A call goes on while its session is blocked.
+    # The last message and the last timer whose events have begun since the session became busy.
+    begun_seq: int = 0
+    begun_timer: Begun | None = None
     called_us: int = 0  # When the call began.
     results: list[CallResult] = field(default_factory=list)  # The reports that wait to be committed.
     must_check: bool = False  # True if the call's commit may be outdated.
@@ -368,6 +376,14 @@ class WriteCheckpointEffect(NamedTuple):
     trims: list[TrimSessionEffect]  # Of the alarms that are obsolete once the checkpoint is stored.
 
 
+class WriteBookmarksEffect(NamedTuple):
+    """Store `bodies`, the bookmarks of `sessions`, in the span's alarms. Respond with `PartitionProgress.bookmarks_written`."""
+
+    span: int
+    sessions: list[str]
+    bodies: list[bytes]
+
+
 class LoadAlarmsEffect(NamedTuple):
     """Load the alarms of the first non-empty span from `first` to `last`. Respond with `PartitionProgress.alarms_loaded`."""
 
@@ -403,6 +419,7 @@ Effect = (
     | DelayEffect
     | TrimSessionEffect
     | LoadCheckpointEffect
+    | WriteBookmarksEffect
     | LoadAlarmsEffect
     | ReadFramesEffect
 )

@@ -99,6 +99,7 @@ class HandlerCall:
         "_done_sends",
         "_done_state",
         "_effect",
+        "_may_begin",
         "_steps",
         "_stored_steps",
         "chain",
@@ -128,7 +129,11 @@ class HandlerCall:
 
     event: Event
 
-    def __init__(self, effect: CallHandlerEffect, host: Host) -> None:
+    def __init__(
+        self, effect: CallHandlerEffect, host: Host, may_begin: Callable[[HandledSession, int], bool] = lambda *_: True
+    ) -> None:
+        """`may_begin` is asked before each message except the first."""
+        self._may_begin = may_begin
         commit = effect.commit
         self.handled = handled = effect.handled
         self.host = host
@@ -461,6 +466,8 @@ class HandlerCall:
             require(first_seq <= seq < first_seq + len(bodies), "a call's messages follow each other")
             for body in bodies[seq - first_seq :]:
                 if self.timers.is_used and seq > commit.cursor + 1 and self.timers.earliest_us < stored_at_us:
+                    return
+                if seq > commit.cursor + 1 and not self._may_begin(handled, seq):
                     return
                 fields = handled.session, seq, sender, body, own, "", stored_at_us
                 packed = headers[seq - first_seq] if headers else b""

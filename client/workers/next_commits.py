@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.client.durable.commits import (
     NO_LOGS,
     HandlerCommit,
@@ -11,6 +14,7 @@ from trilogue.client.durable.commits import (
 from trilogue.client.durable.trails import with_timer
 from trilogue.client.workers.effects import (
     CallResult,
+    PendingRun,
 )
 
 
@@ -44,6 +48,24 @@ def commit_after(last: HandlerCommit, result: CallResult, state: bytes, number: 
     if result.results or last.archive:
         commit = commit.with_results(last, result.results, number)
     return commit
+
+
+def with_callers(commit: HandlerCommit, last: HandlerCommit, runs: Sequence[PendingRun], number: int) -> HandlerCommit:
+    """Return commit `number`, which has an `archive`, with its `awaited_by`. `runs` include the calls that it ends."""
+    new = {}
+    for run in runs:
+        if run.first_seq > commit.cursor:
+            break
+        if run.sender_id[0] == "@" and is_handler_id(run.sender_id):
+            seqs = range(max(run.first_seq, last.cursor + 1), min(run.first_seq + len(run.bodies), commit.cursor + 1))
+            new.update(dict.fromkeys(filter(commit.results.__contains__, seqs), sender_of(run.sender_id)))
+    if not new and not last.awaited_by:
+        return commit
+    identity, n, callers = last.awaited_by or (number, 0, {})
+    callers = {seq: caller for seq, caller in callers.items() if seq in commit.results} | new
+    *_, is_due = commit.archive
+    is_next = bool(is_due and callers) and [*commit.archive] != [*last.archive]
+    return commit._replace(awaited_by=(identity, n + is_next, callers))
 
 
 def starting_after(seq: int, stored: HandlerCommit) -> HandlerCommit:

@@ -14,9 +14,11 @@ This continues the rules of the ``dispatcher``:
 14. A span's alarms are trimmed once a checkpoint records that they have fired in all shares. This includes alarms that arrive
     after their span has ended. The checkpoint's frame must have passed them.
 15. If the group has a new pattern, the log is scanned again from the group's starting frame.
-16. While more sessions are busy than a checkpoint can list, no checkpoint is written and no alarm fires. The dispatcher still
-    consumes the feed, because each commit can then cover more messages. It pauses the feed once the checkpoint is overdue.
-    Sessions that await actors do not count towards that pause, because their calls may still be in the feed.
+16. A busy session is *working* unless it only ``waits``. While more sessions are working than a checkpoint can list, no
+    checkpoint is written and no alarm fires. The dispatcher still consumes the feed, because each commit can then cover more
+    messages. It pauses the feed once the checkpoint is overdue. Waiting sessions that do not fit into the checkpoint get
+    bookmarks (``durable.checkpoints``), once in each span. If they have no commit yet, the checkpoint's frame precedes their
+    first messages instead.
 
 *The gap* is the range of frames with runs that the feed no longer had, or that the backlog has refused. It is read from a
 store, in order, while the feed goes on. Only a group that skips old messages pauses its feed instead, because each of its
@@ -27,12 +29,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from heapq import heappop, heappush
-from typing import Any, Final, NamedTuple, Protocol
+from itertools import islice
+from typing import Any, Final, Protocol
 
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES
 from trilogue.actors.protocol.format.records import Run
+from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.limits import Limits
-from trilogue.client.durable.checkpoints import CHECKPOINT_BYTES_MAX, Checkpoint, checkpoint_of
+from trilogue.client.durable.checkpoints import BOOKMARK_SENDER, CHECKPOINT_BYTES_MAX, Checkpoint, checkpoint_of
 from trilogue.client.durable.commits import SPAN_US, GroupSessionNames, pack, unpack
 from trilogue.client.workers.backlog import Backlog
 from trilogue.client.workers.effects import (
@@ -43,12 +47,14 @@ from trilogue.client.workers.effects import (
     Party,
     ReadFramesEffect,
     TrimSessionEffect,
+    WriteBookmarksEffect,
     WriteCheckpointEffect,
     named_run,
 )
+from trilogue.client.workers.waits import Alarm
 
 NEVER: Final = 1 << 62
-AWAITING_SESSIONS_MAX: Final = 50_000
+BOOKMARKS_AT_ONCE_MAX: Final = 2_048
 # One read of the gap aims at this many runs, so that decoding it does not delay other work.
 GAP_READ_RUNS: Final = 512
 GAP_READ_FRAMES_MAX: Final = 256
@@ -61,7 +67,6 @@ class Sessions(Protocol):
     shares: int
     effects: list[Effect]
     busy: dict[str, HandledSession]
-    awaiting: set[HandledSession]
     backlog: Backlog
 
     def owns(self, session: str) -> bool:
@@ -70,13 +75,11 @@ class Sessions(Protocol):
     def begin_queued(self) -> None:
         """Begin some of the backlog's sessions, if it is their turn."""
 
+    def defers(self, alarm: Alarm) -> bool:
+        """Return whether a due alarm was deferred (``waits``)."""
+
     def fire_alarm(self, due_us: int, session: str, begins_after: int | None = None) -> None:
         """Make the session reload its commit, and do whatever work is due."""
-
-
-class _Alarm(NamedTuple):
-    due_us: int
-    session: str
 
 
 class PartitionProgress:
@@ -84,6 +87,7 @@ class PartitionProgress:
 
     def __init__(self, sessions: Sessions, names: GroupSessionNames, patterns: Sequence[str], limits: Limits) -> None:
         self._sessions = sessions
+        self._waits = sessions.backlog.waits
         self._names = names
         self._patterns = patterns
         self._limits = limits
@@ -95,8 +99,9 @@ class PartitionProgress:
         self.has_changed = False  # True if there was progress since the last checkpoint.
         # The checkpoint load or write that is in flight. Responses to any other are ignored.
         self._checkpointing: Effect | None = None
+        self._bookmarked: set[str] = set()  # The unfinished sessions that have a bookmark in `_span`.
         # timer wake-ups
-        self._alarms: list[_Alarm] = []  # A heap.
+        self._alarms: list[Alarm] = []  # A heap.
         self._span = 0
         self._span_name = ""
         self._span_head = 0
@@ -126,7 +131,7 @@ class PartitionProgress:
     @property
     def working(self) -> int:
         """The number of busy sessions that count towards the pause of rule 16."""
-        return len(self._sessions.busy) - min(len(self._sessions.awaiting), AWAITING_SESSIONS_MAX)
+        return len(self._sessions.busy) - len(self._waits.sessions)
 
     @property
     def working_max(self) -> int:
@@ -160,14 +165,18 @@ class PartitionProgress:
 
     @property
     def has_room(self) -> bool:
-        """Whether a checkpoint is loaded, and the next checkpoint could list all busy sessions."""
-        return self.frame is not None and len(self._sessions.busy) <= self._limits.checkpoint_sessions_max
+        """Whether a checkpoint is loaded, and the next checkpoint could list all working sessions."""
+        return self.frame is not None and self.working <= self._limits.checkpoint_sessions_max
 
     def tick(self) -> None:
         """Do what is due: fire alarms, begin queued sessions, read the gap, load the next span, and write a checkpoint."""
         alarms, span = self._alarms, self._sessions.now_us // SPAN_US
-        while self.has_room and alarms and alarms[0].due_us <= self._sessions.now_us:
-            self._sessions.fire_alarm(*heappop(alarms))
+        while alarms and alarms[0].due_us <= self._sessions.now_us and self.has_room:
+            if not self._sessions.defers(alarm := heappop(alarms)):
+                self._fire(alarm)
+        if self._waits.deferred and self.frame is not None:
+            for alarm in islice(self._waits.released(), max(0, self._limits.checkpoint_sessions_max - self.working)):
+                self._fire(alarm)
         if self._sessions.backlog.is_waiting:
             self._sessions.begin_queued()
         if self._gap and self._reading is None and self._sessions.backlog.wants_old_runs:
@@ -241,6 +250,7 @@ class PartitionProgress:
         self._loading = None
         self._checkpointing = None
         self._alarms = []
+        self._waits.deferred.clear()
         self._passed, self._held = [], []
         self._gap, self._reading = range(0), None
         self._sessions.backlog.clear()
@@ -273,8 +283,16 @@ class PartitionProgress:
         """Write the successor of checkpoint `number`. That is `newest`, which is None if this worker owns all shares."""
         assert self.frame is not None
         sessions = self._sessions
-        busy = {session: handled.begins_after for session, handled in sessions.busy.items() if sessions.owns(session)}
-        checkpoint = Checkpoint(self._begun_frame, self._span, busy, self._patterns, self.begin)
+        busy = self._unfinished()
+        frame = self._begun_frame
+        if len(busy) > self._limits.checkpoint_sessions_max:
+            frames = {one.session: one.begins_above for one in self._waits.sessions if one.is_new and one.session in busy}
+            preceded = {session: above for session, above in frames.items() if above is not None}
+            if self._write_bookmarks(busy, len(busy) - len(preceded)):
+                return
+            busy = {session: seq for session, seq in busy.items() if session not in preceded}
+            frame = min([frame, *preceded.values()])
+        checkpoint = Checkpoint(frame, self._span, busy, self._patterns, self.begin, (), self._span if self._bookmarked else 0)
         if newest is not None:
             checkpoint = newest.merged(checkpoint, sessions.shares, number)
         self._checkpoint_us = sessions.now_us
@@ -289,6 +307,45 @@ class PartitionProgress:
         self._checkpointing = WriteCheckpointEffect(self._names.checkpoints, number + 1, body, trims)
         self.has_changed = False
         sessions.effects.append(self._checkpointing)
+
+    def _unfinished(self) -> dict[str, int | None]:
+        """Return the entries that a checkpoint needs: those of the busy sessions and deferred alarms without bookmarks."""
+        sessions = self._sessions
+        found: dict[str, int | None] = {session: None for alarms in self._waits.deferred.values() for session in alarms}
+        bookmarked = self._bookmarked
+        self._bookmarked = bookmarked.intersection(sessions.busy) | bookmarked.intersection(found)
+        found = {session: None for session in found if session not in bookmarked}
+        for session, handled in sessions.busy.items():
+            if session not in bookmarked and sessions.owns(session):
+                found[session] = handled.begins_after
+        return found
+
+    def _write_bookmarks(self, entries: Iterable[str], least_entries: int) -> bool:
+        """Write bookmarks and return True, unless few are possible and a checkpoint with `least_entries` fits (rule 16)."""
+        entries_max = self._limits.checkpoint_sessions_max
+        sessions = [*islice(filter(self._may_bookmark, entries), min(BOOKMARKS_AT_ONCE_MAX, self._limits.run_messages_max))]
+        if not sessions or (least_entries <= entries_max and len(sessions) <= entries_max // 8):
+            return False
+        bodies = [pack((self._span * SPAN_US, session)) for session in sessions]
+        self._checkpointing = WriteBookmarksEffect(self._span, sessions, bodies)
+        self._sessions.effects.append(self._checkpointing)
+        return True
+
+    def _may_bookmark(self, session: str) -> bool:
+        """Return whether an alarm is enough to resume the session. It cannot say where a session without a commit begins."""
+        if (handled := self._sessions.busy.get(session)) is None:
+            return True  # Its alarm is deferred.
+        return handled in self._waits.sessions and handled.commit is not None and not handled.is_new
+
+    def bookmarks_written(self, write: WriteBookmarksEffect, is_stored: bool) -> None:
+        """Handle the outcome of writing bookmarks. The checkpoint is still due."""
+        if write is not self._checkpointing:
+            return
+        self._checkpointing = None
+        if not is_stored:
+            self._checkpoint_us = self._sessions.now_us
+        elif write.span == self._span:
+            self._bookmarked.update(write.sessions)
 
     def checkpoint_written(self, write: WriteCheckpointEffect, is_stored: bool) -> None:
         """Handle the outcome of writing a checkpoint."""
@@ -319,11 +376,16 @@ class PartitionProgress:
         elif self._span_head and span > self._span:
             self._passed.append(TrimSessionEffect(self._span_name, self._span_head + 1))
         self._span = span
+        self._bookmarked = set()
         self._span_name = self._names.alarms(span)
         self._span_head = 0
         self._loading, self.has_changed = None, True
         for run in map(named_run, runs):
             self.take_alarms(run)
+
+    def _fire(self, alarm: Alarm) -> None:
+        # A bookmarked session had a commit. If that is gone, the session was forgotten, and all its messages are new.
+        self._sessions.fire_alarm(alarm.due_us, alarm.session, 0 if alarm.is_bookmark else None)
 
     def _load_alarms(self, first: int, last: int) -> None:
         if first <= self._span:  # The clock was set back, so wake-ups in earlier intervals may not have fired.
@@ -334,7 +396,8 @@ class PartitionProgress:
     def take_alarms(self, run: Run) -> None:
         """Schedule the alarms of a run that was loaded, or came through the feed."""
         last = self._loading.last if self._loading is not None else self._span
-        alarms = [_Alarm(*unpack(body)) for body in run.bodies]
+        is_bookmark = sender_of(run.sender_id) == BOOKMARK_SENDER
+        alarms = [Alarm(due_us, session, is_bookmark) for due_us, session in map(unpack, run.bodies)]
         for alarm in alarms:
             if alarm.due_us // SPAN_US <= last and self._is_own(alarm.session):
                 heappush(self._alarms, alarm)

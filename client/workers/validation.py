@@ -24,7 +24,7 @@ def validate_sessions(sessions: Sessions, idle: Mapping[str, HandledSession], id
     require(idle_bytes == sum(one.commit_bytes for one in idle.values()), "the cache's size is that of its commits")
     require(sessions.busy.keys().isdisjoint(idle), "a busy session is not cached")
     require(sessions.busy.keys().isdisjoint(sessions.backlog.queued), "a busy session has taken its queued runs")
-    require(all(one.is_called for one in sessions.awaiting), "only a running call awaits actors")
+    require(all(one.phase is not IDLE for one in sessions.backlog.waits.sessions), "only a busy session waits")
     require(all(one.party is not None for one in sessions.backlog.starting), "a starting session is active")
     parties = Counter(one.party for one in busy if one.party is not None)
     require(all(party.active == count for party, count in parties.items()), "a party counts its active sessions")

@@ -24,7 +24,7 @@ import math
 import secrets
 import threading
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Hashable, Iterable
 from concurrent.futures import Future
 from contextvars import copy_context
 from dataclasses import replace
@@ -33,12 +33,15 @@ from itertools import chain, takewhile
 from operator import itemgetter
 from typing import Any, Final, Generic, TypeVar
 
+from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.request_strategies import retry_until
+from trilogue.actors.protocol.delivery.contests import Begun
 from trilogue.actors.protocol.delivery.feeds import FeedOwnership, WorkerSlot
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, SHARES_SINCE
 from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.records import Run, unpack_items
 from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.ids import sender_id_of
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Message
@@ -49,8 +52,10 @@ from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.catalogue.publishing import check_class_names, publish_classes
 from trilogue.client.client import Client, parts_of
 from trilogue.client.connection.routes import Divided
+from trilogue.client.durable.checkpoints import BOOKMARK_SENDER
 from trilogue.client.durable.commits import WRITER, Claim, GroupSessionNames
 from trilogue.client.durable.forgetting import delete_past
+from trilogue.client.durable.kept_outcomes import release_kept
 from trilogue.client.durable.parked_list import retry_parked, review_parked
 from trilogue.client.durable.partition_io import Partition, PartitionAccess, access_to, retry_forever
 from trilogue.client.durable.record_io import trim_spent, write_logs
@@ -63,6 +68,7 @@ from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.workers.call_outcomes import CallOutcomes
 from trilogue.client.workers.call_tasks import Children, Isolation, RunningCalls
+from trilogue.client.workers.contested import Contested
 from trilogue.client.workers.dispatcher import Dispatcher
 from trilogue.client.workers.effects import (
     CallHandlerEffect,
@@ -88,6 +94,7 @@ from trilogue.client.workers.effects import (
     TrimLogsEffect,
     TrimSessionEffect,
     WarnEffect,
+    WriteBookmarksEffect,
     WriteCheckpointEffect,
     WriteChunksEffect,
     WriteCommitEffect,
@@ -104,6 +111,7 @@ from trilogue.client.workers.permits import Permits
 from trilogue.client.workers.read_only_calls import ReadOnlyServer
 from trilogue.client.workers.recovery import recover
 from trilogue.client.workers.sends import OnWritten, Sends
+from trilogue.client.workers.slots import Slots
 from trilogue.client.workers.state_loader import StateLoader
 from trilogue.client.workers.turns import BRIEF_COMMIT_BYTES_MAX, SHARED_TURN_MS, Turns
 
@@ -138,6 +146,7 @@ class HandlerWorker:
         self.replaced_resources: Resources = {}  # The values that a test provides instead of setting them up.
         self.states = StateLoader(self.tasks)
         self.version = GroupVersion()
+        self.contested = Contested()
         self.inline_session: str | None = None  # The session whose non-async handler is running.
         self.trusts_claims_until_s = 0.0  # After a division, the other workers need time to reach the new partitions.
         self._partitions: list[_PartitionWorker] = []  # Including those of former layouts that still have work.
@@ -245,6 +254,24 @@ class HandlerWorker:
         self._error = self._error or error
         self.stopped.set()
 
+    def answers_to(self, questions: Iterable[Any]) -> list[tuple[Any, ...]]:
+        """Note these contests, and return the items of the BEGUN request that answers them. Any thread may call this."""
+        answers: list[tuple[Any, ...]] = []
+        for ticket, session, number in questions:
+            self.contested.note(session, number)
+            answers += {(ticket, *one.begun_in(session)) for one in [*self._partitions]}
+        return answers
+
+    def on_contested(self, connection: Connection, questions: list[Any]) -> None:
+        """Handle a CONTESTED message."""
+        answers = self.answers_to(questions)
+
+        async def respond() -> None:
+            with contextlib.suppress(Unavailable, Refused):  # The next connection gets the questions again.
+                await connection.request(MessageType.BEGUN, self.slot.group, self.slot.worker, answers)
+
+        self.tasks.spawn(respond(), "trilogue-contest")
+
     def _new_outcomes(self, parts: ClientParts) -> CallOutcomes:
         """The worker of `trilogue.testing` overrides this."""
         return CallOutcomes(parts)
@@ -315,6 +342,7 @@ class _PartitionWorker:
             worker.states.cache,
             may_log=lambda: worker.version.lowest >= SHARES_SINCE,
             may_log_records=lambda: worker.version.lowest >= RECORD_LOGS_SINCE,
+            contested=worker.contested,
         )
         self.resources = worker.resources
         self._loop = asyncio.get_running_loop()
@@ -334,7 +362,7 @@ class _PartitionWorker:
         self._owning: asyncio.Task[None] | None = None  # A task that runs while this worker owns any share.
         self._counted = asyncio.Event()  # Set once `recover` has marked the gained shares.
         self._checks = _Batcher(self, self._check, limits.records_sessions_max)
-        self._threads = asyncio.Semaphore(limits.step_threads_max)
+        self._threads = Slots(limits.step_threads_max)
         # These two are indexed by `HandledSession.is_prompt`.
         self._loads = [_Batcher(self, self._load, limits.records_sessions_max) for _ in (False, True)]
         self._reads = [_Batcher(self, self._read, limits.records_sessions_max) for _ in (False, True)]
@@ -350,6 +378,7 @@ class _PartitionWorker:
             worker.states,
         )
         access.links.link(access.log).on_asked = read_only.asked
+        access.links.link(access.log).on_contested = worker.on_contested
         self._following = self.tasks.spawn(self._follow(), f"trilogue-feed-{names.partition}")
 
     @property
@@ -438,7 +467,7 @@ class _PartitionWorker:
             self._counted.set()
         dispatcher.set_shares(shares)
         if lost:
-            self._calls.drop_unpermitted()
+            self._calls.shares_lost()
 
     async def _own(self, gained: int, backlog_upto: int) -> None:
         await recover(self._access, self._names, self._dispatcher, gained, backlog_upto, self._counted)
@@ -450,6 +479,7 @@ class _PartitionWorker:
             with contextlib.suppress(TrilogueError):  # The next loop iteration tries again.
                 if self._dispatcher.shares & 1:  # One worker reviews the whole partition.
                     await review_parked(self._access, self._names)
+                    await release_kept(self._access, self._names)
             await asyncio.sleep(REVIEW_S)
 
     async def _poll_feed(self, above: int | None) -> Any:
@@ -551,7 +581,8 @@ class _PartitionWorker:
         if isinstance(effect, WriteCommitEffect):
             self._write_commit(effect)
         elif isinstance(effect, CallHandlerEffect):
-            if (effect.handled.handler.is_async and may_wait(effect)) or effect.claiming is Claiming.FIRST:
+            needs_task = (effect.handled.handler.is_async and may_wait(effect)) or effect.claiming is Claiming.FIRST
+            if needs_task or not self._dispatcher.begin_call(effect):
                 self._turns.task_started()
                 self._dispatcher.call_detached(effect.handled)
                 self._calls.start(*self._worker.permits.for_effect(effect))
@@ -575,6 +606,8 @@ class _PartitionWorker:
         elif isinstance(effect, WriteCheckpointEffect):  # That of a former partition goes to its ended log, and fails.
             notify = partial(self._written, effect)
             self._access.writes.post(self._access.log, effect.session, WRITER, effect.number, [effect.body], notify)
+        elif isinstance(effect, WriteBookmarksEffect):
+            self.tasks.spawn(self._write_bookmarks(effect), "trilogue-bookmarks")
         elif isinstance(effect, WarnEffect):
             self.warn(*effect)
         elif isinstance(effect, LoadStateEffect | WriteChunksEffect):
@@ -598,6 +631,13 @@ class _PartitionWorker:
             access, names = self._partition_of(handled.session)
             session = names.renamed(session)
         access.writes.post(access.layout.log_of(session), session, sender_id, first_n, bodies, partial(notify, send))
+
+    async def _write_bookmarks(self, write: WriteBookmarksEffect) -> None:
+        sender_id = sender_id_of(BOOKMARK_SENDER, secrets.token_hex(16))
+        outcome = await retry_forever(
+            partial(self._access.write_run, self._names.alarms(write.span), sender_id, 1, write.bodies)
+        )
+        self._now().progress.bookmarks_written(write, not outcome.code)
 
     def _written(self, write: WriteEffect, outcome: Written | TrilogueError) -> None:
         try:
@@ -733,7 +773,7 @@ class _PartitionWorker:
         return self._dispatcher.owns(handled.session)
 
     def new_call(self, effect: CallHandlerEffect) -> HandlerCall:
-        call = HandlerCall(effect, self)
+        call = HandlerCall(effect, self, self._dispatcher.begin_message)
         # A call that blocks the loop gets only the time of one turn, unless its party has the worker to itself. A large
         # commit takes longer than such a turn, so more commits would only add to the delay.
         handled = effect.handled
@@ -743,6 +783,12 @@ class _PartitionWorker:
 
     def report(self, handled: HandledSession, result: CallResult | None) -> None:
         self._report(self._now(), handled, result)
+
+    def begin_call(self, effect: CallHandlerEffect, *, has_claimed: bool = False) -> bool:
+        return self._dispatcher.begin_call(effect, has_claimed=has_claimed)
+
+    def begun_in(self, session: str) -> Begun:
+        return self._dispatcher.begun_in(session)
 
     def call_permitted(self, handled: HandledSession) -> None:
         self._dispatcher.call_permitted(handled, self.now_us())
@@ -800,15 +846,18 @@ class _PartitionWorker:
         return max(heads.values()) <= handled.number
 
     async def work(self, session: str, step: str, function: Callable[[], Any]) -> Any:
-        async with self._calls.waiting(self._dispatcher.busy.get(session), is_step=True):
-            result = function() if inspect.iscoroutinefunction(function) else await self._in_thread(function)
+        handled = self._dispatcher.busy.get(session)
+        reserve = self._calls.reserve_of(handled)
+        async with self._calls.waiting(handled, is_step=True):
+            result = function() if inspect.iscoroutinefunction(function) else await self._in_thread(function, reserve)
             return await result if inspect.isawaitable(result) else result
 
     async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
+        self._now().call_awaits(handled)
         async with self._calls.waiting(handled, is_step=False):
             return await self._worker.outcomes.outcome_of(call, seq)
 
-    async def _in_thread(self, function: Callable[[], Any]) -> Any:
+    async def _in_thread(self, function: Callable[[], Any], reserve: Hashable) -> Any:
         """Run `function` in a daemon thread.
 
         `asyncio.to_thread` is unsuitable: a hung step would keep the process from exiting, and a `StopIteration` would be lost.
@@ -822,9 +871,12 @@ class _PartitionWorker:
             except BaseException as error:
                 outcome.set_result((None, error))
 
-        async with self._threads:
+        await self._threads.acquire(reserve)
+        try:
             threading.Thread(target=copy_context().run, args=(run,), name="trilogue-step", daemon=True).start()
             result, error = await asyncio.wrap_future(outcome)
+        finally:
+            self._threads.release(reserve)
         if error is not None:
             raise error
         return result

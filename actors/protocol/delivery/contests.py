@@ -3,7 +3,7 @@
 A commit does not show that a brief call is running. So the client first *contests* the commit that it has read. Rules:
 
 1. Every connected worker of the group is asked, because a former owner of the session may still run its call.
-2. A worker reports the event that it began last. It then begins no event on the contested commit without a claim. That claim
+2. A worker reports what it began last. It then begins no event on the contested commit without a claim. That claim
    and the cancellation need the same commit number, so only one of them is stored.
 3. A worker that connects gets the contests of the last `KEPT_MS` before any work, because their clients may not have written.
 4. After a takeover, and after the loss of a worker's connection, responses wait briefly, so that live workers can reconnect.
@@ -34,7 +34,7 @@ class Question(NamedTuple):
 
 
 class Begun(NamedTuple):
-    """The message `seq`, or else the timer with this name and due time. The default stands for no event."""
+    """The last message and the last timer that a worker has begun in a session. The defaults stand for none."""
 
     seq: int = 0
     timer: str = ""
@@ -94,18 +94,20 @@ class Contests:
                 _owes(worker, question, now_ms)
         return recent
 
-    def answered(self, source: Hashable, group: str, name: str, answers: dict[int, Begun], now_ms: int) -> list[Question]:
-        """Take a worker's answers, by ticket.
+    def answered(
+        self, source: Hashable, group: str, name: str, answers: list[tuple[int, Begun]], now_ms: int
+    ) -> list[Question]:
+        """Take a worker's answers, each after its ticket.
 
         A source that is no worker's answers for the blocked workers with this name, and gets the questions that they still owe.
         """
-        for ticket, begun in answers.items():
+        for ticket, begun in answers:
             if ticket in self.open and begun not in self.open[ticket].begun:
                 self.open[ticket].begun.append(begun)
         own = self._workers.get(source)
         workers = [own] if own else [one for one in self._workers.values() if (one.group, one.name) == (group, name)]
         for worker in workers:
-            for ticket in answers:
+            for ticket, _ in answers:
                 worker.owed.pop(ticket, None)
             worker.silent_since_ms = now_ms if worker.owed else None
         return [] if own else [*{question: None for worker in workers for question in worker.owed.values()}]

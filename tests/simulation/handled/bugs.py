@@ -124,7 +124,8 @@ BUGS = {
         10, Dispatcher, "_watch_call", "self.effects.append(CancelCallEffect(handled))", "pass"
     ),
     "an operator's alarm checks no call": Bug(10, Dispatcher, "fire_alarm", "must_check = True", "must_check = False"),
-    "a full worker checks no call": Bug(61, Dispatcher, "still_running", " or not self.progress.has_room", ""),
+    "a slow call holds up the alarms": Bug(61, Dispatcher, "still_running", "self._waits.add(handled)", "pass"),
+    "a bookmark outlasts its span": Bug(0, PartitionProgress, "alarms_loaded", "self._bookmarked = set()", "pass"),
     "a retry never becomes due": Bug(1, Dispatcher, "_begin_next", "not 0 < parked.retry_us <= self.now_us", "True"),
     "stored attempts are forgotten": Bug(1, Failures, "after_failure", "before.attempts,", "0,"),
     "a dead letter is not sent": Bug(1, Failures, "_give_up", "[*sends, (target, encoded)]", "sends"),
@@ -133,7 +134,7 @@ BUGS = {
 }
 # These are detected only if workers divide a partition.
 SHARES_BUGS = {
-    "a call in a lost share is not checked": Bug(287, Dispatcher, "still_running", "is_lost or ", ""),
+    "a call in a lost share is not checked": Bug(287, Dispatcher, "still_running", "not self.owns(handled.session)", "False"),
     "a checkpoint drops the others' busy sessions": Bug(322, Checkpoint, "merged", "{**busy, **own.busy}", "own.busy"),
     "a checkpoint counts for all shares": Bug(
         56, Checkpoint, "merged", "ALL_SHARES & ~shares", "0", (("(shares),", "(ALL_SHARES),"),)

@@ -339,6 +339,10 @@ class Shell:
                 self.happen(dispatcher.commit_written, effect, await self._world.write(handled.name, WRITER, number, [body]))
             case rules.WriteCheckpointEffect(session, number, body):
                 self.happen(dispatcher.checkpoint_written, effect, await self._world.write(session, WRITER, number, [body]))
+            case rules.WriteBookmarksEffect(span, _, bodies):
+                sender_id = f"bookmarks/{self._world.dice.getrandbits(128):032x}"
+                outcome = await self._world.write(self._names.alarms(span), sender_id, 1, bodies)
+                self.happen(dispatcher.progress.bookmarks_written, effect, outcome is not None and not outcome.code)
             case rules.SendEffect():
                 self.happen(dispatcher.sent, effect, await self._world.write(*effect[:4]))
             case rules.CallHandlerEffect():

@@ -12,7 +12,7 @@ from local_system.waiting import eventually
 from trilogue.client import CallFailed, CallTimeout, UsageError
 from trilogue.client.calls.cancellations import Cancellation
 from trilogue.client.client import parts_of
-from trilogue.client.durable.cancelling import cancel_calls
+from trilogue.client.durable.cancelling import Verdict, cancel_calls
 from trilogue.client.durable.partition_io import partition_for
 from trilogue.client.sync import with_client
 from trilogue.cluster import App, Context, RetryPolicy, TerminalError, read_only, retried
@@ -264,7 +264,10 @@ def test_a_timeout_neither_interrupts_the_called_actor_nor_ends_a_call_that_has_
         eventually(lambda: "release" in gate, 60, "the slow step runs")
         # The clock cannot advance while the step runs, so cancel as a worker does after a timeout.
         seq = system.client.actor(Remote, "r").add.start("late").seq
-        assert with_client(system.client, lambda client: cancel(client, {seq - 1, seq})) == {seq}
+        assert with_client(system.client, lambda client: cancel(client, {seq - 1, seq})) == {
+            seq - 1: Verdict.BEGUN,
+            seq: Verdict.CANCELLED,
+        }
         loop, release = gate["release"]
         loop.call_soon_threadsafe(release.set)
         assert slow.result() == 1

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
 from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.actors.protocol.format.handler_sessions import LogKind
-from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit, commit_of
+from trilogue.client.durable.commits import NO_LOGS, GroupSessionNames, HandlerCommit, commit_of
 from trilogue.client.durable.partition_io import PartitionAccess
 from trilogue.client.durable.record_logs import MISSING_TIMERS, LogsWrite, RecordReader, unread_log, with_records
 from trilogue.client.durable.state_io import Attempts, once, read_chunks, write_chunks
@@ -80,7 +80,8 @@ async def journal_of(
     return None if reader is None else reader.records
 
 
-async def trim_spent(access: PartitionAccess, names: GroupSessionNames, session: str, spent: Mapping[str, int]) -> None:
-    """Trim the chunks that a stored commit lists as spent."""
-    for kind, before in spent.items():
+async def trim_spent(access: PartitionAccess, names: GroupSessionNames, session: str) -> None:
+    """Trim the chunks that the newest commit lists as spent. A cached commit may be newer than a backup that was restored."""
+    _, commit = await access.newest_commit(names, session)
+    for kind, before in (commit.logs or NO_LOGS).spent.items():
         await access.history.trim(states_of(names, session, LogKind(kind)), before)

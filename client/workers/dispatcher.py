@@ -405,7 +405,7 @@ class Dispatcher:
             self._block(handled, Phase.DELETING, DeletePastEffect(handled, commit.cursor, handled.number))
             return True
         if commit.logs is not None and commit.logs.spent:
-            self._block(handled, Phase.TRIMMING_LOGS, TrimLogsEffect(handled, commit.logs.spent))
+            self._block(handled, Phase.TRIMMING_LOGS, TrimLogsEffect(handled))
             return True
         if parked is not None and not 0 < parked.retry_us <= self.now_us:
             if parked.retry_us and not commit.alarm_us:

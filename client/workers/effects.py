@@ -280,7 +280,6 @@ class TrimLogsEffect(NamedTuple):
     """Trim the spent chunks of record logs (`trim_spent`). Respond with `Dispatcher.logs_trimmed`."""
 
     handled: HandledSession
-    spent: Mapping[str, int]
 
 
 class CancelCallEffect(NamedTuple):

@@ -705,7 +705,7 @@ class _PartitionWorker:
             commit = await write_logs(*self._partition_of(session), session, effect.number, effect.write, retry_forever)
             self._now().logs_written(effect, commit)
         else:
-            await self.in_partition_of(session, partial(trim_spent, session=session, spent=effect.spent))
+            await self.in_partition_of(session, partial(trim_spent, session=session))
             self._now().logs_trimmed(effect.handled)
 
     def _commits_of(self, handled: HandledSession, names: GroupSessionNames) -> str:

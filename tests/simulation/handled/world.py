@@ -371,8 +371,8 @@ class Shell:
                 self.happen(
                     dispatcher.logs_written, effect, await write_logs(home, self._names, handled.session, number, write)
                 )
-            case rules.TrimLogsEffect(handled, spent):
-                await trim_spent(home, self._names, handled.session, spent)
+            case rules.TrimLogsEffect(handled):
+                await trim_spent(home, self._names, handled.session)
                 self.happen(dispatcher.logs_trimmed, handled)
             case rules.ResumeCallEffect(waiter, is_stored):
                 waiter.set(is_stored)

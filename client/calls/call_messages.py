@@ -36,7 +36,6 @@ COMPARE: Final = 5
 ActorId = str | int | UUID
 _ID_MAX: Final = 10**255
 Arguments = Mapping[str, bytes | str]
-_TYPES: Final = [int, str, dict, bool]
 _pack = msgpack.Packer().pack  # Threads can share this packer, because it runs no Python code for these types.
 _new = tuple.__new__
 
@@ -77,10 +76,14 @@ def unpack_call(body: bytes) -> CallMessage | None:
         items = msgpack.unpackb(body)
     except (ValueError, TypeError, msgpack.UnpackException):
         return None
-    if type(items) is not list or len(items) < _FIELDS or [*map(type, items[: _FIELDS - 1])] != _TYPES:
+    if type(items) is not list or len(items) < _FIELDS:
         return None
-    call = _new(CallMessage, items[:_FIELDS])
-    return call if CALL <= call.kind <= UNSCHEDULE else None
+    if len(items) > _FIELDS:
+        del items[_FIELDS:]
+    kind, method, arguments, is_json, _ = items
+    if type(kind) is not int or type(method) is not str or type(arguments) is not dict or type(is_json) is not bool:
+        return None
+    return _new(CallMessage, items) if CALL <= kind <= UNSCHEDULE else None
 
 
 def kind_and_method(body: bytes) -> bytes:

@@ -293,14 +293,16 @@ class HandlerCommit(NamedTuple):
 
         The copy will be stored as commit `number`.
         """
-        identity, n, is_archived = last.archive or (number, 0, False)
+        results, archive = last.next_results(results, number)
+        return self._replace(results=results, archive=archive)
+
+    def next_results(self, results: Results, number: int) -> tuple[Results, Sequence[Any]]:
+        """Return the fields `results` and `archive` of the next commit, which has this `number` and adds these `results`."""
+        identity, n, is_archived = self.archive or (number, 0, False)
         if not is_archived:
-            results = {**last.results, **results}
+            results = {**self.results, **results}
         is_due = len(results) >= RESULTS_MAX or sum(map(len, results.values())) >= RESULTS_BYTES_MAX
-        fields: list[Any] = [*self]  # Every call passes here, and `_replace` is much slower.
-        fields[_RESULTS] = results
-        fields[_ARCHIVE] = identity, n + is_due, is_due
-        return tuple.__new__(HandlerCommit, fields)
+        return results, (identity, n + is_due, is_due)
 
     def renamed(self, names: GroupSessionNames) -> HandlerCommit:
         """Return this commit with the current names of the internal sessions to which it sends.
@@ -405,8 +407,6 @@ def _with_logs(stored: HandlerCommit) -> HandlerCommit:
     )
 
 
-_RESULTS: Final = HandlerCommit._fields.index("results")
-_ARCHIVE: Final = HandlerCommit._fields.index("archive")
 _NESTED: Final[list[tuple[int, Any]]] = [
     (HandlerCommit._fields.index("parked"), Parked),
     (HandlerCommit._fields.index("claim"), Claim),

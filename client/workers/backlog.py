@@ -75,7 +75,7 @@ class Backlog:
         key = origin, handler.pattern, call, is_old
         if (party := self._parties.get(key)) is None:
             is_awaited = sender_id[0] == "@" and call.startswith(_AWAITED)
-            party = self._parties[key] = Party(key, (handler.pattern, call), is_old=is_old, is_awaited=is_awaited)
+            party = self._parties[key] = Party(key, (handler.pattern, call), is_old, is_awaited)
         return party
 
     def has_turn(self, party: Party, busy: int) -> bool:

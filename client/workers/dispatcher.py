@@ -55,7 +55,7 @@ from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.format.records import REPLACED, Run, headers_of
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, sender_id_of, sender_of
-from trilogue.actors.protocol.invariants import require, violated
+from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, Written
 from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
@@ -134,6 +134,7 @@ TURNS_AT_ONCE_MAX: Final = 64
 SUPERSEDED_BYTES_MAX: Final = 512 * 1024
 _NO_COMMIT: Final = HandlerCommit(0)
 _NOTHING: Final = pack(_NO_COMMIT)
+_ON_DEMAND: Final = Claiming.ON_DEMAND  # A global is faster to read than an enum's attribute.
 _new = tuple.__new__  # Twice as fast as a `NamedTuple`'s constructor, but it needs all fields.
 
 
@@ -229,7 +230,9 @@ class Dispatcher:
         if above != self.progress.frame:
             return
         self.progress.frame = upto
-        is_unseen, self._unseen_after = above >= self._unseen_after, max(self._unseen_after, upto)
+        is_unseen = above >= self._unseen_after
+        if upto > self._unseen_after:
+            self._unseen_after = upto
         if runs is None or not self._receive(runs, _new(Arrival, (above, False, is_unseen))):
             self.progress.missed(above, upto)
 
@@ -241,7 +244,8 @@ class Dispatcher:
     def _receive(self, runs: Iterable[Sequence[Any]], arrival: Arrival) -> bool:
         """Give each run to its session, or queue it until the session's turn. Return False if the backlog has refused any."""
         busy, backlog, progress = self.busy, self.backlog, self.progress
-        touched, is_whole = dict[HandledSession, None](), True
+        touched: dict[HandledSession, None] = {}
+        is_whole = True
         for item in runs:
             run = named_run(item)
             progress.has_changed = True
@@ -268,7 +272,8 @@ class Dispatcher:
             handled.begins_above = arrival.above
             if run.first_seq == 1 and arrival.is_unseen and handled.commit is None and handled.phase is READY:
                 handled.commit, handled.is_new = _NO_COMMIT, True
-        handled.head = max(handled.head, run.first_seq + len(run.bodies) - 1)
+        if (last_seq := run.first_seq + len(run.bodies) - 1) > handled.head:
+            handled.head = last_seq
         if not arrival.is_old:
             self._keep(handled, run, headers)
 
@@ -358,7 +363,8 @@ class Dispatcher:
             follows = run.first_seq == waiting[-1].first_seq + len(waiting[-1].bodies)
             if not follows or handled.waiting_bytes * len(self.busy) > self._limits.busy_bytes_max:
                 return
-        size = RUN_OVERHEAD_BYTES + MESSAGE_OVERHEAD_BYTES * len(bodies) + sum(map(len, bodies))
+        bodies_bytes = len(bodies[0]) if len(bodies) == 1 else sum(map(len, bodies))
+        size = RUN_OVERHEAD_BYTES + MESSAGE_OVERHEAD_BYTES * len(bodies) + bodies_bytes
         # An edited message never counts as sent by a handler, because someone else may have written its new body.
         sender_id = run.sender_id if run.kind != REPLACED else sender_id_of(sender_of(run.sender_id), SHARED_ID)
         if headers:
@@ -451,7 +457,7 @@ class Dispatcher:
             return
         journal = () if commit.logs is None else commit.logs.entries
         splits, may_log = self.states.splits(state), self._may_log_records()
-        effect = _new(CallHandlerEffect, (handled, commit, timer, runs, Claiming.ON_DEMAND, 0, state, splits, journal, may_log))
+        effect = _new(CallHandlerEffect, (handled, commit, timer, runs, _ON_DEMAND, 0, state, splits, journal, may_log))
         if commit.claim is not None or self._is_careful or commit.cursor < handled.claims.singly_upto:
             effect = guarded(effect, self._is_careful)
             if effect.deaths >= DEATHS_MAX:
@@ -707,7 +713,8 @@ class Dispatcher:
 
         `result` is None if the call was cancelled or never started.
         """
-        require(handled.is_called, "only a handler that was called has a result")
+        if not handled.is_called:
+            violated("only a handler that was called has a result")
         if result is None or result.waiter is None:
             handled.is_called = False
             if handled.phase is RUNNING:
@@ -729,7 +736,8 @@ class Dispatcher:
             if waiter is not None:
                 self.effects.append(ResumeCallEffect(waiter, False))
             return
-        require(last.cursor <= cursor <= handled.head, "a call's cursor lies between the last cursor and the head")
+        if not last.cursor <= cursor <= handled.head:
+            violated("a call's cursor lies between the last cursor and the head")
         if cursor > last.cursor or (result.failure is None and waiter is None):
             handled.tries = 0
         state = result.state

@@ -24,11 +24,12 @@ if TYPE_CHECKING:
     from trilogue.client.handlers.group import Handler
 
 _RUN_FIELDS: Final = len(Run._fields)
+_new = tuple.__new__
 
 
 def named_run(item: Sequence[Any]) -> Run:
     """Name the fields of a run, without the keys and headers that may follow them."""
-    return tuple.__new__(Run, item[:_RUN_FIELDS])
+    return _new(Run, item if len(item) == _RUN_FIELDS else item[:_RUN_FIELDS])
 
 
 class PendingRun(NamedTuple):
@@ -91,7 +92,7 @@ class Party:
 
     __slots__ = ("active", "is_awaited", "is_old", "key", "method", "queues")
 
-    def __init__(self, key: Hashable, method: Hashable, *, is_old: bool, is_awaited: bool) -> None:
+    def __init__(self, key: Hashable, method: Hashable, is_old: bool, is_awaited: bool) -> None:
         self.method = method  # Equal for all parties with the same handler, method and kind of call.
         self.is_awaited = is_awaited  # True if actors or handlers await its calls.
         self.key = key

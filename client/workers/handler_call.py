@@ -56,6 +56,7 @@ from trilogue.client.workers.effects import CallHandlerEffect, CallResult, Claim
 BODIES_CHECKED_MAX: Final = 16
 LAST_STEPS_S_MAX: Final = 5
 _new = tuple.__new__
+_new_result = CallResult.__new__  # Faster than calling the class.
 
 
 class Host(Protocol):
@@ -443,8 +444,8 @@ class HandlerCall:
         results, self.results = self.results, {}
         results.pop(self.cursor + 1, None)  # The event may have failed after its method returned.
         timers = self.timers.finished() if self.timers.is_used else self._effect.commit.timers
-        result = CallResult(
-            self.cursor, self._done_state, timers, self._stored_steps, self._effect.timer, sends, results, failure
+        result = _new_result(
+            CallResult, self.cursor, self._done_state, timers, self._stored_steps, self._effect.timer, sends, results, failure
         )
         if self._attempt is not None:
             steps, entries = self._attempt.recorder.report()
@@ -456,11 +457,12 @@ class HandlerCall:
         return result._replace(forgets=True) if self._done_forgets else result
 
     def _events(self) -> Iterator[Event]:
-        handled, commit, timer, runs = self._effect[:4]
+        effect = self._effect
+        handled, commit, timer = self.handled, effect.commit, effect.timer
         if timer:
             due_us, body = commit.timers[timer]
             yield Event(handled.session, 0, handled.sender, body, False, timer, due_us)
-        for first_seq, sender_id, stored_at_us, bodies, _, headers in runs:
+        for first_seq, sender_id, stored_at_us, bodies, _, headers in effect.runs:
             sender, seq = sender_of(sender_id), self.cursor + 1
             own, self.sender_id = sender == handled.sender, sender_id
             require(first_seq <= seq < first_seq + len(bodies), "a call's messages follow each other")

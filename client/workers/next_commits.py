@@ -17,6 +17,8 @@ from trilogue.client.workers.effects import (
     PendingRun,
 )
 
+_new_commit = HandlerCommit.__new__  # Calling the class would first pack the arguments into a tuple and a dict.
+
 
 def commit_after(last: HandlerCommit, result: CallResult, state: bytes, number: int) -> HandlerCommit:
     """Build commit `number` from the one before it, a call's result and its stored `state`. It has no sends yet."""
@@ -24,7 +26,11 @@ def commit_after(last: HandlerCommit, result: CallResult, state: bytes, number: 
     trail = last.trail if last.state else (last.cursor,)
     if steps_timer and timers is not last.timers:  # The timer's event has finished.
         trail = with_timer(trail, cursor, steps_timer, last.timer_due_us(steps_timer))
-    commit = HandlerCommit(
+    if result.forgets:
+        last = last._replace(results={})
+    results, archive = last.next_results(result.results, number) if result.results or last.archive else ({}, ())
+    commit = _new_commit(
+        HandlerCommit,
         cursor,
         state,
         timers,
@@ -34,6 +40,8 @@ def commit_after(last: HandlerCommit, result: CallResult, state: bytes, number: 
         (),
         last.identity,
         last.next_n,
+        results=results,
+        archive=archive,
         trail=trail,
         cancelled=last.cancelled,
         logs=(last.logs or NO_LOGS)._replace(new_entries=result.journal) if result.journal else last.logs,
@@ -44,9 +52,6 @@ def commit_after(last: HandlerCommit, result: CallResult, state: bytes, number: 
         commit = commit._replace(call_seqs=call_seqs).awaiting(result.sends, result.awaited_positions, number)
     if result.forgets:
         commit = commit._replace(state=b"", timers={}, trail=None, is_forgotten=True)
-        last = last._replace(results={})
-    if result.results or last.archive:
-        commit = commit.with_results(last, result.results, number)
     return commit
 
 

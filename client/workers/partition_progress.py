@@ -196,7 +196,10 @@ class PartitionProgress:
             return 0
         if not self.has_room or self._loading is not None:
             return NEVER
-        return min(self._alarms[0].due_us if self._alarms else NEVER, (self._span + 1) * SPAN_US, self._checkpoint_due_us)
+        due_us = self._checkpoint_due_us
+        if (span_end_us := (self._span + 1) * SPAN_US) < due_us:
+            due_us = span_end_us
+        return min(due_us, self._alarms[0].due_us) if self._alarms else due_us
 
     # ------------------------------------------------------------------ the gap
 

@@ -122,6 +122,7 @@ _Read = ReadMessagesEffect | SearchMessagesEffect
 
 REVIEW_FIRST_S: Final = 15.0
 REVIEW_S: Final = 600.0
+_CLAIMS_FIRST: Final = Claiming.FIRST  # A global is faster to read than an enum's attribute.
 _live_tokens: set[bytes] = set()  # The claim tokens of this process's running workers.
 
 
@@ -538,7 +539,8 @@ class _PartitionWorker:
         if self._effects:
             self._schedule()
         elif 0 < due_us < NEVER:
-            self._timer.after(max(0, due_us - dispatcher.now_us) / 1e6 + 0.001)
+            wait_us = due_us - dispatcher.now_us if due_us > dispatcher.now_us else 0
+            self._timer.at(self._loop.time() + wait_us / 1e6 + 0.001)
 
     def _do_new_effects(self) -> None:
         """Execute effects for the time of one turn at most, and queue the calls that must wait for a turn."""
@@ -581,7 +583,7 @@ class _PartitionWorker:
         if isinstance(effect, WriteCommitEffect):
             self._write_commit(effect)
         elif isinstance(effect, CallHandlerEffect):
-            needs_task = (effect.handled.handler.is_async and may_wait(effect)) or effect.claiming is Claiming.FIRST
+            needs_task = (effect.handled.handler.is_async and may_wait(effect)) or effect.claiming is _CLAIMS_FIRST
             if needs_task or not self._dispatcher.begin_call(effect):
                 self._turns.task_started()
                 self._dispatcher.call_detached(effect.handled)

@@ -71,7 +71,7 @@ def with_marks(run: list[Any]) -> list[Any]:
 
 def is_restricted(sender_id: str, packed: bytes) -> bool:
     """Return whether a stored call with these packed headers is from a restricted caller (rules 1 and 3)."""
-    return _MARK_ENTRY in packed or has_epochs(sender_id)
+    return (packed != b"" and _MARK_ENTRY in packed) or has_epochs(sender_id)  # Even an empty search is slow.
 
 
 def own_keys(run: list[Any]) -> list[str | None]:

@@ -104,7 +104,8 @@ def test_a_blocked_session_only_notes_messages_and_alarms(one: Driver) -> None:
 @pytest.mark.parametrize("outcome", [None, CONFLICT, STORED._replace(duplicate=True)])
 def test_a_commit_that_is_not_newly_stored_leads_to_loading(one: Driver, outcome: Written | None) -> None:
     one.report(result())
-    assert one.written(outcome) is Phase.LOADING
+    assert one.written(outcome) is Phase.REBASING
+    assert one.after(one.core.rebase, one.effect, 2, pack(HandlerCommit(2, STATE))) is Phase.LOADING
 
 
 def test_sending_ends_with_the_last_response_and_repeats_only_what_was_refused(one: Driver) -> None:

@@ -1,4 +1,4 @@
-"""A worker's side of ``protocol.delivery.contests``: the commits on which it begins no event without a claim. Pure.
+"""A worker's side of ``protocol.delivery.contests``: the commits on which it begins no event without a claim.
 
 The watchdog's thread answers for a blocked worker. So a contest is noted before the begun event is read, and an event is noted
 before the contests are read. At least one of the two threads then sees what the other has done.

@@ -46,7 +46,7 @@ Rules 30 to 33, about journals and timers in record logs, are in ``log_keeper``.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.delivery.contests import Begun
@@ -74,7 +74,6 @@ from trilogue.client.durable.state_log import INLINE_BYTES_MAX, MANIFEST, Stored
 from trilogue.client.durable.timers import first_due_us
 from trilogue.client.workers.backlog import Arrival, Backlog
 from trilogue.client.workers.claims import DEATHS_MAX, deaths_of, guarded, watch_claim
-from trilogue.client.workers.contested import Contested
 from trilogue.client.workers.echoes import count_echo
 from trilogue.client.workers.effects import (
     CallHandlerEffect,
@@ -156,7 +155,7 @@ class Dispatcher:
         cache: StateCache | None = None,
         may_log: Callable[[], bool] = lambda: False,
         may_log_records: Callable[[], bool] = lambda: False,
-        contested: Contested | None = None,
+        contested: Mapping[str, int] = {},
     ) -> None:
         """`handler_of` returns None for a session that has no handler. `worker` and `token` identify this worker's claims.
 
@@ -171,7 +170,7 @@ class Dispatcher:
         self.effects: list[Effect] = []
         self.shares = 0  # Those of the partition that this worker owns.
         self.busy: dict[str, HandledSession] = {}
-        self._contested = (contested or Contested()).numbers
+        self._contested = contested  # `Contested.numbers`
         self._idle: OrderedDict[str, HandledSession] = OrderedDict()  # In LRU order.
         self._idle_bytes = 0
         self._names = names

@@ -343,7 +343,7 @@ class _PartitionWorker:
             worker.states.cache,
             may_log=lambda: worker.version.lowest >= SHARES_SINCE,
             may_log_records=lambda: worker.version.lowest >= RECORD_LOGS_SINCE,
-            contested=worker.contested,
+            contested=worker.contested.numbers,
         )
         self.resources = worker.resources
         self._loop = asyncio.get_running_loop()

@@ -22,7 +22,7 @@ BUGS = {
     "results are dropped before they are archived": Bug(0, HandlerCommit, "with_results", "if not is_archived:", "if False:"),
     "archived results reuse a number": Bug(2, HandlerCommit, "with_results", "n + is_due", "1"),
     "a loaded commit is not archived": Bug(
-        10, Dispatcher, "loaded", "commit.writes(self._names, handled.session)", "commit.sends"
+        5, Dispatcher, "loaded", "commit.writes(self._names, handled.session)", "commit.sends"
     ),
     "an operator drops the results": Bug(1, HandlerCommit, "skipped", "_replace(", "_replace(results={}, "),
     "a call that fails after it returned keeps its value": Bug(
@@ -37,10 +37,11 @@ BUGS = {
         HandlerCall,
         "run",
         "self.outcome = self._failed(",
-        "self._done_state = pack({'entries': [*map(str, context.state.entries)]}); self.outcome = self._failed(",
+        "self._done_state = __import__('msgpack').packb({'entries': [*map(str, context.state.entries)]}); "
+        "self.outcome = self._failed(",
     ),
     "a failed call keeps its schedules": Bug(
-        2,
+        1,
         HandlerCall,
         "_result",
         "timers = self.timers.finished()",
@@ -48,7 +49,7 @@ BUGS = {
     ),
     "an error is not a result": Bug(1, Failures, "_give_up", "{**results, **answer.results}", "results"),
     "an error drops the results before it": Bug(10, Failures, "_give_up", "{**results, **answer.results}", "answer.results"),
-    "an error is not sent to on_error": Bug(2, Failures, "_give_up", "[*sends, *answer.sends]", "sends"),
+    "an error is not sent to on_error": Bug(3, Failures, "_give_up", "[*sends, *answer.sends]", "sends"),
     "a result is not sent to reply_to": Bug(3, ActorRunner, "_finish", "running.sender_id).reply_to", "'').reply_to"),
     "an actor's own schedule is lost": Bug(2, ActorRunner, "schedule_own", "scheduled_calls.apply(", "(lambda *_: None)("),
     # the SessionActor
@@ -60,17 +61,17 @@ BUGS = {
     "a full connection loses its result": Bug(4, ResultWaiters, "_end_waits", "lookups.append(", "is_late and lookups.append("),
     "a closed connection ends the waits of others": Bug(2, ResultWaiters, "_remove", "if not sources:", "if True:"),
     "a lookup reads the archive first": Bug(
-        33,
+        35,
         CallResults,
         "_find",
         "commit = await ",
         "early = {seq: await self._archived(archive, seq, 0) for seq in seqs}; commit = await ",
         (("older = await self._archived(archive, seq, identity)", "older = early[seq]"),),
     ),
-    "a lookup gives up on a trimmed commit": Bug(27, CallResults, "_newest_commit", "tried = head", "break"),
-    "a lookup reads only the newest archive": Bug(5, CallResults, "_archived", "found = results", "break"),
+    "a lookup gives up on a trimmed commit": Bug(2, CallResults, "_newest_commit", "tried = head", "break"),
+    "a lookup reads only the newest archive": Bug(10, CallResults, "_archived", "found = results", "break"),
     "an absent call is reported after its ack": Bug(
-        44,
+        43,
         CallResults,
         "_find",
         "await self._partition.load([session], lambda heads: self._answer_absent(lookup, heads[0]))",

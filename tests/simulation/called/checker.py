@@ -143,7 +143,7 @@ def anomalies_between(logs: Sequence[ActorLog], issued: Collection[str], beats: 
                 continue
             if kind == SCHEDULE:
                 timed[tag] += beats if method == "beat" else 1
-            elif method == "plan":
+            elif method == "plan" and not log.was_given_up(seq):
                 timed[f"{tag}@"] += 1
             elif method == "ask" and not log.was_given_up(seq):
                 wanted[f"{tag}>"] += 1

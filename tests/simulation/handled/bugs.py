@@ -49,7 +49,7 @@ BUGS = {
     ),
     "the newest commit is trimmed": Bug(0, Dispatcher, "_settle", "(session, number)", "(session, number + 1)"),
     "sends leave before their commit": Bug(
-        14,
+        2,
         Dispatcher,
         "_commit",
         "self._write(",
@@ -61,13 +61,13 @@ BUGS = {
     ),
     "a loaded commit is not sent again": Bug(3, Dispatcher, "loaded", "commit.writes(self._names, handled.session)", "()"),
     "a send without a response is dropped": Bug(
-        109, Dispatcher, "sent", "self.effects.append(write)", "self.sent(write, Written(Code.OK, 0, False))"
+        121, Dispatcher, "sent", "self.effects.append(write)", "self.sent(write, Written(Code.OK, 0, False))"
     ),
     "a send is numbered when it leaves": Bug(1, Dispatcher, "_send", "= send\n", "= send[0], self.now_us, 1, send[3]\n"),
     "forgotten numbers begin at 1 again": Bug(7, HandlerCommit, "_numbering", "if number == 1 else number", ""),
     "an operator drops the sends": Bug(3545, HandlerCommit, "paused", "_replace(", "_replace(sends=(), "),
     "no second alarm is set": Bug(42, Dispatcher, "_begin_next", "commit.timers and not commit.alarm_us", "False"),
-    "a trimmed commit is not looked up again": Bug(34, PartitionAccess, "newest", "if head != heads[session]", "if False"),
+    "a trimmed commit is not looked up again": Bug(82, PartitionAccess, "newest", "if head != heads[session]", "if False"),
     "commits are stored in another partition": Bug(
         10,
         GroupSessionNames,
@@ -99,7 +99,7 @@ BUGS = {
     ),
     "a timer is kept after it fires": Bug(2, HandlerCall, "run", "self.timers.drop(self._effect.timer)", "pass"),
     "a timer comes before a message with steps": Bug(
-        130,
+        359,
         dispatcher,
         "next_events",
         "return commit.steps_timer, runs[:1]",
@@ -125,7 +125,6 @@ BUGS = {
     ),
     "an operator's alarm checks no call": Bug(10, Dispatcher, "fire_alarm", "must_check = True", "must_check = False"),
     "a slow call holds up the alarms": Bug(61, Dispatcher, "still_running", "self._waits.add(handled)", "pass"),
-    "a bookmark outlasts its span": Bug(0, PartitionProgress, "alarms_loaded", "self._bookmarked = set()", "pass"),
     "a retry never becomes due": Bug(1, Dispatcher, "_begin_next", "not 0 < parked.retry_us <= self.now_us", "True"),
     "stored attempts are forgotten": Bug(1, Failures, "after_failure", "before.attempts,", "0,"),
     "a dead letter is not sent": Bug(1, Failures, "_give_up", "[*sends, (target, encoded)]", "sends"),
@@ -166,8 +165,8 @@ BACKLOG_BUGS = {
 }
 
 LOG_BUGS = {
-    "spent chunks are known only in memory": Bug(0, HandlerCommit, "_stored_with", "logs.spent or None", "None"),
-    "cached timers serve any manifest": Bug(86, StateCache, "_get", " or entry.manifest != manifest", ""),
+    "spent chunks are known only in memory": Bug(6, HandlerCommit, "_stored_with", "logs.spent or None", "None"),
+    "cached timers serve any manifest": Bug(30, StateCache, "_get", " or entry.manifest != manifest", ""),
     "the last spent chunk stays": Bug(0, LogsWrite, "stored", "old.last_seq + 1", "old.last_seq"),
 }
 

@@ -18,6 +18,7 @@ from trilogue.client.client import parts_of
 from trilogue.client.durable.partition_io import all_partitions
 from trilogue.client.management import group_status
 from trilogue.client.workers import waits
+from trilogue.client.workers import worker as worker_module
 from trilogue.cluster import App, Context, RetryPolicy, retried
 
 app = App("harbour")
@@ -117,6 +118,21 @@ async def test_schedules_and_checkpoints_go_on_and_a_crash_loses_no_waiting_call
     world.tide.set()
     async with system.working(app, limits=SMALL):
         assert await trips(system, cls, SHIPS) == [1] * SHIPS
+
+
+@in_system
+async def test_a_crash_loses_no_call_that_has_waited_for_an_hour(system):
+    async with system.working(app, limits=SMALL) as worker:
+        for k in range(SHIPS):
+            await system.client.actor(Ship, k).sail.send("step")
+        await asyncio.sleep(8)
+        wall_us = worker_module.wall_us  # `in_system` restores it.
+        worker_module.wall_us = lambda: wall_us() + 3_600_000_000
+        await asyncio.sleep(12)
+        worker.cancel()
+    world.tide.set()
+    async with system.working(app, limits=SMALL):
+        assert await trips(system, Ship, SHIPS) == [1] * SHIPS
 
 
 @in_system

@@ -1,0 +1,398 @@
+"""Random concurrent actor methods, written with the public API, which notice when one attempt contradicts another.
+
+A method is a tree of `Part`s. To add a kind of part, write one function with `@kind`. Each decision that a part makes goes to
+`Attempt.witness`, which stores it in a step: if that step returns another value, an earlier attempt acted on another decision.
+
+The methods keep the manual's rules: each part ends with a recorded outcome, and no unrecorded wait is under a timeout.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import itertools
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from random import Random
+from typing import NamedTuple
+
+from trilogue.client import CallFailed
+from trilogue.cluster import App, Context, RetryPolicy, retried
+
+PADDING = Random(0).randbytes(35_000).hex()  # One such result takes the journal over 64 KiB.
+DURATIONS_S = (0, 0, 1, 1, 2, 3, 5)  # Equal durations make outcomes share a commit.
+
+
+class Part(NamedTuple):
+    kind: str
+    name: str
+    parts: tuple[Part, ...] = ()
+
+    def __str__(self):
+        return f"{self.kind}:{self.name}" + (f"({', '.join(map(str, self.parts))})" if self.parts else "")
+
+
+class Kind(NamedTuple):
+    run: Callable[[Attempt, Part], Awaitable[None]]
+    widths: tuple[int, ...]  # The possible numbers of inner parts.
+    excludes: tuple[str, ...]  # The kinds that cannot occur within it.
+
+
+KINDS: dict[str, Kind] = {}
+
+
+def kind(*widths, excludes=()):
+    def register(function):
+        KINDS[function.__name__] = Kind(function, widths, excludes)
+        return function
+
+    return register
+
+
+def generate(seed, size=4):
+    """Return a method that uses only a few kinds, so that these often meet each other. Consecutive seeds cover all kinds."""
+    random, numbers = Random(seed), itertools.count()
+    leaves = [name for name in KINDS if not KINDS[name].widths]
+    shapes = [name for name in KINDS if KINDS[name].widths]
+    leaf, root = leaves[seed % len(leaves)], shapes[seed % len(shapes)]
+    leaves = [leaf, leaf, *random.sample(leaves, 2)]
+
+    def grow(name, size, shapes):
+        shapes = [one for one in shapes if one not in KINDS[name].excludes]
+        width = random.choice(KINDS[name].widths or [0])
+        sizes = [random.randint(0, 2 * size // (width + 1)) for _ in range(width)]
+        parts = [grow(random.choice(shapes if one else leaves), one - 1, shapes) for one in sizes]
+        return Part(name, f"p{next(numbers)}", tuple(parts))
+
+    return grow(root, size, ["sequence", "pause", root, *random.sample(shapes, 3)])
+
+
+class Outage(Exception):
+    """An injected failure, which no part handles."""
+
+
+class Declined(Exception):
+    """A failure that a part handles."""
+
+
+@dataclass
+class World:
+    """Everything outside the system during one call. `outages` has pairs of a place and the visit at which it fails."""
+
+    method: Part
+    seed: int
+    outages: list[tuple[str, int]] = field(default_factory=list)
+    visits: Counter = field(default_factory=Counter)
+    attempts: list[Attempt] = field(default_factory=list)
+    declined: set[str] = field(default_factory=set)
+    returned: set[str] = field(default_factory=set)
+    tickets_requested: set[str] = field(default_factory=set)
+    violations: list[str] = field(default_factory=list)
+
+    def require(self, holds, text):
+        if not holds:
+            self.violations.append(f"attempt {len(self.attempts)}: {text}")
+
+    def visit(self, place):
+        self.visits[place] += 1
+        if (place, self.visits[place]) in self.outages:
+            raise Outage(place)
+
+    def duration_s(self, name):
+        return Random(f"{self.seed} {name} {len(self.attempts)}").choice(DURATIONS_S)
+
+    async def serve(self, name, declines=False):
+        """Do the work of a step or a call. Work declines only once, so that a forgotten failure changes the method's path."""
+        self.require(name not in self.returned, f"{name} ran again after it had returned")
+        await asyncio.sleep(self.duration_s(name))
+        if declines and name not in self.declined:
+            self.declined.add(name)
+            raise Declined(name)
+        self.visit("work")
+
+
+@dataclass
+class Attempt:
+    world: World
+    ctx: Context
+    entries: list[str] = field(default_factory=list)  # What the registers must contain.
+    unique: list[object] = field(default_factory=list)  # Values that no two parts may share.
+
+    async def run(self, part):
+        await KINDS[part.kind].run(self, part)
+        self.world.visit("method")
+        return part.name
+
+    async def witness(self, name, value=None, declines=False):
+        async def work():
+            await self.world.serve(name, declines)
+            return [name, value]
+
+        stored = await self.ctx.once(name, work)
+        self.world.returned.add(name)
+        self.world.require(stored == [name, value], f"{name} has {value!r:.80}, but its step returned {stored!r:.80}")
+
+    async def enter(self, name, is_named=False, **arguments):
+        method = self.register(name).enter
+        receipt = await (method.options(name=name) if is_named else method)(name, **arguments)
+        self.entries.append(name)
+        self.world.require(receipt == name + PADDING * ("pads" in arguments), f"{name} got the result {receipt:.20}")
+
+    def register(self, name):
+        return self.ctx.actor(Register, self.choose(name, "aab"))
+
+    def choose(self, name, choices):
+        """Make a choice that is the same in all attempts."""
+        return Random(f"{self.world.seed} {name} {choices}").choice(choices)
+
+    async def risk(self, name):
+        """Run a step or a call that raises `Declined` the first time."""
+        try:
+            await getattr(self, self.choose(name, ["witness", "enter"]))(f"{name} risk", declines=True)
+        except CallFailed as error:
+            if error.type_name.endswith("Declined"):
+                raise Declined(name) from error
+            raise
+
+
+app = App("methods")
+
+
+@app.resource
+def outside():
+    raise NotImplementedError("each run passes its own World")
+
+
+@app.actor
+@dataclass
+class Register:
+    entries: list[str] = field(default_factory=list)
+    tickets: int = 0
+
+    async def enter(self, ctx: Context, name: str, at: int = 0, declines: bool = False, pads: bool = False) -> str:
+        await ctx.resource(outside).serve(name, declines)
+        self.entries.append(name)
+        return name + PADDING * pads
+
+    def announce(self, name: str) -> None:
+        self.entries.append(f"before {name}")
+
+    def ticket(self) -> int:
+        self.tickets += 1
+        return self.tickets
+
+    def read(self) -> tuple[list[str], int]:
+        return self.entries, self.tickets
+
+
+@app.actor
+@dataclass
+class Subject:
+    @retried(RetryPolicy(attempts=3, first_delay_s=1, jitter=0, timeout_s=None))
+    async def run(self, ctx: Context) -> None:
+        world = ctx.resource(outside)
+        world.attempts.append(attempt := Attempt(world, ctx))
+        await attempt.run(world.method)
+
+
+@contextlib.contextmanager
+def started(coroutines):
+    tasks = [asyncio.create_task(one) for one in coroutines]
+    try:
+        yield tasks
+    finally:
+        for task in tasks:
+            task.cancel()
+
+
+# ---------------------------------------------------------------------- single requests
+
+
+@kind()
+async def step(attempt, part):
+    await attempt.witness(part.name)
+
+
+@kind()
+async def large_step(attempt, part):
+    await attempt.witness(part.name, PADDING)
+
+
+@kind()
+async def draw(attempt, part):
+    values = [str(attempt.ctx.uuid()), attempt.ctx.random.random()]
+    attempt.unique += values
+    await attempt.witness(part.name, values)
+
+
+@kind()
+async def call(attempt, part):
+    await attempt.enter(part.name)
+
+
+@kind()
+async def large_call(attempt, part):
+    await attempt.enter(part.name, pads=True)
+
+
+@kind()
+async def clock_call(attempt, part):
+    await attempt.enter(part.name, at=time.time_ns())
+
+
+@kind()
+async def named_call(attempt, part):
+    await attempt.enter(part.name, is_named=True, at=time.time_ns())
+
+
+@kind()
+async def identical_call(attempt, part):
+    attempt.world.tickets_requested.add(part.name)
+    ticket = await attempt.ctx.actor(Register, "a").ticket()
+    attempt.unique.append(ticket)
+    await attempt.witness(part.name, ticket)
+
+
+@kind()
+async def send_and_call(attempt, part):
+    attempt.register(part.name).announce(part.name)
+    attempt.entries.append(f"before {part.name}")
+    await attempt.enter(part.name)
+
+
+@kind()
+async def fallback(attempt, part):
+    try:
+        await attempt.risk(part.name)
+    except Declined:
+        await attempt.witness(part.name, "declined")
+    else:
+        await attempt.witness(part.name, "accepted")
+
+
+# ---------------------------------------------------------------------- combinations
+
+
+@kind(2, 3)
+async def sequence(attempt, part):
+    for one in part.parts:
+        await attempt.run(one)
+
+
+@kind(1)
+async def pause(attempt, part):
+    wait = asyncio.sleep(0.23 * attempt.world.duration_s(part.name))
+    if attempt.choose(part.name, ["sleep", "request", "request"]) == "request":
+        wait = contextvars.Context().run(asyncio.create_task, wait)  # The worker cannot see this timer, as with real I/O.
+    await wait
+    await sequence(attempt, part)
+
+
+@kind(2, 3)
+async def gather(attempt, part):
+    await asyncio.gather(*map(attempt.run, part.parts))
+
+
+@kind(1, 2)
+async def gather_exceptions(attempt, part):
+    outcomes = await asyncio.gather(attempt.risk(part.name), *map(attempt.run, part.parts), return_exceptions=True)
+    for one in outcomes:
+        if isinstance(one, BaseException) and not isinstance(one, Declined):
+            raise one
+    await attempt.witness(part.name, [*map(str, outcomes)])
+
+
+@kind(2, 3)
+async def task_group(attempt, part):
+    async with asyncio.TaskGroup() as group:
+        for one in part.parts:
+            group.create_task(attempt.run(one))
+
+
+@kind(1, 2)
+async def fallback_in_parent(attempt, part):
+    is_declined = False
+    try:
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(attempt.run(one)) for one in part.parts]
+            group.create_task(attempt.risk(part.name))
+    except* Declined:
+        is_declined = True
+    await attempt.witness(part.name, [is_declined, *(task.cancelled() for task in tasks)])
+
+
+@kind(2, 3)
+async def wait(attempt, part):
+    with started(map(attempt.run, part.parts)) as tasks:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        await attempt.witness(part.name, sorted(task.result() for task in done))
+        await asyncio.gather(*tasks)
+
+
+@kind(2, 3)
+async def cancel_losers(attempt, part):
+    with started(map(attempt.run, part.parts)) as tasks:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    await attempt.witness(part.name, sorted(task.result() for task in done))
+
+
+@kind(2, 3)
+async def as_completed(attempt, part):
+    with started(map(attempt.run, part.parts)) as tasks:
+        for place, one in enumerate(asyncio.as_completed(tasks)):
+            await attempt.witness(f"{part.name} place {place}", await one)
+
+
+@kind(1, excludes=("pause",))
+async def timeout(attempt, part):
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(attempt.choose(part.name, [1.5, 2.6, 4.7])) as limit:
+            await sequence(attempt, part)
+    await attempt.witness(part.name, limit.expired())
+
+
+@kind(1, excludes=("pause",))
+async def wait_for(attempt, part):
+    result = "late"
+    with contextlib.suppress(TimeoutError):
+        result = await asyncio.wait_for(attempt.run(*part.parts), attempt.choose(part.name, [1.4, 2.5, 4.6]))
+    await attempt.witness(part.name, result)
+
+
+@kind(3, 4)
+async def semaphore(attempt, part):
+    async def limited(one):
+        async with permits:
+            await attempt.run(one)
+
+    permits = asyncio.Semaphore(2)
+    await asyncio.gather(*map(limited, part.parts))
+
+
+@kind(3, 4)
+async def pool(attempt, part):
+    async def work():
+        while not queue.empty():
+            await attempt.run(queue.get_nowait())
+
+    queue = asyncio.Queue()
+    for one in part.parts:
+        queue.put_nowait(one)
+    await asyncio.gather(work(), work())
+
+
+@kind(2, 3)
+async def producers(attempt, part):
+    async def produce(one):
+        await queue.put(await attempt.run(one))
+
+    async def consume():
+        for place in range(len(part.parts)):
+            await attempt.witness(f"{part.name} item {place}", await queue.get())
+
+    queue = asyncio.Queue(1)
+    with started([consume(), *map(produce, part.parts)]) as tasks:
+        await asyncio.gather(*tasks)

@@ -15,12 +15,12 @@ from trilogue.client.workers.handler_call import HandlerCall
 
 BUGS = {
     # the worker
-    "a commit omits the new results": Bug(0, dispatcher, "commit_after", "(last, result.results,", "(last, {},"),
+    "a commit omits the new results": Bug(0, dispatcher, "commit_after", "(result.results,", "({},"),
     "a commit without new results drops the old ones": Bug(
         1, dispatcher, "commit_after", "result.results or last.archive", "result.results"
     ),
-    "results are dropped before they are archived": Bug(0, HandlerCommit, "with_results", "if not is_archived:", "if False:"),
-    "archived results reuse a number": Bug(2, HandlerCommit, "with_results", "n + is_due", "1"),
+    "results are dropped before they are archived": Bug(0, HandlerCommit, "next_results", "if not is_archived:", "if False:"),
+    "archived results reuse a number": Bug(2, HandlerCommit, "next_results", "n + is_due", "1"),
     "a loaded commit is not archived": Bug(
         5, Dispatcher, "loaded", "commit.writes(self._names, handled.session)", "commit.sends"
     ),

@@ -139,7 +139,7 @@ SHARES_BUGS = {
         56, Checkpoint, "merged", "ALL_SHARES & ~shares", "0", (("(shares),", "(ALL_SHARES),"),)
     ),
     "a worker resumes from its latest part": Bug(
-        63, PartitionProgress, "checkpoint_loaded", "self.frame = min(", "self.frame = max("
+        149, PartitionProgress, "checkpoint_loaded", "self.frame = min(", "self.frame = max("
     ),
     "alarms are trimmed before all shares have passed them": Bug(
         227,

@@ -8,6 +8,8 @@ from dataclasses import dataclass
 import pytest
 
 from in_process_system import in_system
+from trilogue.actors.protocol.format.records import EXPIRY, Expiry, ExpiryRule
+from trilogue.actors.session.retention import expiry_rules
 from trilogue.client import CallFailed, NoResult
 from trilogue.client.client import parts_of
 from trilogue.client.durable.kept_outcomes import release_kept
@@ -48,7 +50,7 @@ async def kept_bytes(system) -> bytes:
 
 
 async def pause_until_expired(system, id: str, sample: str):
-    """Pause a caller while its call ends, many others end too, and all archived results are deleted."""
+    """Pause a caller while its call ends, many others end too, and retention deletes all but the patients' messages."""
     async with system.working(clinics):
         handle = await system.client.actor(Patient, id).examine.start(sample)
         await asyncio.sleep(1)
@@ -57,9 +59,11 @@ async def pause_until_expired(system, id: str, sample: str):
         async with system.working(labs):
             for k in range(35):
                 await system.client.actor(Patient, k).examine("others")
-    access, names = await lab_partition(system)
-    [(name, head)] = (await access.heads([names.results("Lab/l")])).items()
-    await access.history.trim(name, head + 1)
+    for actor in system.session_actors:
+        partition = actor._services.partition
+        rules = expiry_rules(partition.log.committed, partition.log.committed, [ExpiryRule("Patient/*", 0)])
+        assert partition.log.allow_record(EXPIRY)
+        await partition.append(Expiry(EXPIRY, rules, partition.time.now_us()))
     with pytest.raises(NoResult):
         await system.client.actor(Lab, "l").analyse.result(1)
     return handle

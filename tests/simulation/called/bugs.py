@@ -57,7 +57,7 @@ BUGS = {
     "a late waiter gets no second lookup": Bug(15, ResultWaiters, "_end_waits", "None and is_late", "None and False"),
     "a waiter is answered too early": Bug(1, ResultWaiters, "_resolve", "seq > cursor", "seq > cursor + 1"),
     "late waiters stay unsorted": Bug(83, ResultWaiters, "_resolve", "if not actor.is_sorted:", "if False:"),
-    "a new call waits behind a later seq": Bug(277, ResultWaiters, "acked", "if actor.waiters and", "if False and"),
+    "a new call waits behind a later seq": Bug(352, ResultWaiters, "acked", "if actor.waiters and", "if False and"),
     "a full connection loses its result": Bug(4, ResultWaiters, "_end_waits", "lookups.append(", "is_late and lookups.append("),
     "a closed connection ends the waits of others": Bug(2, ResultWaiters, "_remove", "if not sources:", "if True:"),
     "a lookup reads the archive first": Bug(

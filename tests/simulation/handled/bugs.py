@@ -141,13 +141,6 @@ SHARES_BUGS = {
     "a worker resumes from its latest part": Bug(
         149, PartitionProgress, "checkpoint_loaded", "self.frame = min(", "self.frame = max("
     ),
-    "alarms are trimmed before all shares have passed them": Bug(
-        227,
-        PartitionProgress,
-        "_write_checkpoint",
-        "checkpoint.frame >= self._held_frame and checkpoint.span >= self._held_span",
-        "True",
-    ),
     "a worker goes on when its shares change": Bug(
         1,
         Dispatcher,

@@ -42,15 +42,16 @@ def checkup(directory: str, tls: str = "") -> dict[str, Any]:
             found["certificate"] = read_pem(Path(tls, CERTIFICATE))
     try:
         disk = shutil.disk_usage(directory)
-        return found | {"bytes": disk.total, "bytes_free": disk.free, "syncs_s": sorted(_syncs_s(directory))}
+        return found | {"bytes": disk.total, "bytes_free": disk.free, "syncs_s": sorted(time_syncs_s(directory, SYNCS))}
     except OSError as error:
         return found | {"disk_problem": str(error.strerror)}
 
 
-def _syncs_s(directory: str) -> list[float]:
+def time_syncs_s(directory: str, count: int) -> list[float]:
+    """Return the durations of `count` small synced writes, or of as many as begin within 2 s. Raises `OSError`."""
     waits_s: list[float] = []
     with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
-        while len(waits_s) < SYNCS and sum(waits_s) < SYNCS_S_MAX:
+        while len(waits_s) < count and sum(waits_s) < SYNCS_S_MAX:
             began_s = perf_counter()
             os.pwrite(file.fileno(), os.urandom(4096), 0)
             os.fdatasync(file.fileno())

@@ -174,9 +174,9 @@ class Limits:
     writer_rest_ping_ms: int = 500  # Heartbeat interval that replaces `writer_ping_ms` while the log is idle.
     writer_silent_ms: int = 700  # Heartbeat timeout after which a partition may be taken over.
     fence_wait_ms: int = 100  # How long a takeover waits for the slower replicas to accept its fence.
-    # How long a new writer waits for a replica to connect. A slow store also stays marked as slow for this long.
+    # How long a new writer waits for a replica to connect. A stalled store also stays marked as such for this long.
     member_grace_ms: int = 3_000
-    member_lag_ms: int = 1_000  # A replica is marked as slow once it has delayed commits for this long.
+    member_lag_ms: int = 1_000  # Minimum time for which a replica must block commits to count as stalled.
     # How long a store must be connected before a writer moves a copy to it just to spread the copies across machines.
     spread_after_ms: int = 10_000
     join_frames_max: int = 1_024  # A joining store is dropped if it has not caught up after this many new frames.

@@ -54,6 +54,7 @@ from trilogue.actors.protocol.replication.writer_events import (
 )
 from trilogue.actors.protocol.timing.failure_detector import AwakeTime
 from trilogue.actors.protocol.timing.log_clock import ClockReading
+from trilogue.actors.replication.disk_watch import DiskWatch
 from trilogue.actors.replication.register_client import RegisterClient
 from trilogue.actors.replication.store_links import StoreLinks
 from trilogue.actors.replication.store_queries import read_clocks, where
@@ -437,6 +438,7 @@ class ReplicatedLog:
             self._log = attempt.log
             self.epoch = attempt.epoch
             self.reached("tail")
+            spawn(DiskWatch(attempt.log, self._links, self._feed).run(), "the watch for slow disks")
         if self._log is not None:
             self.machines = self._log.machines
             if self._log.record is not self._logged:

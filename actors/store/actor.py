@@ -71,6 +71,7 @@ from trilogue.actors.runtime.process import aligned_delay_s, end_process, guarde
 from trilogue.actors.status import StoreStatus
 from trilogue.actors.store.acceptor import VOTES, Acceptor, set_aside
 from trilogue.actors.store.contents import StoreContents
+from trilogue.actors.store.disk_meter import DiskMeter
 from trilogue.actors.store.opening import Watched, check_identity, lock_when_free, open_journal, watch_unusable_store
 from trilogue.actors.store.reader import READS, StoreReader, read_without_headers
 from trilogue.actors.store.scrubber import FramesOnDisk, Scrubber
@@ -85,6 +86,7 @@ _HEARTBEAT_TYPES = [int, int, int, str, bool]
 _FRAMES_TYPES = {bytes}  # The set of item types in a valid list of frames. An empty list does not match.
 _ABOUT_A_PARTITION = MessageType.INSPECT, MessageType.LACKS, MessageType.HEARD
 _NAMING_A_LOG = {*READS, *_ABOUT_A_PARTITION, MessageType.FENCE, MessageType.JOIN, MessageType.FILL, MessageType.FRAME_CRC}
+_BACKFILLING = MessageType.FRAMES, MessageType.FILL
 _new = tuple.__new__
 
 
@@ -119,6 +121,7 @@ class StoreActor:
         self._indexes: IndexManager | None = None
         self._reader: StoreReader | None = None
         self._scrubber: Scrubber | None = None
+        self._meter: DiskMeter | None = None
         self._clock = SteadyClock(wall_us(), boot_us(), config.limits)
         self._loop = asyncio.get_running_loop()
         self._settled: asyncio.Future[None] = self._loop.create_future()
@@ -228,6 +231,7 @@ class StoreActor:
         self._reader = StoreReader(journal, self._held, self._indexes, self._found_bad, self._limits)
         frames = FramesOnDisk(self._held.state.partitions, self._held.places)
         self._scrubber = Scrubber(journal, frames, self._note_bad, self._limits, self._reader.answer)
+        self._meter = DiskMeter(journal, self._server.counts, can_probe=not self._config.url)
         self._full = journal.full
         settle_process()
         self._info.update(store=identity.store, incarnation=identity.incarnation)
@@ -346,6 +350,8 @@ class StoreActor:
         if message[0] == HEARTBEAT:
             self._on_heartbeat(connection, message)
             return
+        if message[0] in _BACKFILLING and self._meter is not None:
+            self._meter.in_backfill = True
         match message:
             case [MessageType.FENCE, int(request), int(partition), int(epoch), str(writer), str(address)]:
                 is_layouts = partition == LAYOUTS_LOG and _layouts_in(writer).step == epoch
@@ -385,6 +391,8 @@ class StoreActor:
             connection.reply(request, self._route())
         elif self._journal is None:
             connection.refuse(request, Code.UNAVAILABLE, f"{self._config.name} is not open: {self._state_text()}")
+        elif message_type == MessageType.DISK and [*map(type, arguments)] == [bool] and self._meter is not None:
+            respond_later(connection, request, partial(self._meter.report, *arguments))
         elif message_type == MessageType.PARTITIONS:
             connection.reply(request, self._held.partitions())
         elif message_type in _ABOUT_A_PARTITION and [*map(type, arguments)] == [int] and self._accepts(*arguments):

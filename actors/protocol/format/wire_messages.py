@@ -238,6 +238,9 @@ class MessageType(IntEnum):
     OUTLINE = 39
     # [id] -> a `ClockReading` as an array
     CLOCK = 40
+    # [id, probe] -> a `DiskReport` as an array, or None (``slow_disks``). If `probe` is true, a store without recent writes
+    # measures its disk with a temporary file. Since version 10
+    DISK = 210
 
     # ---------------------------------------------------------------- a store to a SessionActor
 
@@ -372,6 +375,7 @@ SINCE: Final = {
     MessageType.BLOCKED: 9,
     MessageType.MARK: 9,
     MessageType.FRAME_CRC: 9,
+    MessageType.DISK: 10,
     MessageType.DELETED: 9,
     MessageType.HEADS_AT: 9,
     MessageType.CONTEST: 10,

@@ -55,43 +55,6 @@ class EnsembleChange:
         self.record: PartitionRecord | None = None  # the new record, set when the compare-and-set is sent
 
 
-class SlowReplicaDetector:
-    """Detects stores that are too slow to be replicas.
-
-    A store counts as slow only for a limited time. If the mark were permanent, the partition would run out of spare stores.
-    """
-
-    def __init__(self, patience_ms: int, forgiven_after_ms: int, silent: Iterable[tuple[str, int]]) -> None:
-        self.slow: dict[str, int] = {}  # {store key: time in ms at which it was marked slow}
-        self._patience_ms = patience_ms
-        self._forgiven_after_ms = forgiven_after_ms
-        self._lagging: frozenset[str] = frozenset()
-        self._lagging_since_ms = 0
-        self._silent = dict(silent)  # connected replicas that have not responded to the fence: {key: since when, in ms}
-
-    def mark(self, stores: Iterable[str], now_ms: int) -> None:
-        """Mark these stores as slow."""
-        self.slow |= dict.fromkeys(stores, now_ms)
-
-    def forgive(self, store: str) -> None:
-        """Stop treating a store as slow, because it has reconnected."""
-        self.slow.pop(store, None)
-
-    def update(self, now_ms: int, silent: Iterable[str], stored: Mapping[str, int]) -> None:
-        """Mark replicas that are slow at `now_ms`. `silent` lists connected replicas that have not responded to the fence, and
-        `stored` maps each replica to the last frame that it has confirmed."""
-        self.slow = {key: since for key, since in self.slow.items() if now_ms - since < self._forgiven_after_ms}
-        self._silent = {key: self._silent.get(key, now_ms) for key in silent}
-        self.mark((key for key, since in self._silent.items() if now_ms - since >= self._patience_ms), now_ms)
-        stores = laggards(stored)
-        if stores != self._lagging:
-            self._lagging = stores
-            self._lagging_since_ms = now_ms
-        if stores and now_ms - self._lagging_since_ms >= self._patience_ms:
-            self.mark(stores, now_ms)
-            self._lagging = frozenset()
-
-
 def choose_replicas(
     options: ReplicationOptions,
     members: Sequence[Replica],

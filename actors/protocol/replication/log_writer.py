@@ -38,13 +38,13 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.replication.ensemble import (
     EnsembleChange,
     ReplicationOptions,
-    SlowReplicaDetector,
     choose_replicas,
     is_replaced,
     merged,
     with_range,
 )
 from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Replica, recorded_intervals
+from trilogue.actors.protocol.replication.stalls import StallDetector
 from trilogue.actors.protocol.replication.writer_events import (
     Backfill,
     BackfillDoneEvent,
@@ -62,6 +62,7 @@ from trilogue.actors.protocol.replication.writer_events import (
     SendFenceEffect,
     SendFrames,
     SendJoinEffect,
+    SlowDisksEvent,
     StoreLostEvent,
     StoreUpEvent,
     WriteRecordEffect,
@@ -125,7 +126,8 @@ class LogWriter:
         self._filling = ""  # the replica that is being backfilled
         self._fills = self._joins = 0
         self._bad: dict[str, str] = {}  # {store that currently cannot be a replica: reason}
-        self._pace = SlowReplicaDetector(limits.member_lag_ms, limits.member_grace_ms, silent)
+        self._pace = StallDetector(limits, silent)
+        self._slow_disks: frozenset[str] = frozenset()
         self._met: set[str] = set()  # stores that have accepted this writer's fence or JOIN, or have disconnected
         self._now_ms = 0
         self._committed_at_tick = committed
@@ -189,7 +191,11 @@ class LogWriter:
     @property
     def problems(self) -> dict[str, str]:
         """{store key: description} for connected stores that are slow or unusable."""
-        return {**dict.fromkeys(self._pace.slow, "it is slower than the others"), **self._bad}
+        return {**dict.fromkeys(sorted(self._slow), "it is slower than the others"), **self._bad}
+
+    @property
+    def _slow(self) -> set[str]:
+        return {*self._pace.stalled, *self._pace.trailing, *self._slow_disks}
 
     @property
     def spares(self) -> list[str]:
@@ -211,6 +217,9 @@ class LogWriter:
                 return self._on_lost(store)
             case OptionsChangedEvent(options):
                 self._options = options
+                return self._consider()
+            case SlowDisksEvent(stores):
+                self._slow_disks = stores
                 return self._consider()
             case FencedEvent(store, answer):
                 return self._on_fenced(store, answer)
@@ -387,7 +396,7 @@ class LogWriter:
         members = self.members
         failed = {member.key for member in members if self._is_gone(member)} | self._bad.keys()
         settled = [key for key, ms in self._up_since_ms.items() if self._now_ms - ms >= self._limits.spread_after_ms]
-        wanted = choose_replicas(self._options, members, self._up, failed, self._pace.slow, self._machines, settled)
+        wanted = choose_replicas(self._options, members, self._up, failed, self._avoided(), self._machines, settled)
         if wanted is None:
             return self._fill_or_merge()
         fresh = frozenset(member.key for member in wanted) - self._votes.keys()
@@ -404,6 +413,17 @@ class LogWriter:
             if m.key in fresh
         ]
         return asks or self.go_on()
+
+    def _avoided(self) -> set[str]:
+        """Return the slow stores to replace and not to choose. A stalled replica blocks all commits, so it is replaced first,
+        and by a store that is merely slow if there is no better one."""
+        slow = self._slow
+        stalled = self._pace.stalled.keys()
+        if stalled.isdisjoint(self._votes):
+            return slow
+        unfit = {*slow, *self._votes, *self._bad}
+        fast = sum(key not in unfit and store.name not in self._options.leaving for key, store in self._up.items())
+        return stalled | slow.difference(self._votes) if fast >= len(stalled & self._votes.keys()) else set(stalled)
 
     def _is_gone(self, member: Replica) -> bool:
         """Return whether a replica is lost. A replica that has never connected gets a grace period, as it may be starting."""
@@ -491,9 +511,8 @@ class LogWriter:
                 holders = {m.store for m in older.members}
                 exact = {m.key for m in older.members}
                 # After a data loss, a source store may lack frames or hold superseded frames, so the receiver checks CRCs.
-                sources = tuple(
-                    sorted((k for k, m in self._up.items() if m.store in holders and k != key), key=lambda k: k not in exact)
-                )
+                found = (k for k, m in self._up.items() if m.store in holders and k != key)
+                sources = tuple(sorted(found, key=lambda k: (k not in exact, k in self._slow)))
                 if not sources:
                     continue
                 self._filling = key
@@ -513,8 +532,8 @@ class LogWriter:
             self._waiting_since_ms = now_ms
         change = self._change
         silent = [key for key in self._votes if key in self._up and key not in self.connected]
-        self._pace.update(now_ms, silent, self._votes if change is None and not self.missing else {})
-        if change is not None and change.record is None and now_ms - change.began_ms >= self._limits.member_lag_ms:
+        self._pace.update(now_ms, silent, self._votes if change is None and not self.missing else {}, self._waiting_since_ms)
+        if change is not None and change.record is None and now_ms - change.began_ms >= self._pace.patience_ms:
             held = {**self._joining, **self._votes}
             behind = [key for key in change.fresh if held.get(key, UNKNOWN) < max(self.open_at, self.committed)]
             self._pace.mark(behind, now_ms)

@@ -58,6 +58,12 @@ class OptionsChangedEvent(NamedTuple):
     options: ReplicationOptions
 
 
+class SlowDisksEvent(NamedTuple):
+    """These stores, and no others, should not be replicas because of their disks (``slow_disks``)."""
+
+    stores: frozenset[str]
+
+
 class FencedEvent(NamedTuple):
     """A replica has accepted this writer's fence. `answer` describes the frames that it holds."""
 
@@ -168,6 +174,7 @@ Event = (
     | StoreUpEvent
     | StoreLostEvent
     | OptionsChangedEvent
+    | SlowDisksEvent
     | FencedEvent
     | JoinedEvent
     | RecordWriteResultEvent

@@ -1,0 +1,91 @@
+"""Detects replicas that block a writer's commits, such as those on a machine that has lost power.
+
+Pure. ``slow_disks`` detects the replicas that respond, but late. Rules:
+
+1. A replica has *stalled* if it ignores the fence, or is behind the others and confirms nothing, for `patience_ms`.
+2. `patience_ms` is `member_lag_ms` while commits are fast. Where recent commits were slow, because of overload or slow disks,
+   it is `WAITS_TOLERATED` times the longest of them, up to `PATIENCE_FACTOR_MAX` times `member_lag_ms`.
+3. A replica that confirms frames is *trailing* once it has been behind the others on every tick for `TRAILING_MS`. This finds a
+   slow network link, and a slow store that is too old to report on its disk.
+4. Both marks expire. If they were permanent, the partition would run out of spare stores.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.replication.ensemble import laggards
+
+WAITS_TOLERATED: Final = 5
+PATIENCE_FACTOR_MAX: Final = 5
+TRAILING_MS: Final = 20_000
+TRAILING_REMEMBERED_MS: Final = 300_000
+
+
+class StallDetector:
+    """One writer's view of its replicas' progress. Stores are identified by key."""
+
+    def __init__(self, limits: Limits, silent: Iterable[tuple[str, int]] = ()) -> None:
+        self.stalled: dict[str, int] = {}  # {store: time in ms at which it was marked}
+        self.trailing: dict[str, int] = {}
+        self._limits = limits
+        self._silent = dict(silent)  # connected replicas that have not responded to the fence: {key: since when, in ms}
+        self._behind: dict[str, int] = {}  # {replica that is behind the others: its last confirmed frame}
+        self._behind_since_ms = self._unchanged_since_ms = 0
+        self._disturbed_ms: int | None = None  # when a replica was last missing or being replaced
+        self._waited_ms = 0
+        self._longest_ms: dict[int, int] = {}  # {period: its longest wait for a commit}, for this period and the last
+
+    @property
+    def patience_ms(self) -> int:
+        """How long a store may currently block commits (rule 2)."""
+        least_ms = self._limits.member_lag_ms
+        return min(max(least_ms, WAITS_TOLERATED * max(self._longest_ms.values(), default=0)), PATIENCE_FACTOR_MAX * least_ms)
+
+    def mark(self, stores: Iterable[str], now_ms: int) -> None:
+        """Mark these stores as stalled."""
+        self.stalled |= dict.fromkeys(stores, now_ms)
+
+    def forgive(self, store: str) -> None:
+        """Remove a store's marks, because it has reconnected."""
+        self.stalled.pop(store, None)
+        self.trailing.pop(store, None)
+
+    def update(self, now_ms: int, silent: Iterable[str], stored: Mapping[str, int], waiting_since_ms: int) -> None:
+        """Update the marks on a tick.
+
+        `silent` lists connected replicas that have not responded to the fence. `stored` maps each replica to its last confirmed
+        frame, and is empty while one is missing or being replaced. The wait for the next commit began at `waiting_since_ms`.
+        """
+        self.stalled = {key: ms for key, ms in self.stalled.items() if now_ms - ms < self._limits.member_grace_ms}
+        self.trailing = {key: ms for key, ms in self.trailing.items() if now_ms - ms < TRAILING_REMEMBERED_MS}
+        behind = {key: stored[key] for key in laggards(stored)}
+        if not stored or self._disturbed_ms is None:  # A wait during a failure or a takeover is not typical.
+            self._disturbed_ms = now_ms
+            self._waited_ms = 0
+        self._note_wait(now_ms, now_ms - max(waiting_since_ms, self._disturbed_ms), is_for_all=not behind)
+        self._silent = {key: self._silent.get(key, now_ms) for key in silent}
+        self.mark((key for key, since in self._silent.items() if now_ms - since >= self.patience_ms), now_ms)
+        if behind.keys() != self._behind.keys():
+            self._behind_since_ms = now_ms
+        if behind != self._behind:
+            self._unchanged_since_ms = now_ms
+        self._behind = behind
+        if behind and now_ms - self._unchanged_since_ms >= self.patience_ms:
+            self.mark(behind, now_ms)
+            self._behind_since_ms = now_ms
+        elif now_ms - self._behind_since_ms >= TRAILING_MS:
+            self.trailing |= dict.fromkeys(behind, now_ms)
+
+    def _note_wait(self, now_ms: int, waited_ms: int, *, is_for_all: bool) -> None:
+        """Remember a wait that has ended, or that no single replica is to blame for."""
+        ended_ms = self._waited_ms if waited_ms < self._waited_ms else 0
+        self._waited_ms = waited_ms
+        period = now_ms // self._limits.silence_remembered_ms
+        longest = self._longest_ms
+        self._longest_ms = {
+            period - 1: longest.get(period - 1, 0),
+            period: max(longest.get(period, 0), ended_ms, waited_ms if is_for_all else 0),
+        }

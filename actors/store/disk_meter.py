@@ -1,0 +1,93 @@
+"""Takes the samples by which writers judge this store's disk (``protocol.replication.slow_disks``).
+
+A sample is taken only when a writer asks, and comes from counters that the store keeps anyway. A store without writes can be
+asked to *probe* its disk, which means syncing a temporary file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+from statistics import fmean
+from typing import Final, NamedTuple
+
+from trilogue.actors.host_checks import time_syncs_s
+from trilogue.actors.journal.journal import Journal
+from trilogue.actors.protocol.replication.slow_disks import MARGIN_US, SAMPLE_S, DiskHistory
+from trilogue.actors.runtime.counters import Counts
+from trilogue.actors.runtime.process import spawn
+
+PROBE_SYNCS: Final = 2
+NAPS: Final = 10
+NAP_S: Final = 0.005
+SAMPLE_WAIT_S_MAX: Final = 2.0
+HISTORY_S_MAX: Final = 300.0
+"""The history is dropped after this long without a sample. That gives a store that cannot probe another chance."""
+
+
+class _Totals(NamedTuple):
+    writes: int
+    seconds: float
+    size: int
+
+
+class DiskMeter:
+    """Serves the request DISK. The store sets `in_backfill` whenever it sends or receives frames for a backfill."""
+
+    def __init__(self, journal: Journal, counts: Counts, *, can_probe: bool) -> None:
+        self.in_backfill = False
+        self._journal = journal
+        self._counts = counts
+        self._can_probe = can_probe
+        self._history = DiskHistory()
+        self._before = self._totals()
+        self._sampled_s = -math.inf
+        self._sampling: asyncio.Task[None] | None = None
+
+    async def report(self, probe: bool) -> list[int] | None:
+        """Take a sample if one is due. Return the `DiskReport` as an array, or None if there are no recent samples."""
+        now_s = asyncio.get_running_loop().time()
+        if self._sampling is None and now_s - self._sampled_s >= SAMPLE_S:
+            if now_s - self._sampled_s > HISTORY_S_MAX:
+                self._history = DiskHistory()
+            if (probe and self._can_probe) or self._totals().writes > self._before.writes:
+                self._sampled_s = now_s
+                self._sampling = spawn(self._sample(), "a sample of the disk's speed")
+        if self._sampling is not None:
+            await asyncio.wait([self._sampling], timeout=SAMPLE_WAIT_S_MAX)
+        report = self._history.report
+        return None if report is None else [*report]
+
+    def _totals(self) -> _Totals:
+        return _Totals(sum(self._counts.waits), self._counts.waited_s, self._journal.bytes_written)
+
+    async def _sample(self) -> None:
+        before = self._before
+        now = self._before = self._totals()
+        in_backfill = self.in_backfill
+        self.in_backfill = False
+        with contextlib.suppress(OSError):  # A probe fails on a full or broken disk, which the journal reports.
+            if writes := now.writes - before.writes:
+                write_s = (now.seconds - before.seconds) / writes
+            else:
+                write_s = fmean(await asyncio.to_thread(time_syncs_s, str(self._journal.directory), PROBE_SYNCS))
+            write_us = int(write_s * 1e6)
+            wakeup_us = await asyncio.to_thread(_wakeup_us) if write_us > MARGIN_US else 0
+            size = (now.size - before.size) // max(1, writes)
+            self._history.add(write_us, write_bytes=size, wakeup_us=wakeup_us, in_backfill=in_backfill)
+        self._sampling = None
+
+
+def _wakeup_us() -> int:
+    """Return the longest delay in waking from a few short sleeps.
+
+    A sleep suffers like a write from busy processors, a used-up processor quota and other threads, but not from the disk.
+    """
+    longest_s = NAP_S
+    for _ in range(NAPS):
+        began_s = time.monotonic()
+        time.sleep(NAP_S)
+        longest_s = max(longest_s, time.monotonic() - began_s)
+    return int((longest_s - NAP_S) * 1e6)

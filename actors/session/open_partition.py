@@ -96,7 +96,7 @@ class OpenPartition:
         )
         self.cutter = FrameCutter(self.sequencer, log, server, limits)
         self.lookups = Lookups(log, limits, self._looked_up, self.time.now_us)
-        self.feeds = Feeds(self.number, limits)
+        self.feeds = Feeds(self.number, limits, self.partitions)
         self._loop = asyncio.get_running_loop()
         self._loading = asyncio.Semaphore(limits.loads_at_once_max)
         self._lease_ends_s = self._loop.time() + LEASE_WAIT_S if end.last_us else 0.0  # in event loop time (rule 3)

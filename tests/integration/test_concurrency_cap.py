@@ -10,7 +10,7 @@ from contextlib import ExitStack
 import pytest
 
 from local_system.bare import NEW, PATIENCE_S, TOKEN, BareSystem
-from trilogue.actors.protocol.delivery.shares import divide, share_of
+from trilogue.actors.protocol.delivery.shares import ALL_SHARES, divide
 from trilogue.actors.protocol.ids import partition_of
 
 WORKER = """
@@ -68,16 +68,17 @@ def test_the_concurrency_cap_holds_through_a_failover_and_a_killed_worker(tmp_pa
             def mail(ids, kind):
                 return asyncio.gather(*(client.actor(mailer, one).mail.options(timeout_s=None)(port, kind) for one in ids))
 
-            names = sorted(f"{socket.gethostname()}:{one.pid}" for one in workers)
-            owned = divide(names, 1)[names.index(f"{socket.gethostname()}:{workers[1].pid}")]
-            hanging = mail([one for one in second if owned >> share_of(f"Mailer/{one}") & 1][:2], "h")
+            by_name = {f"{socket.gethostname()}:{one.pid}": one for one in workers}
+            names = sorted(by_name)
+            owner = by_name[names[divide(names, 1, 2).index(ALL_SHARES)]]
+            hanging = mail(second[:2], "h")
             await service.until(lambda: service.active == 2)
             system.kill("session-0")
             await asyncio.to_thread(system.take, "session-2", 0, 1)
             await mail(first[:10], "q")
             assert (service.active, service.served) == (2, 10)
             service.hangs = False
-            workers[1].kill()
+            owner.kill()
             await asyncio.gather(hanging, mail(first[10:20], "q"))
 
     with (

@@ -19,6 +19,8 @@ only decides which worker does the work, so two simultaneous owners duplicate wo
 6. After a pattern reader's request, the feed also stays in memory for twice `feed_wait_ms`. A pattern reader must get each
    message once, and in its current form. It therefore reads from a store in two cases: its position is inside a group of frames
    that were committed together, or a trim, an edit or a deletion was logged after its position.
+7. After a takeover, the workers reconnect one by one, and the placement for some of them differs from that for all. So for
+   `REGROUP_MS`, those that have just served this partition keep it among themselves.
 """
 
 from __future__ import annotations
@@ -43,6 +45,7 @@ BEFORE_SHARES: Final = SHARES_SINCE - 1
 """Stands for any wire version before `SHARES_SINCE`, and for an unknown one."""
 LOWEST_VERSION_SINCE: Final = 10
 """The first wire version in which a worker learns its group's lowest version."""
+REGROUP_MS: Final = 1_500
 PAGE_OVERHEAD_BYTES: Final = 128
 COMMITS_BEHIND_MAX: Final = 4096
 """A pattern reader must read from a store if it lags by more than this many batches of committed frames."""
@@ -125,6 +128,7 @@ class _Follower:
     known_version: int = BEFORE_SHARES  # what it believes to be the group's lowest version
     has_skipped: bool = False  # whether `above` has passed runs of other shares during this request
     ends: bool = False
+    preferred_until_ms: int = 0  # rule 7
 
 
 def _lowest_version(followers: Iterable[_Follower]) -> int:
@@ -150,10 +154,12 @@ def share_of_run(run: Sequence[Any]) -> int:
 class Feeds:
     """Tracks the handler workers that wait for one partition's new runs. Each method returns the responses now due."""
 
-    def __init__(self, partition: int, limits: Limits) -> None:
+    def __init__(self, partition: int, limits: Limits, partitions: int = 1) -> None:
         self.groups: dict[str, dict[Hashable, _Follower]] = {}
-        self._divided_among: dict[str, list[Hashable]] = {}  # by group
+        self._divided_among: dict[str, dict[Hashable, bool]] = {}  # by group: whether each worker was responsive
         self._partition = partition
+        self._partitions = partitions
+        self._regrouped_ms = 0  # when rule 7 ends; 0 before the first request
         self._limits = limits
         self.is_kept = False  # whether any worker or pattern reader uses the feed
         self._commits: deque[_Commit] = deque()
@@ -175,7 +181,11 @@ class Feeds:
         """Handle a worker's request for the runs after frame `above`. If `above` is None, the worker only awaits ownership."""
         self._keep(committed)
         followers = self.groups.setdefault(slot.group, {})
-        one = followers.get(source) or followers.setdefault(source, _Follower(source, slot, committed))
+        if (one := followers.get(source)) is None:
+            one = followers[source] = _Follower(source, slot, committed)
+            self._regrouped_ms = self._regrouped_ms or now_ms + REGROUP_MS
+            if above is not None and self._partitions > 1:
+                one.preferred_until_ms = self._regrouped_ms
         one.request = request
         one.version = version
         one.above = above
@@ -323,18 +333,21 @@ class Feeds:
         return answers
 
     def _assign(self, group: str, followers: list[_Follower], now_ms: int) -> None:
-        """Set each worker's `assigned` shares (rules 1 and 2)."""
+        """Set each worker's `assigned` shares (rules 1, 2 and 7)."""
         newest = max([SHARES_SINCE, *[one.version for one in followers if not one.ends]])
         current = [one for one in followers if one.version == newest and not one.ends]
         silent_ms = now_ms - self._limits.feed_silent_ms
-        owners = [one for one in current if one.request is not None or one.since_ms > silent_ms]
-        owners = owners or current or [self._first(followers, now_ms)]
-        if (sources := [one.source for one in owners]) != self._divided_among.get(group):
-            self._divided_among[group] = sources
+        preferred = [one for one in current if now_ms < one.preferred_until_ms]
+        owners = preferred or current or [self._first(followers, now_ms)]
+        responds = {one.source: one.request is not None or one.since_ms > silent_ms for one in owners}
+        if responds != self._divided_among.get(group):
+            self._divided_among[group] = responds
             for one in followers:
                 one.assigned = 0
-            owners.sort(key=lambda one: one.slot.worker)
-            for one, shares in zip(owners, divide([one.slot.worker for one in owners], self._partition), strict=True):
+            owners.sort(key=lambda one: one.slot)
+            stalled = {index for index, one in enumerate(owners) if not responds[one.source]} if any(responds.values()) else ()
+            divided = divide([one.slot.worker for one in owners], self._partition, self._partitions, stalled)
+            for one, shares in zip(owners, divided, strict=True):
                 one.assigned = shares
 
     def _first(self, followers: list[_Follower], now_ms: int) -> _Follower:

@@ -6,16 +6,21 @@ with one bit for each. The assignment depends only on the workers' names, so a n
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
 from hashlib import shake_128
 from typing import Final
 
 from zlib_ng.zlib_ng import crc32
 
+from trilogue.actors.protocol.delivery.worker_placement import place_workers
+
 SHARES: Final = 256
 ALL_SHARES: Final = (1 << SHARES) - 1
 SHARES_SINCE: Final = 9
 """The first wire version whose workers accept a part of a partition, and can load states from change logs."""
+STAND_INS_MIN: Final = 4
+"""The shares of a stalled worker go to at least this many others, if there are that many."""
 
 
 def share_of(session: str) -> int:
@@ -33,24 +38,53 @@ def unpack_shares(packed: bytes) -> int:
     return int.from_bytes(packed, "little")
 
 
-def divide(workers: Sequence[str], partition: int) -> list[int]:
-    """Return the shares of each worker. Their counts differ by at most one.
+def divide(workers: Sequence[str], partition: int, partitions: int = 1, stalled: Collection[int] = ()) -> list[int]:
+    """Return the shares of each worker in one of `partitions` partitions. ``worker_placement`` decides how many they are.
+
+    The workers with the indices `stalled`, which must not be all, get none. They still count for the placement, because other
+    partitions may not have noticed the stall. So only their own shares move.
+    """
+    if len(workers) == 1:
+        return [ALL_SHARES]
+    seen = Counter[str]()
+    names = []
+    for name in workers:  # Workers in one process have the same name.
+        names.append(f"{seen[name]}/{name}")
+        seen[name] += 1
+    placed = zip(names, place_workers(names, partitions), strict=True)
+    owned = _deal(ALL_SHARES, {name: units[partition] for name, units in placed if partition in units}, partition)
+    if orphans := sum(owned.pop(names[index], 0) for index in stalled):
+        others = [name for index, name in enumerate(names) if index not in stalled]
+        others.sort(key=lambda name: (name not in owned, _bids(name, partition)))
+        stand_ins = others[: max(len(owned), STAND_INS_MIN)]
+        for name, shares in _deal(orphans, dict.fromkeys(stand_ins, 1), partition).items():
+            owned[name] = owned.get(name, 0) | shares
+    return [owned.get(name, 0) for name in names]
+
+
+def _bids(name: str, partition: int) -> bytes:
+    """Return a worker's bids, two bytes for each share."""
+    return shake_128(f"{partition}/{name}".encode()).digest(2 * SHARES)
+
+
+def _deal(shares: int, weights: Mapping[str, int], partition: int) -> dict[str, int]:
+    """Divide `shares` among workers in proportion to their weights, to within one share.
 
     This is rendezvous hashing with bounded loads: each share goes to the worker that bids most for it and still has room. So a
     worker that joins or leaves moves little more than its own part.
     """
-    if len(workers) == 1:
-        return [ALL_SHARES]
     bids = []
-    for index, name in enumerate(workers):
-        digest = shake_128(f"{partition}/{workers[:index].count(name)}/{name}".encode()).digest(2 * SHARES)
-        bids += [(digest[2 * share : 2 * share + 2], share, index) for share in range(SHARES)]
-    fewest, spare = divmod(SHARES, len(workers))
-    owned, taken = [0] * len(workers), 0
-    for _, share, index in sorted(bids, reverse=True):
-        count = owned[index].bit_count()
-        if not taken >> share & 1 and (count < fewest or (count == fewest and spare)):
-            spare -= count == fewest
-            owned[index] |= 1 << share
-            taken |= 1 << share
+    for name in weights:
+        digest = _bids(name, partition)
+        bids += [(digest[2 * share : 2 * share + 2], share, name) for share in range(SHARES)]
+    total = sum(weights.values())
+    room = {name: shares.bit_count() * weight // total for name, weight in weights.items()}
+    spare = shares.bit_count() - sum(room.values())
+    owned = dict.fromkeys(weights, 0)
+    for _, share, name in sorted(bids, reverse=True):
+        if shares >> share & 1 and (room[name] > 0 or (room[name] == 0 and spare)):
+            spare -= room[name] == 0
+            room[name] -= 1
+            owned[name] |= 1 << share
+            shares ^= 1 << share
     return owned

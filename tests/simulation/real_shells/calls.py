@@ -129,7 +129,8 @@ class CallsSystemRun(SystemRun):
         system, partition = self.system, partition_of(f"Tally/{ACTORS[0]}", self.system.record.partitions)
         writer, share = system.writer_of(partition), share_of(f"Tally/{ACTORS[0]}")
         workers = sorted(CLIENTS)
-        worker = next(name for name, owned in zip(workers, divide(workers, partition), strict=True) if owned >> share & 1)
+        divided = divide(workers, partition, system.record.partitions)
+        worker = next(name for name, owned in zip(workers, divided, strict=True) if owned >> share & 1)
         for other in (name for name in system.processes if name not in (writer, worker)):
             system.network.cut(writer, other, for_s)
             system.network.cut(worker, other, for_s)

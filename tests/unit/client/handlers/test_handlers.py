@@ -389,7 +389,7 @@ async def test_a_slow_session_delays_worker_shutdown_but_not_other_sessions(syst
 async def test_the_shares_of_a_killed_worker_move_to_another_worker_immediately(system: System) -> None:
     async with system.working(app := app_of(), 0, 2) as first, system.working(app, 1, 2):
         await asyncio.sleep(1)
-        assert (await group_status.status(system.client, "g"))["workers"] == {"w0": [0, 1], "w1": [0, 1]}
+        assert sorted((await group_status.status(system.client, "g"))["workers"].values()) == [[0], [1]]
         first.cancel()
         began = now()
         await asyncio.gather(*(handled(system, app, b"", session=f"s{k}") for k in range(8)))

@@ -54,6 +54,7 @@ from trilogue.actors.protocol.replication.writer_events import (
 )
 from trilogue.actors.protocol.timing.failure_detector import AwakeTime
 from trilogue.actors.protocol.timing.log_clock import ClockReading
+from trilogue.actors.protocol.timing.slow_syncs import FramePacer
 from trilogue.actors.replication.disk_watch import DiskWatch
 from trilogue.actors.replication.register_client import RegisterClient
 from trilogue.actors.replication.store_links import StoreLinks
@@ -106,6 +107,7 @@ class ReplicatedLog:
         self._awake = AwakeTime(_now_ms(), config.limits.writer_ping_ms)
         self._began_ms = self._awake.ms
         self._ordered = time.monotonic()
+        self.pacer = FramePacer()
         self.partition = -1
         self.is_ending = False  # True once no more messages may be proposed, because the log is divided.
         self.writer = ""
@@ -547,6 +549,9 @@ class ReplicatedLog:
                     self._owner.log_committed(upto)
                 return
         match message:
+            case [MessageType.STORED, int(), int(), int(index), int(), int(sync_us)] if sync_us > 0:
+                self.pacer.reported(store, index, sync_us)
+                self._message(connection, message[:-1])
             case [MessageType.NOT_STORED, int(), int(epoch), int(code), str(text)]:
                 self._feed(FramesRefusedEvent(store, epoch, Code(code), text))
                 if code == Code.FULL:

@@ -1,7 +1,8 @@
 """Decides when the sequencer's waiting records become a frame, and when clients must wait. Rules:
 
 1. If no frame is in flight, new records are sent in a frame immediately. While a frame is in flight, new records accumulate
-   until the next commit, or until they fill a frame. Frame size therefore adapts to the load without a timer.
+   until the next commit, or until they fill a frame. Frame size therefore adapts to the load without a timer. While syncs
+   are slow, they accumulate only until the pace allows the next frame (``protocol.timing.slow_syncs``).
 2. Submissions queue while they wait for a frame or for a session lookup. If the queue exceeds `waiting_bytes_max`, the actor
    stops reading from clients until the queue has shrunk to half that limit.
 """
@@ -14,8 +15,10 @@ from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.format.records import pack_records
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
+from trilogue.actors.protocol.timing.slow_syncs import PACE_S_MIN
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.runtime.process import guarded
+from trilogue.actors.runtime.tasks import Timer
 
 
 class FrameCutter:
@@ -30,6 +33,7 @@ class FrameCutter:
         self._loop = asyncio.get_running_loop()
         self._cut = guarded(self._cut_now)
         self._cut_is_due = False
+        self._pace_timer = Timer(self._cut)
 
     def cut_soon(self) -> None:
         """Send the waiting records in a frame: now if the log is idle, otherwise at the end of this event loop iteration."""
@@ -44,15 +48,37 @@ class FrameCutter:
             self._cut_is_due = True
             self._loop.call_soon(self._cut)
 
+    def committed(self, upto: int) -> None:
+        """Handle a commit, after which the waiting records may be due."""
+        if self._log.pacer.sync_us:
+            self._log.pacer.committed(upto, self._loop.time())
+        if self._sequencer.waiting_bytes:
+            self.schedule_cut()
+
+    def _is_paced_frame_due(self) -> bool:
+        """Return whether the waiting records may join the frames in flight. If it is too early, set the timer."""
+        if not self._sequencer.waiting_bytes:
+            return False
+        due_s = self._log.pacer.due_s
+        if due_s - self._loop.time() <= PACE_S_MIN / 2:  # A timer would round this delay to zero, and fire repeatedly.
+            return True
+        self._pace_timer.at(due_s)
+        return False
+
     def _cut_now(self) -> None:
         """Propose the frames that are due (rule 1), and pause or resume reading from clients (rule 2)."""
         self._cut_is_due = False
         sequencer = self._sequencer
         log = self._log
-        while sequencer.is_frame_due(log.frames_under_way) and (index := log.next_index):
+        pacer = log.pacer
+        while sequencer.is_frame_due(log.frames_under_way) or (pacer.pace_us and self._is_paced_frame_due()):
+            if not (index := log.next_index):
+                break
             records = sequencer.cut_frame(index)
             log.propose(pack_records(records), len(records))
             self._server.counts.frames += 1
+            if pacer.sync_us:
+                pacer.proposed(index, self._loop.time())
         queued_bytes = sequencer.waiting_bytes + sequencer.parked_bytes
         if queued_bytes > self._limits.waiting_bytes_max and not self.is_paused:
             self.is_paused = True

@@ -108,8 +108,7 @@ class PartitionServices:
         if partition.feeds.is_kept:
             self._extend_feed(upto, effects)
         self._run_effects(effects)
-        if partition.sequencer.waiting_bytes:
-            partition.cutter.schedule_cut()
+        partition.cutter.committed(upto)
 
     def lost(self, connection: Connection) -> None:
         """Forget a closed connection."""

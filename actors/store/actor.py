@@ -3,8 +3,7 @@
 ``protocol.storage.store_state`` decides how to handle a writer's requests. The journal does the writing, and the module
 ``reader`` serves the reads. Rules:
 
-1. All pending writes share one `append` and one `fdatasync`, after which the responses are sent. This runs on the event loop
-   thread, because switching to another thread would cost 84 µs.
+1. All pending writes share one `append` and one `fdatasync`, after which the responses are sent (``write_queue``).
 2. Reads run in a dedicated thread and see only committed frames.
 3. When the disk is full (or Redis is out of memory), the store refuses appends and fences but serves reads. Once space is
    available, the process exits, and the restarted process reopens the journal.
@@ -28,19 +27,16 @@ import asyncio
 import logging
 import os
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
-from time import monotonic
 from typing import Any, NamedTuple
 
 from trilogue.actors.config import StoreConfig, trust_of
 from trilogue.actors.host_checks import checkup
 from trilogue.actors.index.manager import IndexManager
-from trilogue.actors.journal.control_records import FenceRecord, FillRecord, JoinRecord
 from trilogue.actors.journal.identity import directory_mark
 from trilogue.actors.journal.journal import Journal
-from trilogue.actors.journal.medium import JournalFull
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.server import Server, listen_preferring, respond_later, respond_with_logs
@@ -57,11 +53,6 @@ from trilogue.actors.protocol.storage.store_state import (
     FenceRequestEvent,
     JoinRequestEvent,
     RespondEffect,
-    Write,
-    WriteFence,
-    WriteFill,
-    WriteFrame,
-    WriteJoin,
 )
 from trilogue.actors.protocol.timing.failure_detector import FailureDetector
 from trilogue.actors.protocol.timing.log_clock import SteadyClock
@@ -75,6 +66,7 @@ from trilogue.actors.store.disk_meter import DiskMeter
 from trilogue.actors.store.opening import Watched, check_identity, lock_when_free, open_journal, watch_unusable_store
 from trilogue.actors.store.reader import READS, StoreReader, read_without_headers
 from trilogue.actors.store.scrubber import FramesOnDisk, Scrubber
+from trilogue.actors.store.write_queue import Batch, WriteQueue
 
 logger = logging.getLogger(__name__)
 
@@ -112,10 +104,8 @@ class StoreActor:
         self._acceptor_problem: DataError | None = None
         self._problem: DataError | None = None  # The reason why the journal is not open.
         self._full = False
-        self._buffers: list[bytes | FenceRecord | JoinRecord | FillRecord] = []
-        self._writes: list[Write] = []
-        self._tells: list[RespondEffect] = []
-        self._flush_is_due = self._has_new_layouts = False
+        self._queue: WriteQueue | None = None
+        self._has_new_layouts = False
         self._heard: dict[int, _Heard] = {}
         self._actors: dict[str, str] = {}  # name -> address, as last reported by a Supervisor
         self._indexes: IndexManager | None = None
@@ -129,7 +119,6 @@ class StoreActor:
         self._server = Server(
             trust_of(config), self._info, guarded(self._on_message), lambda _: None, lambda *_: None, config.limits
         )
-        self._flush = guarded(self._flush_now)
         self._adopt(self._layouts)
         spawn(self._run(), config.name)
 
@@ -147,7 +136,7 @@ class StoreActor:
 
     def close(self) -> None:
         """Close the files and unlock the directory, as the end of a process would. The store's tasks must have ended."""
-        for part in (self._reader, self._indexes, self._acceptor, self._journal):
+        for part in (self._queue, self._reader, self._indexes, self._acceptor, self._journal):
             if part is not None:
                 part.close()
         if self._lock is not None:
@@ -221,6 +210,7 @@ class StoreActor:
 
     def _serve(self, journal: Journal) -> None:
         self._journal = journal
+        self._queue = WriteQueue(journal, self._synced, self._on_full)
         identity = journal.identity
         mark = f"{identity.store} {identity.log_id:x}"
         self._indexes = IndexManager(self._index_directory(journal), mark, self._held.crc_at, self._limits)
@@ -293,8 +283,9 @@ class StoreActor:
             self._clock.read(wall_us(), boot_us())  # The clock must be read regularly (see `SteadyClock.read`).
             if directory_mark(self._config.directory) != directory:
                 return f"{self._config.directory} was removed or replaced: the data stored there is lost"
-            if self._journal is not None and self._reader is not None:
-                self._journal.close_segment(self._reader.compactor.erases_upto)
+            if self._queue is not None and self._reader is not None:
+                self._queue.wait_if_hung()
+                self._queue.close_segment(self._reader.compactor.erases_upto)
             if self._acceptor is not None and (damage := self._acceptor.damage):
                 return damage
             if watched is not None and watched.needs_polling and (reason := await asyncio.to_thread(watched.reason_to_end)):
@@ -505,27 +496,20 @@ class StoreActor:
     # ------------------------------------------------------------------ the journal's write queue
 
     def _decide(self, event: Event) -> None:
-        if self._journal is None or self._full:
+        queue = self._queue
+        if queue is None or self._full:
             self._refuse(event)
             return
         for effect in self._held.state.handle(event):
-            if isinstance(effect, WriteFrame):
-                self._buffers.append(effect.frame)
-                self._writes.append(effect)
-            elif isinstance(effect, RespondEffect):
-                if effect.after_sync:
-                    self._tells.append(effect)
-                    # A response waits for a sync only if the request came from the current writer. Such a request therefore
-                    # counts as the writer's heartbeat.
-                    self._note_heard(event.partition, effect.source)
-                else:
-                    effect.source.send(effect.message)
+            if not isinstance(effect, RespondEffect):
+                queue.add(effect)
+            elif effect.after_sync:
+                queue.add(effect)
+                # A response waits for a sync only if the request came from the current writer. Such a request therefore
+                # counts as the writer's heartbeat.
+                self._note_heard(event.partition, effect.source)
             else:
-                self._buffers.append(record_of(effect))
-                self._writes.append(effect)
-        if not self._flush_is_due and (self._buffers or self._tells):
-            self._flush_is_due = True
-            self._loop.call_soon(self._flush)
+                effect.source.send(effect.message)
 
     def _refuse(self, event: Event) -> None:
         code = Code.FULL if self._full else Code.CORRUPT if isinstance(self._problem, Corrupt) else Code.UNAVAILABLE
@@ -535,54 +519,19 @@ class StoreActor:
         else:
             event.source.refuse(event.request_id, code, text)
 
-    def _flush_now(self) -> None:
-        """Write all pending entries with one write and one `fdatasync`, then send the responses."""
-        self._flush_is_due = False
-        buffers = self._buffers
-        writes = self._writes
-        responses = self._tells
-        self._buffers = []
-        self._writes = []
-        self._tells = []
-        journal = self._journal
-        assert journal is not None
-        began_s = monotonic()
-        if buffers:
-            try:
-                positions = journal.append(buffers)
-            except JournalFull:
-                self._on_full(responses)
-                return
-        else:
-            positions = []
-        took_s = monotonic() - began_s
-        for source, message, _ in responses:
-            source.send(message)
-        if buffers:
-            self._server.counts.waited(took_s)
-        # Record the frames' journal positions after responding, so that this work does not delay the responses. That is safe
-        # because no read request is handled in between.
-        self._held.stored(writes, positions)
-        if self._has_new_layouts:
+    def _synced(self, batch: Batch) -> None:
+        self._server.counts.waited(batch.took_s)
+        self._held.stored(batch.writes, batch.positions)
+        if self._has_new_layouts and batch.has_records:
             self._has_new_layouts = False
             self._follow_layouts()
 
-    def _on_full(self, responses: list[RespondEffect]) -> None:
+    def _on_full(self, responses: Iterable[RespondEffect]) -> None:
         """Handle a full disk: close the connections that await responses to the failed batch, and refuse all further writes."""
         self._full = True
         logger.error("is %s", self._state_text())
         for source, _, _ in responses:
             source.close(f"{self._config.name} is full: the pending writes were not stored")
-
-
-def record_of(write: WriteFence | WriteJoin | WriteFill) -> FenceRecord | JoinRecord | FillRecord:
-    """Convert a write effect into its journal record."""
-    if isinstance(write, WriteFill):
-        return FillRecord(write.partition, write.frame)
-    if isinstance(write, WriteJoin):
-        kept = write.intervals if write.kept is None else write.kept
-        return JoinRecord(write.partition, *write.fence, write.number, write.first, write.prev_crc, tuple(kept))
-    return FenceRecord(write.partition, *write.fence)
 
 
 def _layouts_in(writer: str) -> Layouts:

@@ -45,8 +45,8 @@ from trilogue.actors.protocol.storage.store_state import (
     RespondEffect,
     WriteFrame,
 )
-from trilogue.actors.store.actor import record_of
 from trilogue.actors.store.contents import StoreContents
+from trilogue.actors.store.write_queue import record_of
 
 LOG_ID = 0x1122334455667788
 STORE = "ab" * 16

@@ -21,10 +21,10 @@ from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.records import RUN, Run, TrimmedRun, pack_records
 from trilogue.actors.protocol.limits import KIB, Limits
 from trilogue.actors.protocol.storage.store_state import BackfillRequestEvent, FenceRequestEvent
-from trilogue.actors.store.actor import record_of
 from trilogue.actors.store.compactor import Compactor
 from trilogue.actors.store.contents import StoreContents
 from trilogue.actors.store.frame_positions import FramePositions
+from trilogue.actors.store.write_queue import record_of
 
 LOG_ID, EPOCH = 7, 1
 FILLER = 2, "w"

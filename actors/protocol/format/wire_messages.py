@@ -62,7 +62,8 @@ class MessageType(IntEnum):
     OPEN = 11
     # [partition, text, readable]: do not submit yet. `text` gives the reason, and `readable` is true if reads are served
     WAITING = 12
-    # [epoch, copies, [[session, sender_id, first_n, count, first_seq, duplicate] …], machines]: these runs are stored
+    # [epoch, copies, [[session, sender_id, first_n, count, first_seq, duplicate] …], machines]: these runs are stored. While
+    # syncs are slow, `pace_us` follows: the interval at which the partition sends frames (``timing.slow_syncs``)
     ACKED = 13
     # [epoch, [[session, sender_id, first_n, count, code, text, expected_n] …]]: these runs were not stored
     REFUSED = 14
@@ -244,7 +245,8 @@ class MessageType(IntEnum):
 
     # ---------------------------------------------------------------- a store to a SessionActor
 
-    # [partition, epoch, index, crc]: the store has persisted all frames up to `index`
+    # [partition, epoch, index, crc]: the store has persisted all frames up to `index`. While its syncs are slow, their
+    # duration `sync_us` follows
     STORED = 41
     # [partition, epoch, code, text]: there is another writer, the disk is full, or the frame does not continue the store's log
     NOT_STORED = 42
@@ -385,6 +387,9 @@ SINCE: Final = {
 
 AWAIT_AGAIN_SINCE: Final = 10
 """The first wire version in which a client need not repeat AWAIT periodically."""
+
+SLOW_SYNCS_SINCE: Final = 10
+"""The first wire version in which STORED may have `sync_us`, and ACKED `pace_us`."""
 
 LARGE_BODIES_SINCE: Final = 6
 """The first wire version that accepts bodies above `SMALL_BODY_BYTES_MAX`.

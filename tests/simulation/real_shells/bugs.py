@@ -17,8 +17,8 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.replication.store_links import StoreLinks
 from trilogue.actors.store.acceptor import Acceptor
-from trilogue.actors.store.actor import StoreActor
 from trilogue.actors.store.reader import StoreReader
+from trilogue.actors.store.write_queue import WriteQueue
 from trilogue.client.outbox.sqlite_file import OutboxFile, OutboxOnDisk
 from trilogue.client.reading.subscriptions import PartitionReader
 
@@ -38,8 +38,8 @@ class RealBug(NamedTuple):
     plan: Plan | None = None
 
 
-def _answer_first(self: Any, flush: Any = StoreActor._flush_now) -> None:
-    tells, self._tells = self._tells, []
+def _answer_first(self: Any, flush: Any = WriteQueue._flush_now) -> None:
+    tells, self._pending.responses = self._pending.responses, []
     for source, message, _ in tells:
         source.send(message)
     flush(self)
@@ -100,7 +100,7 @@ async def _connect_once(self: Any, store: str, connected: Any = StoreLinks._keep
 
 REAL_BUGS: dict[str, RealBug] = {
     "ack_before_sync": RealBug(
-        "G1", "a store confirms an append before it is on disk", [(StoreActor, "_flush_now", _answer_first)]
+        "G1", "a store confirms an append before it is on disk", [(WriteQueue, "_flush_now", _answer_first)]
     ),
     "copies_before": RealBug(
         "G1", "an ack still counts the copy on a store that was dropped",

@@ -26,9 +26,9 @@ from trilogue.actors.protocol.storage.store_state import (
     RespondEffect,
     WriteFrame,
 )
-from trilogue.actors.store.actor import record_of
 from trilogue.actors.store.contents import StoreContents
 from trilogue.actors.store.frame_positions import FramePositions
+from trilogue.actors.store.write_queue import record_of
 
 LOG_ID, LENGTH, PARTITIONS = 7, 16, 2
 

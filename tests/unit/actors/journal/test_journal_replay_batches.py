@@ -21,8 +21,8 @@ from trilogue.actors.protocol.storage.store_state import (
     RespondEffect,
     WriteFrame,
 )
-from trilogue.actors.store.actor import record_of
 from trilogue.actors.store.contents import StoreContents
+from trilogue.actors.store.write_queue import record_of
 
 LOG_ID, WRITER = 7, (0, 1, "w")
 

@@ -24,8 +24,8 @@ from trilogue.actors.protocol.replication.partition_record import PartitionRecor
 from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
 from trilogue.actors.protocol.storage.store_state import JoinRequestEvent
 from trilogue.actors.replication.store_requests import StoreRequests, WriterIdentity
-from trilogue.actors.store.actor import record_of
 from trilogue.actors.store.reader import StoreReader
+from trilogue.actors.store.write_queue import record_of
 from trimmed_store import ANN, FILLER, LOG_ID, SMALL, Store, filled, run, seqs
 
 FRAMES = 60

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import os
 import sys
 import time
 from pathlib import Path
@@ -41,12 +42,25 @@ def read_clock_with(file: Path) -> None:
     time.time_ns = lambda: right() + (int(file.read_text()) * 1_000_000_000 if file.exists() else 0)
 
 
+def slow_syncs_with(file: Path) -> None:
+    """Make each of this process's `fdatasync` calls take 0.3 s longer, while `file` exists."""
+    sync = os.fdatasync
+
+    def slowly(fd: Any) -> None:
+        if file.exists():
+            time.sleep(0.3)
+        sync(fd)
+
+    os.fdatasync = slowly
+
+
 async def run(config: dict[str, Any]) -> None:
     """Run the configured actor until the process is stopped."""
     book = config.pop("book", None)
     config["limits"] = Limits(**config["limits"])
     actor: Any
     if book is None:
+        slow_syncs_with(Path(f"{config['directory']}.slow"))
         actor = StoreActor(StoreConfig(**config))
     else:
         actor = SessionActor(SessionConfig(**{**config, "stores": tuple(config["stores"])}), FixedBook(book))

@@ -30,6 +30,7 @@ from trilogue.actors.protocol.replication.writer_events import (
     SendFenceEffect,
     SendFrames,
     SendJoinEffect,
+    SlowDisksEvent,
     StoreLostEvent,
     StoreUpEvent,
     WriteRecordEffect,
@@ -562,6 +563,23 @@ def test_lagging_replica_is_replaced_after_the_lag_limit(driver: Driver) -> None
     driver.everybody_stored(frame, A, B)
     assert driver.tick(100) == []
     assert driver.tick(100 + LIMITS.member_lag_ms - 1) == []
+    assert asks_join(driver.tick(100 + LIMITS.member_lag_ms)) == [(D.key, 1)]
+    assert range_of(driver.joined(D, 1)) == Range(11, (A, B, D))
+
+
+def test_replica_with_a_slow_disk_is_replaced_only_by_a_fast_store(driver: Driver) -> None:
+    driver.up(D)
+    assert driver.told(SlowDisksEvent(frozenset(keys(A, D)))) == []
+    assert asks_join(driver.up(E)) == [(E.key, 1)]
+    assert range_of(driver.joined(E, 1)) == Range(11, (B, C, E))
+    assert [effect.sources for effect in driver.settled()] == [keys(B, C, A)]
+
+
+def test_stalled_replica_is_replaced_first_and_even_by_a_store_with_a_slow_disk(driver: Driver) -> None:
+    driver.up(D)
+    driver.told(SlowDisksEvent(frozenset(keys(A, D))))
+    driver.everybody_stored(driver.propose(), A, B)
+    driver.tick(100)
     assert asks_join(driver.tick(100 + LIMITS.member_lag_ms)) == [(D.key, 1)]
     assert range_of(driver.joined(D, 1)) == Range(11, (A, B, D))
 

@@ -11,7 +11,7 @@ and delivered messages back to subscribers. Rules:
    14 s on an idle connection. The timer restarts if this process was itself stopped or busy.
 4. While a response is due and nothing arrives, the link looks up the partition's writer every 300 ms. If the partition has
    moved, the link closes the connection. While the SessionActor reports that it is waiting for a store, the link also looks up
-   the writer with each ping.
+   the writer with each ping. The first look-up comes later if recent responses were slow (``protocol.timing.response_time``).
 5. A request is retried, at a new address if needed, until its deadline. A permanent refusal is raised immediately.
 6. A client that has never reached the system still accepts messages. They wait until the partitions are known.
 7. A link belongs to one log (``protocol.layout``). A division ends all links, and moves the pending messages to new ones. A
@@ -255,12 +255,14 @@ class PartitionLink:
         """Like `ask`, but pass the result or the error to `then`, so that no task is needed. `is_readable` must be true."""
         connection = self.connection
         assert connection is not None
+        asked_at = self._loop.time()
 
         def responded(response: asyncio.Future[Any]) -> None:
             self._requests -= 1
             outcome: Result | TrilogueError
             try:
                 outcome = self._read(connection, read, message_type, response.result())
+                self.flow.response_time.note(self._heard_at - asked_at)
             except Refused as refused:
                 outcome = self._error_of(connection, refused)
             except TrilogueError as error:
@@ -605,7 +607,7 @@ class PartitionLink:
     def _may_have_moved(self, now: float) -> bool:
         """Whether the connection has been quiet long enough to check if the partition has moved."""
         if self.flow.in_flight_messages or self._requests:
-            return now - self._heard_at >= self._check_s
+            return now - self._heard_at >= self.flow.response_time.patience_s(self._check_s, self._tick_s)
         return self._is_pinged and (not self.flow.is_open or now - self._pinged_at >= self._check_s)
 
     async def _leave_if_moved(self, connection: Connection) -> None:

@@ -11,7 +11,8 @@
    SessionActor announces its partition, counts as a response.
 5. One look-up runs at a time. It queries a few addresses concurrently, then more, and finishes at the first valid response.
    Later responses are also applied. The least recently queried address goes first. Each address has at most one query in
-   flight.
+   flight. While responses are slow, a look-up waits longer before it queries more addresses. All links that merely suspect a
+   move share one look-up in each `look_ms`.
 6. The query order also alternates between machines, since all addresses of a machine fail together. An address is *stale* if it
    has failed and the last response did not list it. Stale addresses accumulate over time, and would use up the attempts that
    rule 1 allows. So a look-up queries only one of them, unless no other address responds.
@@ -39,6 +40,7 @@ from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.layout import GENERATIONS_MAX, Layout
 from trilogue.actors.protocol.limits import ADDRESSES_MAX, WHERE_AT_ONCE, Limits
 from trilogue.actors.protocol.timing.backoff import ReconnectPacer
+from trilogue.actors.protocol.timing.response_time import ResponseTime
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.connection.discovery import DiscoveredSystem
 
@@ -125,6 +127,8 @@ class Routes:
         self._tasks = tasks
         self._loop = asyncio.get_running_loop()
         self._look_up_at = 0.0
+        self._poll_at = 0.0  # When `elsewhere` may begin its next look-up.
+        self._response_time = ResponseTime()  # Of look-ups.
         self._querying: set[str] = set()  # Addresses with a WHERE request in flight, from this or an earlier look-up.
         self._failed: set[str] = set()  # Addresses whose last request failed.
         self._named: set[str] = set()  # Addresses that the last response listed.
@@ -155,7 +159,10 @@ class Routes:
         """Wait until the log has a route other than `than`. Start polling the system after `first_s` seconds."""
         wait_s = first_s
         while not await self.other(log, than, wait_s):
-            wait_s = self._limits.look_ms / 1000
+            if (wait_s := self._poll_at - self._loop.time()) > self._limits.where_gap_ms / 1000:
+                continue
+            wait_s = self._response_time.patience_s(self._limits.look_ms / 1000, self._limits.link_tick_ms / 1000)
+            self._poll_at = self._loop.time() + wait_s
             with contextlib.suppress(TrilogueError):
                 await self.refresh()
 
@@ -208,19 +215,22 @@ class Routes:
         """Query known and newly learned addresses until a response is valid. If all fail, raise the most severe error."""
         problems: list[TrilogueError] = []
 
-        async def ask(address: str) -> None:
+        async def ask(address: str) -> float:
+            asked_at = self._loop.time()
             try:
                 await self._tasks.share(f"WHERE of {address}", partial(self._query_where, address))
             except TrilogueError as error:
                 problems.append(error)
                 raise Unavailable(str(error)) from None
+            return self._loop.time() - asked_at
 
         queried = set[str]()
         while addresses := self._next_addresses(queried):
             queried.update(addresses)
             queries = [partial(ask, address) for address in sorted(addresses, key=self._querying.__contains__)]
+            patience_s = self._response_time.patience_s(self._limits.where_next_ms / 1000, self._limits.look_ms / 1000)
             with contextlib.suppress(Unavailable):
-                await first_response(queries, self._limits.where_next_ms / 1000, at_once=WHERE_AT_ONCE)
+                self._response_time.note(await first_response(queries, patience_s, at_once=WHERE_AT_ONCE))
                 return
         if not problems:
             raise Unavailable('no address is known: pass address="HOST:PORT"')

@@ -10,7 +10,8 @@ Pure: events are method calls that receive `now`, and `PartitionFlow.take` retur
    unsettled number.
 3. An unacked queue is resubmitted after 1, 3, 5, 5 … seconds, and any outcome resets this backoff. The delay restarts with each
    ack of a submission that was sent before the queue's own. Acks of later submissions do not restart it. Such acks can arrive
-   first, because the SessionActor handles cached sessions ahead of sessions that it must look up.
+   first, because the SessionActor handles cached sessions ahead of sessions that it must look up. While acks are slow, the
+   first delays are longer (``protocol.timing.response_time``).
 4. A submission has at most one run per queue, and queues are served round-robin, so each queue is submitted in order. A flow
    with a `Pacer` lets new messages accumulate while its last submission has no response (``submit_pacing``).
    While the client yields to light users, a window that all flows share takes the pacer's place (``bulk_window``). A flow that
@@ -48,6 +49,7 @@ from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code, er
 from trilogue.actors.protocol.limits import ANSWERS_KEPT_MAX, Limits
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.timing.backoff import retry_after_s
+from trilogue.actors.protocol.timing.response_time import ResponseTime
 from trilogue.client.outbox.bulk_window import BulkWindow, cost_bytes
 from trilogue.client.outbox.heads import Heads
 from trilogue.client.outbox.sender_queue import GIVEN_UP_BEFORE, MESSAGE_OVERHEAD_BYTES, SenderQueue, SubmitOutcome, Waiter
@@ -105,6 +107,8 @@ class PartitionFlow:
         self._outbox = outbox
         self._limits = outbox.limits
         self.pacer = outbox.new_pacer()
+        self.response_time = ResponseTime()  # Of the writes since the last OPEN.
+        self._unanswered_at = inf  # The first submission of what has been resubmitted since the last ack.
         self._acks: deque[tuple[float, float]] = deque(maxlen=ANSWERS_KEPT_MAX)  # (submitted at, acked at), both ascending.
         self._watched: list[SenderQueue] = []
 
@@ -149,6 +153,8 @@ class PartitionFlow:
     def closed(self) -> None:
         """Pause after a lost connection or a WAITING message. Unsettled messages are resubmitted after the next OPEN."""
         self.is_open = False
+        self.response_time = ResponseTime()
+        self._unanswered_at = inf
         self.pacer.release()
         watched, self._watched = self._watched, []
         for queue in watched:
@@ -320,17 +326,20 @@ class PartitionFlow:
         next_due: float | None = None
         still: list[SenderQueue] = []
         acks = [*self._acks]
+        patience_s = self.response_time.patience_s(0.0)
         for queue in self._watched:
             if queue.sent == 0 and not queue.held:
                 queue.watched = False
                 continue
             still.append(queue)
-            wait_s = retry_after_s(queue.tries, self.jitter)
+            wait_s = max(retry_after_s(queue.tries, self.jitter), patience_s)
             due = queue.tried_at + wait_s
             if not queue.held and (earlier := bisect_right(acks, (queue.tried_at, inf))):
                 _, acked_at = acks[earlier - 1]
                 due = max(due, acked_at + wait_s)
             if due <= now:
+                if not queue.held:
+                    self._unanswered_at = min(self._unanswered_at, queue.tried_at)
                 queue.tries += 1
                 queue.tried_at = now
                 queue.held = False
@@ -390,6 +399,8 @@ class PartitionFlow:
                     break
                 acks.pop()
             acks.append((oldest, now))
+            self.response_time.note(now - (oldest if oldest < self._unanswered_at else self._unanswered_at))
+            self._unanswered_at = inf
             if outbox.window.is_on:
                 outbox.window.responded(now, now - oldest, is_limiting=any(flow.waiting for flow in outbox.flows.values()))
         self.pacer.responded(len(runs), has_waiting=bool(self.waiting))

@@ -14,7 +14,7 @@ from trilogue.actors.protocol.limits import WHERE_AT_ONCE
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import DEFAULT_LIMITS, NotAuthorized, ProtocolError, Unavailable
 from trilogue.client.connection.discovery import DiscoveredSystem
-from trilogue.client.connection.routes import Routes
+from trilogue.client.connection.routes import Route, Routes
 
 
 async def nowhere() -> DiscoveredSystem:
@@ -193,3 +193,15 @@ async def test_finding_a_different_system_at_a_known_address_raises_an_error() -
         async with routes_to(actor.server.address, token="wrong") as routes:
             with pytest.raises(NotAuthorized):
                 await routes.refresh()
+
+
+@in_loop
+async def test_links_that_suspect_a_move_share_their_look_ups() -> None:
+    clock = asyncio.get_running_loop().time
+    async with actors(Cluster()) as [actor], routes_to(actor.server.address) as routes:
+        began = clock()
+        watches = [asyncio.create_task(routes.elsewhere(log, Route(1, "127.0.0.1:1"), log / 50)) for log in range(12)]
+        await until(lambda: len(actor.heard) >= 4)
+        assert len(actor.heard) <= 2 + (clock() - began) * 1000 / DEFAULT_LIMITS.look_ms
+        for watch in watches:
+            watch.cancel()

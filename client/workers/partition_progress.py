@@ -11,6 +11,8 @@ This continues the rules of the ``dispatcher``:
     alarm had fired for each of them. The checkpoint's frame precedes the backlog's runs and the gap.
 13. Checkpoints are numbered like commits. A worker with a part of the partition merges its progress into the newest one
     (``durable.checkpoints``). If its shares change, or another worker has written their progress, it resumes from the newest.
+    The smaller its part, the less often it writes. After a conflict it waits for an arbitrary part of its interval, so the
+    workers soon write at different times.
 14. A span's alarms are trimmed once a checkpoint records that they have fired in all shares. This includes alarms that arrive
     after their span has ended. The checkpoint's frame must have passed them.
 15. If the group has a new pattern, the log is scanned again from the group's starting frame.
@@ -28,11 +30,12 @@ sessions starts at the first message that the worker sees.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from hashlib import shake_128
 from heapq import heappop, heappush
 from itertools import islice
 from typing import Any, Final, Protocol
 
-from trilogue.actors.protocol.delivery.shares import ALL_SHARES
+from trilogue.actors.protocol.delivery.shares import ALL_SHARES, SHARES
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.limits import Limits
@@ -54,6 +57,9 @@ from trilogue.client.workers.effects import (
 from trilogue.client.workers.waits import Alarm
 
 NEVER: Final = 1 << 62
+# The workers of a partition together write about this many checkpoints in `checkpoint_ms`, until each waits the longest time.
+CHECKPOINTS_PER_INTERVAL: Final = 4
+CHECKPOINT_INTERVALS_MAX: Final = 16
 BOOKMARKS_AT_ONCE_MAX: Final = 2_048
 # One read of the gap aims at this many runs, so that decoding it does not delay other work.
 GAP_READ_RUNS: Final = 512
@@ -96,6 +102,7 @@ class PartitionProgress:
         self.begin = 0  # The group ignores all frames up to this one.
         self._checkpoints = 0  # The number of the checkpoint that this worker has last resumed from or written.
         self._checkpoint_us = 0
+        self._interval_us = 1000 * limits.checkpoint_ms
         self.has_changed = False  # True if there was progress since the last checkpoint.
         # The checkpoint load or write that is in flight. Responses to any other are ignored.
         self._checkpointing: Effect | None = None
@@ -137,7 +144,8 @@ class PartitionProgress:
     def working_max(self) -> int:
         """While `working` exceeds this, the feed pauses and no session begins."""
         limits = self._limits
-        is_overdue = abs(self._sessions.now_us - self._checkpoint_us) >= 1000 * limits.checkpoint_overdue_ms
+        overdue_us = self._interval_us + 1000 * (limits.checkpoint_overdue_ms - limits.checkpoint_ms)
+        is_overdue = abs(self._sessions.now_us - self._checkpoint_us) >= overdue_us
         return limits.checkpoint_sessions_max if is_overdue else limits.busy_sessions_max
 
     @property
@@ -260,6 +268,8 @@ class PartitionProgress:
         self._span_name = ""
         self._span_head = 0
         if self._sessions.shares:
+            intervals = SHARES / self._sessions.shares.bit_count() / CHECKPOINTS_PER_INTERVAL
+            self._interval_us = int(1000 * self._limits.checkpoint_ms * min(max(intervals, 1), CHECKPOINT_INTERVALS_MAX))
             self._checkpointing = LoadCheckpointEffect(self._names.checkpoints)
             self._sessions.effects.append(self._checkpointing)
 
@@ -267,7 +277,7 @@ class PartitionProgress:
     def _checkpoint_due_us(self) -> int:
         if not self.has_changed or self._checkpointing is not None:
             return NEVER
-        return self._checkpoint_us + 1000 * self._limits.checkpoint_ms if self._checkpoint_us <= self._sessions.now_us else 0
+        return self._checkpoint_us + self._interval_us if self._checkpoint_us <= self._sessions.now_us else 0
 
     @property
     def _may_checkpoint(self) -> bool:
@@ -362,7 +372,9 @@ class PartitionProgress:
         else:  # Most likely, the owner of other shares was faster.
             self._held = self._held or write.trims
             self.has_changed = True
-            self._begin_checkpoint()
+            self._checkpointing = None
+            jitter = int.from_bytes(shake_128(f"{write.number}/{self._sessions.shares}".encode()).digest(8))
+            self._checkpoint_us = self._sessions.now_us - jitter % self._interval_us
 
     # ------------------------------------------------------------------ alarms
 

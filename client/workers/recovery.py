@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import random
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -24,6 +25,7 @@ from trilogue.client.workers.dispatcher import Dispatcher
 from trilogue.client.workers.effects import HandledSession
 
 POLL_S: Final = 0.1
+BACKOFF_S_MAX: Final = 0.5
 
 
 async def recover(
@@ -54,6 +56,8 @@ async def recover(
 
 async def _change_marks(access: PartitionAccess, names: GroupSessionNames, change: Callable[[int], int]) -> tuple[int, int]:
     """Store the changed marks. Return the number of that record, and the former marks."""
+    clock = asyncio.get_running_loop().time
+    began_s = clock()
     while True:
         [(number, body)] = await retry_forever(partial(access.newest, [names.takeovers]))
         count, *packed = unpack(body or pack([0]))
@@ -61,6 +65,8 @@ async def _change_marks(access: PartitionAccess, names: GroupSessionNames, chang
         record = pack([count + 1 if (marks := change(before)) else 0, pack_shares(marks)])
         if await retry_forever(partial(access.write_next, names.takeovers, number + 1, record)):
             return number + 1, before
+        # Workers often gain shares together. Without a growing delay, all but one would lose every round.
+        await asyncio.sleep(random.random() * min(2 * (clock() - began_s), BACKOFF_S_MAX))
 
 
 def _may_kill_unnoticed(dispatcher: Dispatcher, handled: HandledSession, head: int) -> bool:

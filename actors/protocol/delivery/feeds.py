@@ -21,6 +21,8 @@ only decides which worker does the work, so two simultaneous owners duplicate wo
    that were committed together, or a trim, an edit or a deletion was logged after its position.
 7. After a takeover, the workers reconnect one by one, and the placement for some of them differs from that for all. So for
    `REGROUP_MS`, those that have just served this partition keep it among themselves.
+8. A request concerns only its worker, and a commit only the owners. All workers of a group are *reviewed* only when one of them
+   comes, goes or recovers, and otherwise every `REVIEW_MS`. So workers that serve other partitions add no cost to a commit.
 """
 
 from __future__ import annotations
@@ -45,6 +47,7 @@ BEFORE_SHARES: Final = SHARES_SINCE - 1
 """Stands for any wire version before `SHARES_SINCE`, and for an unknown one."""
 LOWEST_VERSION_SINCE: Final = 10
 """The first wire version in which a worker learns its group's lowest version."""
+REVIEW_MS: Final = 100
 REGROUP_MS: Final = 1_500
 PAGE_OVERHEAD_BYTES: Final = 128
 COMMITS_BEHIND_MAX: Final = 4096
@@ -120,6 +123,7 @@ class _Follower:
     above: int | None = None
     version: int = BEFORE_SHARES  # the wire version of its connection
     assigned: int = 0  # the shares that it should own
+    granted: int = 0  # the same, but each blocked share stays with its worker
     shares: int = 0  # the shares that it believes to own
     lost: int = 0  # those of them that it has lost since
     blocked: int = 0  # the share of the call that blocks it
@@ -129,6 +133,14 @@ class _Follower:
     has_skipped: bool = False  # whether `above` has passed runs of other shares during this request
     ends: bool = False
     preferred_until_ms: int = 0  # rule 7
+
+
+class _Review(NamedTuple):
+    """The result of a group's last review (rule 8)."""
+
+    until_ms: int
+    owners: list[_Follower]
+    lowest_version: int
 
 
 def _lowest_version(followers: Iterable[_Follower]) -> int:
@@ -157,6 +169,7 @@ class Feeds:
     def __init__(self, partition: int, limits: Limits, partitions: int = 1) -> None:
         self.groups: dict[str, dict[Hashable, _Follower]] = {}
         self._divided_among: dict[str, dict[Hashable, bool]] = {}  # by group: whether each worker was responsive
+        self._reviews: dict[str, _Review] = {}  # by group
         self._partition = partition
         self._partitions = partitions
         self._regrouped_ms = 0  # when rule 7 ends; 0 before the first request
@@ -186,6 +199,9 @@ class Feeds:
             self._regrouped_ms = self._regrouped_ms or now_ms + REGROUP_MS
             if above is not None and self._partitions > 1:
                 one.preferred_until_ms = self._regrouped_ms
+            self._reviews.pop(slot.group, None)
+        elif one.blocked or now_ms - one.since_ms >= self._limits.feed_silent_ms:
+            self._reviews.pop(slot.group, None)
         one.request = request
         one.version = version
         one.above = above
@@ -193,10 +209,11 @@ class Feeds:
         one.blocked = 0
         one.blocking = None
         one.since_ms = now_ms
-        return self._answers(slot.group, now_ms)
+        return self._answers(slot.group, now_ms, one)
 
     def blocked(self, group: str, worker: str, session: str, now_ms: int) -> None:
         """Note that the session's call blocks the worker with this name (rule 2)."""
+        self._reviews.pop(group, None)
         for one in self.groups.get(group, {}).values():
             if one.slot.worker == worker:
                 one.blocked, one.blocked_ms = one.shares & ~one.lost & 1 << share_of(session), now_ms
@@ -222,7 +239,7 @@ class Feeds:
         while self._bytes > self._limits.feed_bytes_max:
             _, self._dropped, _, _, size_bytes, _ = self._commits.popleft()
             self._bytes -= size_bytes
-        return self.tick(now_ms)
+        return self._all_answers(now_ms)
 
     def lost(self, source: Hashable, now_ms: int) -> list[FeedResponse]:
         """Remove the workers of a closed connection."""
@@ -266,6 +283,10 @@ class Feeds:
 
     def tick(self, now_ms: int) -> list[FeedResponse]:
         """Return the responses that are due at `now_ms`, and release the feed if nobody uses it any more."""
+        self._reviews.clear()
+        return self._all_answers(now_ms)
+
+    def _all_answers(self, now_ms: int) -> list[FeedResponse]:
         if not self.groups and now_ms >= self._followed_until_ms:
             self.is_kept = False
             self._bytes = 0
@@ -301,22 +322,31 @@ class Feeds:
             self._dropped = committed
         self._committed = committed
 
-    def _answers(self, group: str, now_ms: int) -> list[FeedResponse]:
-        followers = [*self.groups[group].values()]
+    def _review(self, group: str, followers: list[_Follower], now_ms: int) -> _Review:
         self._assign(group, followers, now_ms)
-        lowest_version = _lowest_version(followers)
-        answers: list[FeedResponse] = []
         blocked = 0
         for one in followers:
             if one.blocked and now_ms - one.blocked_ms >= self._limits.feed_silent_ms:
                 one.blocked = 0
             blocked |= one.blocked
         for one in followers:
-            assigned = one.assigned & ~blocked | one.blocked if blocked else one.assigned
-            one.lost |= one.shares & ~assigned
+            one.granted = one.assigned & ~blocked | one.blocked
+            one.lost |= one.shares & ~one.granted
+        return _Review(now_ms + REVIEW_MS, [one for one in followers if one.granted], _lowest_version(followers))
+
+    def _answers(self, group: str, now_ms: int, asker: _Follower | None = None) -> list[FeedResponse]:
+        review = self._reviews.get(group)
+        if review is None or now_ms >= review.until_ms:
+            followers = [*self.groups[group].values()]
+            review = self._reviews[group] = self._review(group, followers, now_ms)
+        else:
+            followers = review.owners if asker is None else [asker]
+        lowest_version = review.lowest_version
+        answers: list[FeedResponse] = []
+        for one in followers:
             if one.request is None:
                 continue
-            shares = 0 if one.ends else assigned & ~one.lost
+            shares = 0 if one.ends else one.granted & ~one.lost
             upto, pages = self._above(one, shares) if shares else (0, [])
             has_update = (shares and (one.above is None or pages != [])) or (
                 one.version >= SHARES_SINCE and lowest_version != one.known_version

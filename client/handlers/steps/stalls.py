@@ -22,6 +22,7 @@ from trilogue.client.handlers.steps.replay_order import ReplayOrder, Request
 from trilogue.client.handlers.steps.task_states import Waiting, waiting_of
 
 PATIENCE_S: Final = 5.0
+BUSY_OWNER_FACTOR: Final = 12  # If the entry's own branch is the busy one, it is probably just slower than before.
 LOOK_FIRST_S: Final = 0.02
 LOOK_S_MAX: Final = 1.0
 DETOURS_MAX: Final = 32  # After this many uses of rules 3a and 3b for one entry, rule 3c applies.
@@ -86,9 +87,11 @@ class Stalls:
         is_locked = not waits.isdisjoint((Waiting.LOCK, Waiting.QUEUE))
         retries = [one for one in order.deferred if one.is_retry] if is_locked else []
         if Waiting.OTHER in waits:
-            is_stuck = waiting_of(owner, self._branches) in (Waiting.JOURNAL, Waiting.LOCK)
+            owner_waits = waiting_of(owner, self._branches)
+            factor = BUSY_OWNER_FACTOR if owner_waits is Waiting.OTHER and not owner.is_inside else 1
+            is_stuck = owner_waits in (Waiting.JOURNAL, Waiting.LOCK)
             recorded_s = 0 if is_stuck else self._journal.origin_of(entry.subject).waited_ms / 1000
-            if self._waited_s < self._patience_s + 2 * recorded_s:
+            if self._waited_s < factor * self._patience_s + 2 * recorded_s:
                 return False
             self._patience_s = self._patience_s / 2 if self._patience_s > LOOK_FIRST_S else 0
         elif is_locked and not retries and not owner.is_held:

@@ -174,7 +174,21 @@ def test_a_timeout_does_not_take_an_outcome_that_waits_for_a_slower_branch():
 
         return version
 
-    assert run(guarded(0, 60), guarded(2, 1)) == ([0, "in time"], [])
+    assert run(guarded(0, 60), guarded(20, 1)) == ([0, "in time"], [])
+
+
+def test_a_race_keeps_its_winner_although_its_look_up_has_become_much_slower():
+    def racing(**delays_s):
+        async def version(ctx):
+            async def offer(firm):
+                await look_up(delays_s[firm])
+                return await ctx.once(firm, asyncio.sleep, 0, firm)
+
+            return [await one for one in asyncio.as_completed([*map(offer, delays_s)])]
+
+        return version
+
+    assert run(racing(a=0, b=0.2), racing(a=30, b=0)) == (["a", "b"], [])
 
 
 def test_the_coroutines_of_as_completed_keep_their_uuids():

@@ -136,7 +136,7 @@ SHARES_BUGS = {
     "a call in a lost share is not checked": Bug(287, Dispatcher, "still_running", "not self.owns(handled.session)", "False"),
     "a checkpoint drops the others' busy sessions": Bug(322, Checkpoint, "merged", "{**busy, **own.busy}", "own.busy"),
     "a checkpoint counts for all shares": Bug(
-        56, Checkpoint, "merged", "ALL_SHARES & ~shares", "0", (("(shares),", "(ALL_SHARES),"),)
+        149, Checkpoint, "merged", "ALL_SHARES & ~shares", "0", (("(shares),", "(ALL_SHARES),"),)
     ),
     "a worker resumes from its latest part": Bug(
         149, PartitionProgress, "checkpoint_loaded", "self.frame = min(", "self.frame = max("
@@ -149,7 +149,7 @@ SHARES_BUGS = {
         "(self.progress.frame is None or not shares) and self.progress.restart()",
     ),
     "an alarm goes to the share of its own session": Bug(1, feeds, "share_of_run", "session.startswith(ALARMS)", "False"),
-    "an unresponsive worker keeps its shares": Bug(439, Feeds, "_assign", "one.since_ms > silent_ms", "True"),
+    "an unresponsive worker keeps its shares": Bug(543, Feeds, "_assign", "one.since_ms > silent_ms", "True"),
 }
 # These are detected only if runs wait in the backlog.
 BACKLOG_BUGS = {

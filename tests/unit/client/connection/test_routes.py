@@ -201,7 +201,7 @@ async def test_links_that_suspect_a_move_share_their_look_ups() -> None:
     async with actors(Cluster()) as [actor], routes_to(actor.server.address) as routes:
         began = clock()
         watches = [asyncio.create_task(routes.elsewhere(log, Route(1, "127.0.0.1:1"), log / 50)) for log in range(12)]
-        await until(lambda: len(actor.heard) >= 4)
+        await until(lambda: len(actor.heard) >= 4, "four look-ups")
         assert len(actor.heard) <= 2 + (clock() - began) * 1000 / DEFAULT_LIMITS.look_ms
         for watch in watches:
             watch.cancel()

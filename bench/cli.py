@@ -33,6 +33,12 @@ NEIGHBOURS_SECONDS = 8
 CALL_WORKLOADS = ("lone", "callers", "read-only", "new-actors")
 GROWING_CHAT = "growing-chat"
 GROWING_CHAT_TURNS = 100_000
+SCALE_WORKLOADS = ("sends", "calls", "pipelined")
+SCALE_SECONDS = 4
+SCALE_REPEATS = 3
+SCALE_PARTITIONS = "1,2,4,8"
+SCALE_MESSAGES = 300_000
+SCALE_SESSIONS = 256
 ON_THIS_MACHINE = ("failover", "handlers", "idle", "peers", "sessions")  # They signal or watch the actors' processes.
 PEERS = ("trilogue", "nats", "kafka", "redis")
 PEER_CONFIGURATIONS = ("default", "syncing")
@@ -68,6 +74,18 @@ def _chosen(option: str, given: str | None, known: Sequence[str]) -> list[str]:
         if name not in known:
             raise UsageError(f"{option}: {name!r} is not one of {', '.join(known)}")
     return [name for name in known if name in names]
+
+
+def _counts(option: str, given: str, highest: int, example: str) -> list[int]:
+    """Return the numbers that the option lists. Raises `UsageError`."""
+    counts = [int(part) if part.strip().isdecimal() else 0 for part in given.split(",")]
+    if not all(1 <= count <= highest for count in counts):
+        raise UsageError(f"{option} {given!r}: must be comma-separated numbers from 1 to {highest}, like {example}")
+    return counts
+
+
+def _first_given(**options: object) -> str | None:
+    return next((f"--{name}" for name, value in options.items() if value is not None), None)
 
 
 def _duration(what: str) -> Any:
@@ -219,6 +237,7 @@ def calls(
     """Measure the rate and latency of calls to durable actors. The actors are counters, and every returned value is checked.
 
     Four closed loops: 1 caller, 64 callers on 64 actors, read-only calls to those actors, and 256 callers on 10,000 new actors.
+    As a baseline, they also run on one plain Ray actor, which stores nothing.
     Restate runs in a network namespace that has only loopback, because it checks for updates when it starts.
 
     The workload `growing-chat` runs only if --workloads names it, and takes several minutes. It compares calls to an almost
@@ -232,28 +251,56 @@ def calls(
 
 @_benchmark("scenarios.scale", without=("address",))
 def scale(
+    machines: Annotated[
+        str | None, typer.Option(metavar="N,…", help="Machine counts to compare (default: 3,6,12; on a cluster, up to all).")
+    ] = None,
+    cores: Annotated[
+        float | None, typer.Option(metavar="N", help="Cores of each simulated machine, or 0 for no cap (default: what fits).")
+    ] = None,
+    workloads: Annotated[str | None, _names("Run only these workloads", SCALE_WORKLOADS)] = None,
+    seconds: Annotated[int | None, _duration(f"Duration of each run (default: {SCALE_SECONDS}).")] = None,
+    repeats: Annotated[int | None, _count(f"Runs of each workload (default: {SCALE_REPEATS}).", limits.REPEATS_MAX)] = None,
     partitions: Annotated[
-        str, typer.Option("--partitions", metavar="1,2,4,8", help="Partition counts to compare.")
-    ] = "1,2,4,8",
-    nodes: Annotated[int, _count("Nodes of a simulated Ray cluster on this machine.", limits.NODES_MAX)] = 1,
-    messages: Messages = 300_000,
-    sessions: Sessions = 256,
+        str | None, typer.Option(metavar="N,…", help=f"Compare these partition counts instead (default: {SCALE_PARTITIONS}).")
+    ] = None,
+    nodes: Annotated[int | None, _count("Nodes of a simulated Ray cluster on this machine.", limits.NODES_MAX)] = None,
+    messages: Annotated[int | None, _count(f"Messages to measure (default: {SCALE_MESSAGES:,}).", limits.MESSAGES_MAX)] = None,
+    sessions: Annotated[int | None, _count(f"Sessions to send to (default: {SCALE_SESSIONS}).", limits.SESSIONS_MAX)] = None,
     processes: Annotated[
         int | None, _count("Client processes that share the load (default: one per machine).", limits.CALLER_PROCESSES_MAX)
     ] = None,
 ) -> Overrides:
-    """Measure CPU time per message by partition count, with the same load on a fresh system for each count.
+    """Measure what more machines gain for waiting sends, actor calls and pipelined sends. This takes about five minutes.
 
-    If RAY_ADDRESS is set, as in a Ray job, the systems and the client processes are spread over that Ray cluster.
+    Each machine has a partition, a store, a worker and a client. If RAY_ADDRESS is set, as in a Ray job, the machines are those
+    of that Ray cluster. On one host they are simulated: control groups cap the processor time of the benchmark's processes.
+
+    With --partitions, --nodes, --messages, --sessions or --processes, it measures CPU time per message by partition count
+    instead, with the same pipelined load on a fresh system for each count.
     """
+    by_machines = _first_given(machines=machines, cores=cores, workloads=workloads, seconds=seconds, repeats=repeats)
+    by_partitions = _first_given(partitions=partitions, nodes=nodes, messages=messages, sessions=sessions, processes=processes)
+    if by_machines and by_partitions:
+        raise UsageError(
+            f"{by_machines} is for comparing machines, and {by_partitions} for comparing partitions: leave one out"
+        )
+    if cores and not cores >= limits.MACHINE_CORES_MIN:
+        raise UsageError(f"--cores {cores:g}: must be at least {limits.MACHINE_CORES_MIN}, or 0 for no cap")
+    messages, sessions = messages or SCALE_MESSAGES, sessions or SCALE_SESSIONS
     if processes is not None and processes > min(messages, sessions):
         raise UsageError(f"--processes {processes}: each needs a session and a message, so raise --sessions and --messages")
-    counts = [int(part) if part.strip().isdecimal() else 0 for part in partitions.split(",")]
-    if not all(1 <= count <= PARTITIONS_MAX for count in counts):
-        raise UsageError(
-            f"--partitions {partitions!r}: must be comma-separated numbers from 1 to {PARTITIONS_MAX}, like 1,2,4,8"
-        )
-    return {"counts": counts, "partitions": None}
+    counts = _counts("--partitions", SCALE_PARTITIONS if partitions is None else partitions, PARTITIONS_MAX, SCALE_PARTITIONS)
+    return {
+        "machines": None if machines is None else sorted({*_counts("--machines", machines, limits.MACHINES_MAX, "3,6,12")}),
+        "workloads": _chosen("--workloads", workloads, SCALE_WORKLOADS),
+        "seconds": seconds or SCALE_SECONDS,
+        "repeats": repeats or SCALE_REPEATS,
+        "counts": counts if by_partitions else None,
+        "partitions": None,
+        "nodes": nodes or 1,
+        "messages": messages,
+        "sessions": sessions,
+    }
 
 
 @_benchmark("scenarios.failover")

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, STORES_MAX
 
 # bounds of command-line options
 MESSAGES_MAX: Final = 20_000_000
@@ -15,6 +15,9 @@ READERS_MAX: Final = 100_000
 READER_PROCESSES_MAX: Final = 256
 KILLS_MAX: Final = 500
 NODES_MAX: Final = 16
+MACHINES_MAX: Final = STORES_MAX
+MACHINE_CORES_MIN: Final = 0.05  # the kernel's smallest quota is 1 ms per period
+REPEATS_MAX: Final = 100
 REPLICAS_MAX: Final = 4
 TURNS_MAX: Final = 1_000_000  # they fit the 256 MiB of one actor
 

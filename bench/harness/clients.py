@@ -7,6 +7,7 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any, Protocol
 
+from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
 from trilogue.bench.load.machine import CpuMeter
 from trilogue.bench.load.subprocesses import BenchSubprocess
@@ -53,14 +54,24 @@ class LocalClients:
     def __init__(self, pids: Mapping[str, Sequence[int]], launcher: Sequence[str] = ()) -> None:
         self._pids = pids
         self._launcher = launcher
-        self._started = 0
+        self.started: list[int] = []  # the PIDs of the client processes
 
     def start(self, stack: ExitStack, work: ClientWork, *arguments: object) -> ClientProcess:
-        self._started += 1
-        return stack.enter_context(BenchSubprocess(work, *arguments, launcher=self._launcher))
+        process = stack.enter_context(BenchSubprocess(work, *arguments, launcher=self._launcher))
+        self.started.append(process.pid)
+        return process
 
     def common_start_ns(self) -> list[int]:
-        return [time.monotonic_ns() + limits.START_NOTICE_NS] * self._started
+        return [time.monotonic_ns() + limits.START_NOTICE_NS] * len(self.started)
 
     def start_meter(self) -> StopMeter:
         return CpuMeter(self._pids).stop
+
+
+def start_workers(stack: ExitStack, place: Clients, count: int, work: ClientWork, *arguments: object) -> list[int]:
+    """Start workers that report their PID when they are ready, and return those PIDs. Raises `Unavailable`."""
+    workers = [place.start(stack, work, *arguments) for _ in range(count)]
+    try:
+        return [next(worker.reports(limits.STUCK_S)) for worker in workers]
+    except StopIteration:
+        raise Unavailable(f"a worker was not ready within {limits.STUCK_S:.0f} s") from None

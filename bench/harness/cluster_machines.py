@@ -7,6 +7,7 @@ start time is translated from one clock to another.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 import time
 from collections import Counter
@@ -15,18 +16,30 @@ from pathlib import Path
 from typing import Any
 
 from trilogue.actors.protocol.errors import DirectoryUnusable, TrilogueError, Unavailable
+from trilogue.actors.runtime.platforms import check_platform
 from trilogue.bench import limits
 from trilogue.bench.harness.agent import Agent, Lifeline, Polled
 from trilogue.bench.harness.clients import ClientProcess, ClientWork, StopMeter
 from trilogue.bench.load.machine import add_cpu_s
+from trilogue.cluster.config.placement import SPOT
 from trilogue.cluster.machines import living_nodes
-from trilogue.cluster.on_ray.head import join
+from trilogue.cluster.on_ray.head import is_connected, join
 from trilogue.cluster.terminal import one_line, write_lines
 
 
+def machine_count(ray_address: str | None) -> int:
+    """Join the Ray cluster, and return the number of its machines, or 1 without a cluster. Raises `LaunchError`."""
+    check_platform()
+    if ray_address is None:
+        return 1
+    if not is_connected():
+        join(ray_address)
+    return len({node.host for node in living_nodes()})
+
+
 @contextlib.contextmanager
-def cluster_machines(ray_address: str, directory: Path) -> Iterator[ClusterMachines]:
-    """Join the Ray cluster, and create `directory` on each of its machines.
+def cluster_machines(ray_address: str, directory: Path, count: int | None = None) -> Iterator[ClusterMachines]:
+    """Join the Ray cluster, and create `directory` on each of its machines, or on `count` of them.
 
     On exit, the system called `system_name` is stopped, and the directory is removed everywhere. Raises `LaunchError`,
     `DirectoryUnusable` or `Unavailable`.
@@ -35,7 +48,7 @@ def cluster_machines(ray_address: str, directory: Path) -> Iterator[ClusterMachi
 
     if not ray.is_initialized():
         join(ray_address)
-    machines = ClusterMachines(directory)
+    machines = ClusterMachines(directory, count)
     try:
         machines.prepare()
         yield machines
@@ -46,7 +59,7 @@ def cluster_machines(ray_address: str, directory: Path) -> Iterator[ClusterMachi
 class ClusterMachines:
     """The agents of one measured system. `hosts` are the machines' addresses, beginning with this machine's."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, count: int | None = None) -> None:
         import ray
 
         nodes = living_nodes()
@@ -55,9 +68,11 @@ class ClusterMachines:
         self._node_counts = Counter(node.host for node in nodes)
         self._here = str(ray.get_runtime_context().get_node_id())
         self._nodes: dict[str, str] = {}  # host -> the id of its agent's node
-        for node in sorted(nodes, key=lambda node: (node.node_id != self._here, node.host)):
+        for node in sorted(nodes, key=lambda node: (node.node_id != self._here, SPOT in node.has, node.host)):
             self._nodes.setdefault(node.host, node.node_id)
-        self.hosts = [*self._nodes]
+        self.hosts = [*self._nodes][:count]
+        self.unused_hosts = tuple(host for host in self._nodes if host not in self.hosts)
+        self.process_numbers = itertools.count()
         self.client_hosts = {self.hosts[0]}
         self._agents: dict[str, Any] = {}
         self._lifeline: Any = None
@@ -65,7 +80,7 @@ class ClusterMachines:
     @property
     def are_several(self) -> bool:
         """Whether the cluster has more than one machine."""
-        return len(self.hosts) > 1
+        return len(self._nodes) > 1
 
     def usage(self, actor_hosts: Collection[str]) -> dict[str, Any]:
         """Return the settings that say which nodes were used, given the machines of the system's actors."""
@@ -78,9 +93,9 @@ class ClusterMachines:
 
     def prepare(self) -> None:
         """Start the agents, and wait until each has created the directory."""
-        self._lifeline = _actor_on(self._here, Lifeline).remote()
-        for host, node in self._nodes.items():
-            agent = _actor_on(node, Agent, lifetime="detached")
+        self._lifeline = actor_on(self._here, Lifeline).remote()
+        for host in self.hosts:
+            agent = actor_on(self._nodes[host], Agent, lifetime="detached")
             self._agents[host] = agent.remote(self._directory, self.system_name, self._lifeline)
         for host in self.hosts:
             self.call(host, "prepare")
@@ -129,7 +144,8 @@ class ClusterMachines:
         return offset_ns
 
 
-def _actor_on(node_id: str, cls: type, **options: Any) -> Any:
+def actor_on(node_id: str, cls: type, **options: Any) -> Any:
+    """Return the class as a Ray actor class that runs on this node, and reserves no CPU."""
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -190,8 +206,8 @@ class ClusterClients:
         self._processes: list[RemoteProcess] = []
 
     def start(self, stack: contextlib.ExitStack, work: ClientWork, *arguments: object) -> ClientProcess:
-        machines, number = self._machines, len(self._processes)
-        host = machines.hosts[number % self.machines]
+        machines, number = self._machines, next(self._machines.process_numbers)
+        host = machines.hosts[len(self._processes) % self.machines]
         machines.client_hosts.add(host)
         stack.callback(machines.submit, host, "stop_client", number)
         started = machines.submit(host, "start_client", number, work, arguments)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Generic, TypeVar
@@ -16,8 +16,9 @@ from trilogue.bench import limits
 from trilogue.bench.harness.baseline import HardwareBaseline, measure_baseline
 from trilogue.bench.harness.clients import ClientProcess
 from trilogue.bench.harness.system import MeasuredSystem, SystemOptions, running_system
-from trilogue.bench.load.driver import ReportType
-from trilogue.bench.load.machine import commit, machine_facts, us_each
+from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.driver import Report, ReportType
+from trilogue.bench.load.machine import add_cpu_s, commit, machine_facts, us_each
 from trilogue.bench.load.subprocesses import BenchSubprocess, ProgressUpdate
 from trilogue.bench.load.workload import Ints
 from trilogue.bench.output.report import CPU_ROLES, BaselineFigures, BenchOutcome, BenchResult, CpuUs, Latency, Progress
@@ -111,6 +112,28 @@ class Bench:
         floor = floor.merged_with(self.baseline(system.scratch))
         failovers = after - before if after is not None and before is not None else None
         return MeasuredRun(report, floor, machine_facts(system.scratch), {**settings, **system.settings}, failovers)
+
+
+def merged_runs(runs: Sequence[MeasuredRun[Report]], settings: Mapping[str, Any]) -> MeasuredRun[Report]:
+    """Return the totals of runs on several systems. `settings` override those of the run with the most nodes."""
+    verdict = Verdict()
+    floor = runs[0].floor
+    cpu_s = dict[str, float | None]()
+    for run in runs:
+        verdict.add(run.report.verdict)
+        floor = floor.merged_with(run.floor) if run is not runs[0] else floor
+        add_cpu_s(cpu_s, run.report.cpu_s)
+    waits_ns = np.concatenate([run.report.waits_ns for run in runs])
+    report = Report(
+        messages=sum(run.report.messages for run in runs),
+        seconds=sum(run.report.seconds for run in runs),
+        cpu_s=cpu_s,
+        verdict=verdict,
+        submitted_ns=np.zeros_like(waits_ns),
+        acked_ns=waits_ns,
+    )
+    widest = max(runs, key=lambda run: run.settings["nodes"])
+    return MeasuredRun(report, floor, runs[0].machine, {**widest.settings, **settings})
 
 
 def warm_up_count(messages: int) -> int:

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import contextlib
 import io
+import itertools
 import logging
+import math
 import os
 import secrets
 import shutil
@@ -37,8 +39,8 @@ from trilogue.bench.output.report import Progress
 from trilogue.client.connection.discovery import RAY_NAMESPACE
 from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.config.placement import machine_of
-from trilogue.cluster.config.settings import ANY_HOST, redis_credentials
-from trilogue.cluster.files import data_home, data_run_file, read_record, read_run_file, store_name, store_names
+from trilogue.cluster.config.settings import ANY_HOST, open_data, redis_credentials, settings_of
+from trilogue.cluster.files import data_home, data_run_file, read_record, read_run_file, store_name, store_names, write_record
 from trilogue.cluster.locate import LocatedSystem, locate
 from trilogue.cluster.on_ray.head import (
     OBJECT_STORE_BYTES,
@@ -62,7 +64,8 @@ RAY_VARIABLES: Final = ("RAY_ADDRESS", "RAY_JOB_CONFIG_JSON_ENV_VAR")  # Ray set
 class SystemOptions:
     """The system to measure: the running one at `address`, or a new one under `data`.
 
-    `stores` are Redis store URLs. A new system runs on the Ray cluster at `ray_address`, or else on a Ray of its own.
+    `stores` are Redis store URLs. A new system runs on the Ray cluster at `ray_address`, or else on a Ray of its own. With
+    `machines`, it uses only that many of the cluster's machines, and has a store for each, or more if the copies need them.
     """
 
     address: str | None = None
@@ -71,6 +74,7 @@ class SystemOptions:
     nodes: int = 1
     stores: Sequence[str] = ()
     ray_address: str | None = None
+    machines: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,11 +102,17 @@ class MeasuredSystem:
         where = {"nodes": self.nodes} if self.machines is None else self.machines.usage(self.hosts)
         return {"partitions": self.partitions, "copies": self.target.copies, **where, **on_redis}
 
-    def clients(self) -> Clients:
-        """Return the place for client processes: all machines of the Ray cluster if it has several, or else this machine."""
+    def clients(self, workers: Sequence[int] = ()) -> Clients:
+        """Return the place for client processes: all machines of the Ray cluster if it has several, or else this machine.
+
+        `workers` are the PIDs of workers that another such place has started, in order. Their CPU time is measured too.
+        """
         if self.machines is None or not self.machines.are_several:
-            return LocalClients(self.target.pids)
-        return ClusterClients(self.machines, self._pids_by_machine())
+            return LocalClients({"worker": workers, **self.target.pids} if workers else self.target.pids)
+        pids = self._pids_by_machine()
+        for host, pid in zip(itertools.cycle(self.machines.hosts), workers):
+            pids.setdefault(host, {}).setdefault("worker", []).append(pid)
+        return ClusterClients(self.machines, pids)
 
     def largest_memory_mib(self) -> dict[str, float]:
         """Return the memory use of each role's largest process. Raises `Unavailable`."""
@@ -181,21 +191,30 @@ def running_system(options: SystemOptions, progress: Progress) -> Iterator[Measu
         machines = None
         if options.ray_address is not None:
             progress.phase("joining the Ray cluster")
-            machines = stack.enter_context(cluster_machines(options.ray_address, directory))
+            machines = stack.enter_context(cluster_machines(options.ray_address, directory, options.machines))
         is_spread = machines is not None and machines.are_several
         progress.phase("starting the system")
         data = directory / "data"
         stack.enter_context(_removed_from_redis(options.stores, data))
-        cluster = launch(
-            partitions=options.partitions,
-            copies=limits.COPIES,
-            stores=_store_urls(options.stores, data),
-            data=data,
-            name=None if machines is None else machines.system_name,
-            listen=f"{ANY_HOST[0]}:0" if is_spread else None,
-            timeout_s=limits.UP_TIMEOUT_S,
-        )
+        settings: dict[str, Any] = {
+            "partitions": options.partitions,
+            "copies": limits.COPIES,
+            "stores": _store_urls(options.stores, data) or _store_count(options.machines),
+            "data": data,
+            "name": None if machines is None else machines.system_name,
+            "listen": f"{ANY_HOST[0]}:0" if is_spread else None,
+        }
+        if machines is not None and machines.unused_hosts:
+            # A system spreads over all machines that are not drained, so drain the others before its first start.
+            record, _ = open_data(settings_of(**settings))
+            write_record(data, record._replace(drained=machines.unused_hosts))
+        cluster = launch(**settings, timeout_s=limits.UP_TIMEOUT_S)
         stack.enter_context(cluster)
+        hosts = frozenset(machine_of(address) for address in cluster.addresses)
+        if is_spread and options.machines not in (None, len(hosts)):
+            raise Unavailable(
+                f"the system uses {len(hosts)} machines, not {options.machines}: it avoids spot nodes, so lower --machines"
+            )
         fetch_status = cast(Callable[[], SystemStatus], cluster.status)
         status = fetch_status()
         # A client can measure only the processes of its own machine. It reports no CPU time instead of a partial one.
@@ -208,9 +227,14 @@ def running_system(options: SystemOptions, progress: Progress) -> Iterator[Measu
             status=fetch_status,
             on_redis=tuple(one["name"] for one in status["stores"] if one["url"]),
             machines=machines,
-            hosts=frozenset(machine_of(address) for address in cluster.addresses),
+            hosts=hosts,
         )
         progress.phase("stopping the system")
+
+
+def _store_count(machines: int | None) -> int | None:
+    """Return the fewest stores that hold all copies and give each machine the same number."""
+    return None if machines is None else machines * math.ceil(limits.COPIES / machines)
 
 
 def _store_urls(on_redis: Sequence[str], data: Path) -> list[str] | None:

@@ -86,7 +86,8 @@ async def serve(parent: Parent, connect: CounterEndpoint, process: int, processe
     try:
         async with connect() as counters:
             async for job in jobs_of(parent):
-                prefix = next(reversed(tallies)) if job.shape.kind == "read-only" else job.prefix
+                reuses = job.shape.reuses_actors or job.shape.kind == "read-only"
+                prefix = next(reversed(tallies)) if reuses else job.prefix
                 tally = Tally(tallies.setdefault(prefix, Tally()).expected)
                 verdicts[job.prefix] = tally.verdict
                 parent.send(await CounterShare(counters, tally, replace(job, prefix=prefix), process, processes).run())

@@ -120,6 +120,7 @@ class BenchSubprocess:
                 stdin=subprocess.DEVNULL,
                 process_group=0,  # Ctrl-C reaches only the parent, which then stops the subprocess
             )
+        self.pid = self._process.pid
         with suppress(BrokenPipeError, ConnectionResetError):  # `reports` raises if the subprocess exited early
             self._pipe.send((work, arguments, options))
 

@@ -245,6 +245,28 @@ def ranking(title: str, values: Mapping[str, float | None], colours: Sequence[st
     return draw
 
 
+def rate_by_machines(title: str, axis: str, rates: Mapping[int, Sequence[float]]) -> Panel:
+    """Plot the median and the range of the rates on each number of machines, and the line of proportional growth."""
+    counts = [*rates]
+    low, middle, high = np.array([np.percentile(runs, (0, 50, 100)) for runs in rates.values()]).T
+    ideal = middle[0] * counts[-1] / counts[0]
+
+    def draw(axes: Axes) -> None:
+        axes.plot([0, counts[-1]], [0, ideal], color=QUIET, linestyle="--", linewidth=1.2, label="ideal")
+        repeats = len(rates[counts[0]])
+        label = f"median and range of {repeats} runs" if repeats > 1 else "one run"
+        axes.errorbar(counts, middle, (middle - low, high - middle), color=BLUE, marker="o", ms=4, capsize=4, label=label)
+        axes.fill_between(counts, low, high, color=BLUE, alpha=0.12, linewidth=0)
+        for count, rate in zip(counts, middle, strict=True):
+            axes.annotate(format_figure(rate), (count, rate), (7, -11), textcoords="offset points", fontsize=8.5)
+        axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,.0f}"))
+        axes.set(xticks=counts, xlabel=axis, xlim=(0, 1.25 * counts[-1]), ylim=(0, 1.25 * max(ideal, *high)))
+        axes.set_title(f"{title.capitalize()} per second")
+        axes.legend(loc="upper left", fontsize=8.5)
+
+    return draw
+
+
 def cpu_by_partitions(rows: Sequence[BenchResult]) -> Panel:
     """Plot CPU time per message by role, for each partition count."""
     names = [str(row.own["partitions"]) for row in rows]

@@ -1,4 +1,4 @@
-"""`trilogue bench calls`: measures calls to durable actors, and optionally the same calls on one Restate node."""
+"""`trilogue bench calls`: measures calls to durable actors, and the same calls on a plain Ray actor and on one Restate node."""
 
 from __future__ import annotations
 
@@ -12,10 +12,9 @@ from typing import Any, Final
 from rich.table import Table
 from rich.text import Text
 
-from trilogue.actors.protocol.errors import Unavailable, counted
+from trilogue.actors.protocol.errors import counted
 from trilogue.actors.release import RELEASE
-from trilogue.bench import limits
-from trilogue.bench.harness.clients import LocalClients
+from trilogue.bench.harness.clients import LocalClients, start_workers
 from trilogue.bench.harness.measure import Bench
 from trilogue.bench.harness.system import MeasuredSystem, scratch_directory
 from trilogue.bench.harness.trial import Measurement, Trial, combined, measurement_table
@@ -23,10 +22,9 @@ from trilogue.bench.load import chats
 from trilogue.bench.load.callers import Shape
 from trilogue.bench.load.checker import Verdict
 from trilogue.bench.load.counters import CounterEndpoint
-from trilogue.bench.load.subprocesses import BenchSubprocess
 from trilogue.bench.output import plots
 from trilogue.bench.output.report import BenchOutcome, figure, table_of
-from trilogue.bench.peers import on_restate
+from trilogue.bench.peers import on_ray_actor, on_restate
 from trilogue.bench.scenarios.growing_chat import GROWING_CHAT, ChatResults, chat_panel, chat_table
 from trilogue.bench.scenarios.loads import calls as counter
 from trilogue.bench.scenarios.loads import growing_chat
@@ -55,6 +53,8 @@ class CallResults:
     @property
     def result_means(self) -> str:
         """A description of what is durable by the time a caller gets its result."""
+        if not self.copies:
+            return "the new state is in the memory of one process"
         return f"the call and the new state are synced on {self.copies} {'copy' if self.copies == 1 else 'copies'}"
 
     def as_json(self) -> dict[str, Any]:
@@ -73,12 +73,19 @@ class _Plan:
 
     def on_trilogue(self, system: MeasuredSystem) -> CallResults:
         self.bench.progress.phase("starting the worker")
-        with BenchSubprocess(counter.run_worker, system.target) as worker:
-            if (pid := next(worker.reports(limits.STUCK_S), None)) is None:
-                raise Unavailable(f"the worker was not ready within {limits.STUCK_S:.0f} s")
-            measured = self._measure(partial(counter.connect, system.target), {"worker": [pid], **system.target.pids})
+        with ExitStack() as stack:
+            workers = start_workers(stack, LocalClients({}), 1, counter.run_worker, system.target)
+            measured = self._measure(partial(counter.connect, system.target), {"worker": workers, **system.target.pids})
         chat = self._grow(partial(growing_chat.connect, system.target))
         return CallResults("trilogue", RELEASE, system.target.copies, *measured, chat)
+
+    def on_ray_actor(self) -> CallResults:
+        self.bench.progress.about = "Ray actor: "
+        self.bench.progress.phase("starting the actor")
+        with on_ray_actor.deployed(is_own_ray=self.bench.options.ray_address is None) as actor:
+            measured = self._measure(actor.endpoint, {"worker": [actor.pid]})
+        self.bench.progress.about = ""
+        return CallResults("Ray actor", actor.version, 0, *measured, None)
 
     def on_restate(self, restate: on_restate.Restate) -> CallResults:
         self.bench.progress.about = "Restate: "
@@ -109,7 +116,7 @@ class _Plan:
 def calls(
     bench: Bench, *, restate: Path | None, workloads: Collection[str], seconds: int, processes: int, turns: int
 ) -> BenchOutcome:
-    """Run the named workloads on trilogue, and then on the Restate binary if one is given.
+    """Run the named workloads on a plain Ray actor, on trilogue, and then on the Restate binary if one is given.
 
     Choosing the workload `read-only` also runs the workload `callers`, whose counters it reads.
     """
@@ -118,6 +125,7 @@ def calls(
     with ExitStack() as stack:
         peer = None if restate is None else stack.enter_context(on_restate.isolated_restate(restate))
         with bench.system() as system:
+            plain = plan.on_ray_actor() if shapes else None  # It runs first, while the stores have no background work.
             floor = bench.baseline(system.scratch)
             ours = plan.on_trilogue(system)
             floor = floor.merged_with(bench.baseline(system.scratch))
@@ -125,33 +133,42 @@ def calls(
             verdict = Verdict()
             timed = [ours.chat.as_measurement()] if ours.chat and not shapes else [*ours.measurements.values()]
             run = combined(timed, verdict, floor, system.scratch, settings)
-        systems = [ours] if peer is None else [ours, plan.on_restate(peer)]
+        theirs = None if peer is None else plan.on_restate(peer)
+    systems = [one for one in (ours, theirs, plain) if one is not None]
     grown = {one.system: one.chat for one in systems if one.chat is not None}
     for found in (*(one.verdict for one in systems), *(chat.sample.verdict for chat in grown.values())):
         verdict.add(found)
-    ratios = {} if peer is None else {shape: _ratios(*(one.measurements[shape] for one in systems)) for shape in shapes}
+    ratios = {
+        one.system: {shape: _ratios(ours.measurements[shape], one.measurements[shape]) for shape in shapes}
+        for one in systems[1:]
+    }
     result = run.result(
         "calls",
-        systems=[one.as_json() for one in systems],
-        ratios={shape.name: one for shape, one in ratios.items()},
+        systems=[one.as_json() for one in systems if one is not plain],
+        ratios={} if theirs is None else _by_name(ratios[theirs.system]),
+        ray_actor=None if plain is None else plain.as_json() | {"ratios": _by_name(ratios[plain.system])},
         growing_chat=[{"system": name, **chat.as_json()} for name, chat in grown.items()],
     )
     checked = sum(each.operations for one in systems for each in one.measurements.values())
     checked += sum(chat.sample.checked for chat in grown.values())
     tables = [part for one in systems if shapes for part in (_heading(one), measurement_table([*one.measurements.values()]))]
-    tables += [_ratio_table(ratios)] if ratios else []
+    tables += [_ratio_table(name, one) for name, one in ratios.items() if one]
     tables += [chat_table(grown)] if grown else []
     panels = [*(_panels(shapes, systems) if shapes else []), *([chat_panel(grown)] if grown else [])]
     read = f"{counted(checked, 'result')} checked"
     return run.outcome(result, _summary(ours, ratios), read=read, tables=tables, panels=panels, widths=(1, 1, 1), height=5.4)
 
 
-def _summary(ours: CallResults, ratios: Ratios) -> str:
+def _summary(ours: CallResults, ratios: Mapping[str, Ratios]) -> str:
     if ours.chat is not None and not ours.measurements:
         return ours.chat.summary
     first = CALLERS if CALLERS in ours.measurements else next(iter(ours.measurements))
     summary = f"{ours.measurements[first].per_s:,.0f} calls/s ({first.title})"
-    return summary + (f", {ratios[first]['operations_per_s']:.1f} × one Restate node" if ratios else "")
+    return summary + "".join(f", {one[first]['operations_per_s']:.1f} × {name}" for name, one in ratios.items())
+
+
+def _by_name(ratios: Ratios) -> dict[str, Mapping[str, float]]:
+    return {shape.name: one for shape, one in ratios.items()}
 
 
 def _ratios(ours: Measurement, theirs: Measurement) -> dict[str, float]:
@@ -166,8 +183,8 @@ def _heading(results: CallResults) -> Text:
     return Text.assemble((f"{results.system} {results.version}", "bold"), f": a result means that {results.result_means}")
 
 
-def _ratio_table(ratios: Ratios) -> Table:
-    table = table_of("trilogue ÷ Restate", "calls/s", "p50", "p99")
+def _ratio_table(other: str, ratios: Ratios) -> Table:
+    table = table_of(f"trilogue ÷ {other}", "calls/s", "p50", "p99")
     for shape, one in ratios.items():
         table.add_row(shape.title, *(f"{figure(ratio)} ×" for ratio in one.values()))
     return table
@@ -175,7 +192,7 @@ def _ratio_table(ratios: Ratios) -> Table:
 
 def _panels(shapes: Sequence[Shape], systems: Sequence[CallResults]) -> list[Any]:
     bars = {f"{shape.title}:\n{one.system}": one.measurements[shape] for shape in shapes for one in systems}
-    colours = (plots.BLUE, plots.QUIET)[: len(systems)]
+    colours = (plots.BLUE, plots.QUIET, plots.AMBER)[: len(systems)]
     return [
         plots.ranking("Calls per second", {label: one.per_s for label, one in bars.items()}, colours),
         plots.ranking("p50 in ms", {label: one.latency_ms.p50 for label, one in bars.items()}, colours),

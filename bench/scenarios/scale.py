@@ -1,32 +1,33 @@
-"""`trilogue bench scale`: CPU time per message by partition count."""
+"""`trilogue bench scale`: CPU time per message by partition count. ``scale_out`` compares numbers of machines instead."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-import numpy as np
-
 from trilogue.actors.protocol.errors import counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.bench.harness.measure import Bench, MeasuredRun, warm_up_count
+from trilogue.bench.harness.measure import Bench, MeasuredRun, merged_runs, warm_up_count
 from trilogue.bench.harness.system import MeasuredSystem, ray_nodes, running_system
 from trilogue.bench.harness.together import divided, send_together
 from trilogue.bench.limits import BODY_BYTES
-from trilogue.bench.load.checker import Verdict
 from trilogue.bench.load.driver import Report, send_all
-from trilogue.bench.load.machine import add_cpu_s
 from trilogue.bench.load.workload import at_random
 from trilogue.bench.output import plots
 from trilogue.bench.output.report import BenchOutcome
+from trilogue.bench.scenarios.scale_out import scale_out
 
 # Fill the outbox before yielding to the event loop, so that the batch size does not depend on the partition count. With small
 # bursts, more partitions would mean smaller batches, and the results would reflect the batch size instead.
 BURST_MESSAGES: Final = DEFAULT_LIMITS.outbox_messages_max
 
 
-def scale(bench: Bench, *, counts: Sequence[int], messages: int, sessions: int, processes: int | None) -> BenchOutcome:
-    """Run the same load on a fresh system for each partition count."""
+def scale(
+    bench: Bench, *, counts: Sequence[int] | None, messages: int, sessions: int, processes: int | None, **by_machines: Any
+) -> BenchOutcome:
+    """Run the same load on a fresh system for each partition count. Without `counts`, run `scale_out`."""
+    if counts is None:
+        return scale_out(bench, **by_machines)
     runs: list[MeasuredRun[Report]] = []
     with ray_nodes(bench.options, bench.progress):
         for count in counts:
@@ -35,7 +36,7 @@ def scale(bench: Bench, *, counts: Sequence[int], messages: int, sessions: int, 
                 runs.append(_measure(bench, system, messages, sessions, processes))
     bench.progress.about = ""
     rows = [run.result("scale", partitions=count, nodes=run.settings["nodes"]) for run, count in zip(runs, counts, strict=True)]
-    total = _merged(runs, {"partitions": ",".join(map(str, counts)), "messages_each": messages})
+    total = merged_runs(runs, {"partitions": ",".join(map(str, counts)), "messages_each": messages})
     result = replace(total.result("scale"), rows=rows)
     first, last = rows[0].cpu_us_per_message.total, rows[-1].cpu_us_per_message.total
     partitions = counted(counts[0], "partition") if len(counts) == 1 else f"{counts[0]} to {counts[-1]} partitions"
@@ -66,24 +67,3 @@ def _measure(bench: Bench, system: MeasuredSystem, messages: int, sessions: int,
     shares = divided(messages, sessions, processes, bench.seed)
     load = partial(send_together, clients, system.target, shares, BURST_MESSAGES, bench.progress)
     return bench.between_baselines(system, settings, load)
-
-
-def _merged(runs: Sequence[MeasuredRun[Report]], settings: Mapping[str, Any]) -> MeasuredRun[Report]:
-    verdict = Verdict()
-    floor = runs[0].floor
-    cpu_s = dict[str, float | None]()
-    for run in runs:
-        verdict.add(run.report.verdict)
-        floor = floor.merged_with(run.floor) if run is not runs[0] else floor
-        add_cpu_s(cpu_s, run.report.cpu_s)
-    waits_ns = np.concatenate([run.report.waits_ns for run in runs])
-    report = Report(
-        messages=sum(run.report.messages for run in runs),
-        seconds=sum(run.report.seconds for run in runs),
-        cpu_s=cpu_s,
-        verdict=verdict,
-        submitted_ns=np.zeros_like(waits_ns),
-        acked_ns=waits_ns,
-    )
-    widest = max(runs, key=lambda run: run.settings["nodes"])
-    return MeasuredRun(report, floor, runs[0].machine, {**widest.settings, **settings})

@@ -133,6 +133,14 @@ def test_scale_divides_its_load_among_the_machines(cluster: Cluster) -> None:
     assert [*cluster.root.glob("disks/*/scratch")] == []
 
 
+def test_scale_uses_a_growing_number_of_the_machines(cluster: Cluster) -> None:
+    result = cluster.bench("scale --machines 1,3 --workloads calls --seconds 1 --repeats 1")
+    assert (result["simulated"], result["cores_each"]) == (False, None)
+    for key in ("machines", "client_machines"):
+        assert [row["settings"][key] for row in result["rows"]] == [HOSTS[:1], HOSTS]
+    assert all(used > 0 for point in result["scaling"]["calls"] for used in point["cpu_us_per_operation"].values())
+
+
 def test_a_benchmark_with_one_client_reports_the_nodes_of_its_system(cluster: Cluster) -> None:
     result = cluster.bench("divide --messages 1000")
     assert (result["settings"]["nodes"], result["settings"]["client_machines"]) == (3, HOSTS[:1])
@@ -165,7 +173,7 @@ def test_a_stopped_benchmark_leaves_nothing_on_any_machine(cluster: Cluster, num
 def test_an_unusable_directory_on_one_machine_is_named(cluster: Cluster) -> None:
     obstacle = cluster.root / "disks" / "3" / "scratch"
     obstacle.touch()
-    process = cluster.begin("scale")
+    process = cluster.begin("scale --machines 3")
     output, _ = process.communicate(timeout=RUN_TIMEOUT_S)
     obstacle.unlink()
     assert process.returncode == 1

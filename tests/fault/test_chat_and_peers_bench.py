@@ -1,4 +1,4 @@
-"""`trilogue bench chat`, `trilogue bench calls` and `trilogue bench peers`, shortened, as a user runs them."""
+"""`trilogue bench chat`, `calls`, `scale` and `peers`, shortened, as a user runs them."""
 
 import json
 import os
@@ -51,12 +51,24 @@ def test_the_chat_benchmark_runs_the_neighbours_after_another_workload():
     assert all(one["heavy_per_s"] > 0 and one["call"]["p99_ms"] >= one["call"]["p50_ms"] > 0 for one in others)
 
 
+def test_the_scale_benchmark_runs_every_workload_on_simulated_machines():
+    result = bench("scale --machines 3 --repeats 2")
+    assert result["simulated"]
+    assert (result["cores_each"] is None) != (result["why_uncapped"] is None)
+    callers = {name: [run["callers"] for run in point["runs"]] for name, (point,) in result["scaling"].items()}
+    assert callers == {"sends": [192, 192], "calls": [192, 192], "pipelined": [3, 3]}
+    pipelined = sum(run["operations"] for run in result["scaling"]["pipelined"][0]["runs"])
+    assert [(row["partitions"], row["messages"]) for row in result["rows"]] == [(3, pipelined)]
+
+
 def test_the_calls_benchmark_runs_every_workload():
     """If Restate is installed, the benchmark also compares trilogue with it."""
     restate = shutil.which("restate-server")
     result = bench("calls --processes 2" + (f" --restate {restate}" if restate else ""))
     assert [one["system"] for one in result["systems"]] == ["trilogue", *(["Restate"] if restate else [])]
-    for system in result["systems"]:
+    ours, plain = (system["workloads"][1]["operations_per_s"] for system in (result["systems"][0], result["ray_actor"]))
+    assert result["ray_actor"]["ratios"]["callers"]["operations_per_s"] == pytest.approx(ours / plain, rel=0.01)
+    for system in (*result["systems"], result["ray_actor"]):
         assert [one["workload"] for one in system["workloads"]] == ["lone", "callers", "read-only", "new-actors"]
         assert all(one["operations"] and one["cpu_us_per_operation"]["worker"] for one in system["workloads"])
     if restate:

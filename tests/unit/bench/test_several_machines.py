@@ -108,6 +108,7 @@ def test_only_benchmarks_that_leave_processes_alone_join_the_ray_cluster(argumen
         raise Unavailable(f"it sees {os.environ.get('RAY_ADDRESS')} and {os.environ.get('TRILOGUE_TLS_DIR')}")
 
     monkeypatch.setattr(system, "check_platform", refuse)
+    monkeypatch.setattr("trilogue.bench.harness.cluster_machines.check_platform", refuse)
     monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
     monkeypatch.setenv("TRILOGUE_TLS_DIR", "of-another-system")
     assert run(["bench", *arguments.split()]) == 1

@@ -5,8 +5,8 @@ Pure. ``slow_disks`` detects the replicas that respond, but late. Rules:
 1. A replica has *stalled* if it ignores the fence, or is behind the others and confirms nothing, for `patience_ms`.
 2. `patience_ms` is `member_lag_ms` while commits are fast. Where recent commits were slow, because of overload or slow disks,
    it is `WAITS_TOLERATED` times the longest of them, up to `PATIENCE_FACTOR_MAX` times `member_lag_ms`.
-3. A replica that confirms frames is *trailing* once it has been behind the others on every tick for `TRAILING_MS`. This finds a
-   slow network link, and a slow store that is too old to report on its disk.
+3. A replica that confirms frames is *trailing* once it has stayed a whole tick behind the others for `TRAILING_MS`. This finds
+   a slow network link, and a slow store that is too old to report on its disk.
 4. Both marks expire. If they were permanent, the partition would run out of spare stores.
 """
 
@@ -35,6 +35,7 @@ class StallDetector:
         self._behind: dict[str, int] = {}  # {replica that is behind the others: its last confirmed frame}
         self._behind_since_ms = self._unchanged_since_ms = 0
         self._disturbed_ms: int | None = None  # when a replica was last missing or being replaced
+        self._newest = 0  # the last frame that any replica had confirmed at the previous tick
         self._waited_ms = 0
         self._longest_ms: dict[int, int] = {}  # {period: its longest wait for a commit}, for this period and the last
 
@@ -68,8 +69,9 @@ class StallDetector:
         self._note_wait(now_ms, now_ms - max(waiting_since_ms, self._disturbed_ms), is_for_all=not behind)
         self._silent = {key: self._silent.get(key, now_ms) for key in silent}
         self.mark((key for key, since in self._silent.items() if now_ms - since >= self.patience_ms), now_ms)
-        if behind.keys() != self._behind.keys():
+        if behind.keys() != self._behind.keys() or any(frame > self._newest for frame in behind.values()):
             self._behind_since_ms = now_ms
+        self._newest = max(stored.values(), default=0)
         if behind != self._behind:
             self._unchanged_since_ms = now_ms
         self._behind = behind

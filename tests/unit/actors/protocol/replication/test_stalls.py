@@ -73,3 +73,11 @@ def test_time_as_a_spare_does_not_count_as_a_slow_commit() -> None:
     detector = StallDetector(Limits())
     detector.update(60_000, [], {"a": 1, "b": 1}, 0)
     assert detector.patience_ms == 1_000
+
+
+@pytest.mark.parametrize(("frames_behind", "trailing"), [(1, []), (7, ["c"])])
+def test_with_several_frames_in_flight_a_small_steady_lag_is_harmless(frames_behind: int, trailing: list[str]) -> None:
+    detector = StallDetector(Limits())
+    for tick in range(10, 1_000):
+        detector.update(tick * TICK_MS, [], {"a": 4 * tick, "b": 4 * tick, "c": 4 * tick - frames_behind}, tick * TICK_MS)
+    assert ([*detector.trailing], detector.stalled) == (trailing, {})

@@ -5,13 +5,15 @@
 2. A request waits for at most `subscribe_sessions_max` uncached sessions at a time.
 3. If a page's first message was trimmed, the response gives the session's first available seq. NEWEST instead returns the
    messages that remain. A trim gets its response once it is committed.
+4. Bulk work can leave the stores' indexes seconds behind. Meanwhile, a light user's messages are cached from when they are
+   sent, so that reading them back does not wait for an index.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import msgpack
 
@@ -23,8 +25,11 @@ from trilogue.actors.protocol.format.headers import HEADERS_SINCE
 from trilogue.actors.protocol.format.records import TRIM, TrimRecord, message_count, without_headers
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.sequencing.message_cache import SessionTail
+from trilogue.actors.protocol.sequencing.sequencer_events import HeadsRequestedEvent
 from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.actors.session.router import UnknownShape
+
+ANTICIPATED_RUNS_MAX: Final = 32
 
 Describe = Callable[[list[str], list[int]], list[Any]]
 """Takes cached sessions and their last seqs, and returns each session's item of a response."""
@@ -62,6 +67,17 @@ class Reads:
             return
         check_read(self._partition, session, 0, last)
         respond_later(connection, request, partial(self._history, connection, session, None, last, size_bytes))
+
+    def anticipate(self, runs: list[Any]) -> None:
+        """Start to cache the sessions of these runs, which a light user has just submitted (rule 4)."""
+        partition = self._partition
+        for session, *_ in runs[:ANTICIPATED_RUNS_MAX]:
+            if partition.sequencer.is_in_use(session):  # Otherwise the run was refused, and the name may be invalid.
+                partition.handle(HeadsRequestedEvent(partial(self._admit, session), [session]))
+
+    def _admit(self, session: str, heads: list[int] | None) -> None:
+        if heads is not None:
+            self._partition.tails.admit(session, heads[0], 0)
 
     def _answer_from_cache(
         self, connection: Connection, request: int, session: Any, after: int | None, limit: Any, size_bytes: int

@@ -40,6 +40,10 @@ class MessageRouter:
         self._one_way: dict[int, OnMessage] = {}
         self._requests: dict[int, OnRequest] = {}
 
+    def is_beside_bulk(self, connection: Connection) -> bool:
+        """Return whether this is a light user's connection, while another client does bulk work."""
+        return self._users.is_beside_bulk(connection, self._now_s())
+
     def add(self, one_way: Mapping[MessageType, OnMessage], requests: Mapping[MessageType, OnRequest]) -> None:
         """Serve these types of messages from now on."""
         self._one_way |= {int(message_type): handler for message_type, handler in one_way.items()}

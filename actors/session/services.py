@@ -7,6 +7,7 @@ A service takes the `OpenPartition`, and knows no other service.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Any
 
 from trilogue.actors.config import SessionConfig
 from trilogue.actors.net.connection import Connection
@@ -68,9 +69,15 @@ class PartitionServices:
 
     def add_routes(self, router: MessageRouter) -> None:
         """Have the router pass the partition's messages to their services."""
+
+        def submit(connection: Connection, message: list[Any]) -> None:
+            self._submissions.submit(connection, message)
+            if router.is_beside_bulk(connection):
+                self._reads.anticipate(message[1])
+
         router.add(
             one_way={
-                MessageType.SUBMIT: self._submissions.submit,
+                MessageType.SUBMIT: submit,
                 MessageType.GIVE_UP: self._submissions.give_up,
                 MessageType.CREDIT: self.readers.credit,
                 MessageType.UNSUBSCRIBE: self.readers.unsubscribe,

@@ -25,6 +25,7 @@ class LightUsers:
     def __init__(self) -> None:
         self._used_at: dict[Hashable, float] = {}
         self._bulk_until: dict[Hashable, float] = {}
+        self._any_bulk_until = 0.0
         self._unaware: set[Hashable] = set()  # The heavy clients of rule 4.
 
     def used(self, connection: Hashable, now_s: float) -> Collection[Any]:
@@ -35,12 +36,17 @@ class LightUsers:
         unaware, self._unaware = self._unaware, set()
         return [other for other in unaware if now_s <= self._bulk_until[other]]
 
+    def is_beside_bulk(self, connection: Hashable, now_s: float) -> bool:
+        """Return whether another client does bulk work, and this one does not."""
+        return now_s < self._any_bulk_until and now_s > self._bulk_until.get(connection, 0.0)
+
     def is_worker(self, connection: Hashable) -> None:
         """Record that the connection belongs to a worker (rule 3)."""
         self._bulk_until[connection] = float("inf")
 
     def declares_bulk(self, connection: Hashable, now_s: float) -> bool:
         """Record that the connection's client does bulk work, and return whether there is a light user."""
+        self._any_bulk_until = now_s + BULK_S
         bulk_until = self._bulk_until
         bulk_until[connection] = max(now_s + BULK_S, bulk_until.get(connection, 0.0))
         if any(at > now_s - LIGHT_S and at > bulk_until.get(other, 0.0) for other, at in self._used_at.items()):

@@ -2,8 +2,8 @@
 
 Pure. A session's *tail* is a contiguous suffix of its committed messages. Rules:
 
-1. A session gets a tail when it is read (`admit`). The tail starts empty and collects later commits (`extend`). A store serves
-   that first read, and the messages that it returns are prepended to the tail (`fill`).
+1. A session gets a tail when it is read, or is expected to be (`admit`). The tail starts empty and collects later commits
+   (`extend`). A store serves a read of older messages, and those are prepended to the tail (`fill`).
 2. Committing an edit, a trim or a deletion drops the session's tail, and committing a low watermark drops all tails. If a tail
    is dropped during a store's read, the messages from that read are not cached, because they may predate the change.
 3. A tail keeps roughly enough messages for the session's largest read so far, but at most `session_bytes_max` bytes.

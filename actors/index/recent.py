@@ -37,6 +37,7 @@ from trilogue.actors.protocol.format.records import (
     Sealed,
     TrimmedRun,
     Unnumbered,
+    is_plain_run,
     keys_of,
     unpack_record,
 )
@@ -168,7 +169,7 @@ class Recent:
         return map(names.__getitem__, range(bisect_left(names, low), bisect_left(names, high)))
 
     def take(self, frame: bytes, last_seq_before: LastSeq, trimmed_before: TrimmedBefore) -> None:
-        """Index the next frame. This is the index's hot path, so plain message runs are handled without a function call."""
+        """Index the next frame. This is the index's hot path, so plain message runs are not converted to records."""
         at = records_at(frame)
         payload = payload_of_records(frame)
         unpacker = msgpack.Unpacker(raw=False, max_buffer_size=len(frame), read_size=len(frame))
@@ -186,26 +187,30 @@ class Recent:
             item = unpack()
             start, end = end, tell()
             crc = crc32(payload[start:end])
-            record = unpack_record(item)
-            if (stored_at_us := record.stored_at_us) > self.last_stored_at_us:
-                self.last_stored_at_us = stored_at_us
-            if isinstance(record, Run):
-                plain = record if len(record) == RUN_FIELDS else record[:RUN_FIELDS]
-                _, session, sender_id, first_n, first_seq, _, _, bodies = plain
+            if is_plain_run(item):
+                _, session, sender_id, first_n, first_seq, stored_at_us, _, bodies = item
+                messages = len(bodies)
+                record = None
+            elif isinstance(record := unpack_record(item), Run):
+                _, session, sender_id, first_n, first_seq, stored_at_us, _, bodies = record[:RUN_FIELDS]
                 messages = len(bodies)
             elif isinstance(record, Unnumbered):
+                self.last_stored_at_us = max(record.stored_at_us, self.last_stored_at_us)
                 compacted = compacted or isinstance(record, Inherited)  # The parent's frame may have been compacted.
                 size += self._take_unnumbered(record, (at + start, end - start, crc), trimmed_before)
                 continue
             elif isinstance(record, TrimmedRun):
-                _, session, sender_id, first_n, first_seq, _, messages, _ = record
+                _, session, sender_id, first_n, first_seq, stored_at_us, messages, _ = record
             else:
                 session = record.session
                 sender_id = record.sender_id
                 first_n = record.n
+                stored_at_us = record.stored_at_us
                 messages = 0
                 known = sessions.get(session)
                 first_seq = (known.last_seq if known is not None else last_seq_before(session)) + 1
+            if stored_at_us > self.last_stored_at_us:
+                self.last_stored_at_us = stored_at_us
             entry = sessions.get(session)
             if entry is None:
                 entry = sessions[session] = RecentSession(0 if self._is_first else first_seq - 1)
@@ -227,7 +232,7 @@ class Recent:
             entry.entries += pack_entry(first_seq, first_n, frame_index, at + start, end - start, crc, id_crc)
             size += RECORD_BYTES
             if item[KIND] != RUN or compacted:
-                size += self._take_keys_and_erasures(entry, record, item, first_seq, compacted=compacted)
+                size += self._take_keys_and_erasures(entry, record or Run(*item), item, first_seq, compacted=compacted)
         self.upto = frame_index
         self.frame_crc = int.from_bytes(frame[at - 4 : at], "little")
         self.size_bytes += size

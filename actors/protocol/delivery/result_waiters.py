@@ -19,7 +19,7 @@ Pure. A *source* is a client's connection. Rules:
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -72,7 +72,7 @@ class ResultWaiters:
         self._can_receive = can_receive
         self.listeners: dict[Hashable, dict[str, str]] = {}  # {source: {actor class: group}}
         self.actors: dict[str, _AwaitedActor] = {}  # The keys are built by `_commits_of`.
-        self._counts: Counter[Hashable] = Counter()
+        self._counts: defaultdict[Hashable, int] = defaultdict(int)  # Updating a `Counter` takes twice as long.
         self._held: dict[str, _Held] = {}  # By session, only for awaited actors.
 
     def listen(self, source: Hashable, groups: Mapping[Any, Any]) -> None:
@@ -99,7 +99,7 @@ class ResultWaiters:
                 # Waiters are not always added in seq order. Acks come grouped by source, and `wait_late` may add a future seq.
                 if actor.waiters and first_seq < next(reversed(actor.waiters)):
                     actor.is_sorted = False
-                for seq in range(first_seq, first_seq + count):
+                for seq in (first_seq,) if count == 1 else range(first_seq, first_seq + count):
                     actor.waiters.setdefault(seq, []).append(source)
         return lookups
 
@@ -120,7 +120,7 @@ class ResultWaiters:
 
     def is_full(self, source: Hashable) -> bool:
         """Return whether `wait_late` ignores the source's further calls (rule 5)."""
-        return self._counts[source] >= WAITERS_MAX
+        return self._counts.get(source, 0) >= WAITERS_MAX
 
     def committed(self, runs: Iterable[Sequence[Any]]) -> tuple[Returned, list[ResultLookup]]:
         """Return the awaited results in these newly committed runs, and the lookups that are still needed (rule 4)."""

@@ -279,17 +279,30 @@ def unpack_items(payload: bytes | memoryview) -> list[Any]:
     return raw
 
 
+def is_plain_run(item: Any) -> bool:
+    """Return whether an array is a valid run without keys or headers."""
+    # A store indexes millions of these. Single tests are faster than a list of the types, and much faster than `match`.
+    if type(item) is not list or len(item) != RUN_FIELDS:
+        return False
+    kind, session, sender_id, first_n, first_seq, stored_at_us, sent_at_us, bodies = item
+    return (
+        type(kind) is type(first_n) is type(first_seq) is type(stored_at_us) is int
+        and type(session) is type(sender_id) is str
+        and type(sent_at_us) is type(bodies) is list
+        and kind in EDITS
+        and first_n > 0
+        and first_seq > 0
+        and len(sent_at_us) == len(bodies) > 0
+    )
+
+
 def unpack_record(item: Any) -> Record:
     """Convert an array to a record. Raises `ProtocolError` for an unknown shape."""
-    # The hot path is a plain run, of which a store indexes millions, so it makes no call. A `match` statement would be too
-    # slow: in Python 3.11, each class pattern such as `int(…)` costs 0.6 µs.
+    if is_plain_run(item):
+        return _new(Run, item)
     if type(item) is list and item:
         types = [*map(type, item)]
-        if types == _RUN_TYPES:
-            kind, _, _, first_n, first_seq, _, sent_at_us, bodies = item
-            if kind in EDITS and first_n > 0 and first_seq > 0 and bodies and len(sent_at_us) == len(bodies):
-                return _new(Run, item)
-        elif (record := _longer_run(item, types) or _other_record(item, types)) is not None:
+        if (record := _longer_run(item, types) or _other_record(item, types)) is not None:
             return record
     raise ProtocolError(f"a record of unknown shape in a frame: kind {item[:1] if isinstance(item, list) else item!r}")
 

@@ -9,7 +9,7 @@ from typing import Any
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.records import Run
-from trilogue.actors.protocol.format.wire_messages import ACKED, Code, MessageType
+from trilogue.actors.protocol.format.wire_messages import ACKED, SLOW_SYNCS_SINCE, Code, MessageType
 from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
@@ -154,7 +154,10 @@ class Submissions:
         source = effect.source
         if isinstance(source, Connection):
             log = self._partition.log
-            source.send([ACKED, log.epoch, log.copies, effect.acks, log.machines])
+            message = [ACKED, log.epoch, log.copies, effect.acks, log.machines]
+            if log.pacer.pace_us and source.version >= SLOW_SYNCS_SINCE:
+                message.append(log.pacer.pace_us)
+            source.send(message)
         elif isinstance(source, PendingWrite):
             self._add_to_write(source, effect)
 

@@ -455,6 +455,7 @@ class PartitionLink:
         try:
             message_type = message[0]
             if message_type == ACKED:
+                self.flow.pacer.pace_s = message.pop() / 1_000_000 if len(message) == 6 else 0.0
                 _, epoch, copies, runs, machines = message
                 self.flow.acked(now, epoch, copies, runs, machines)
                 self._proven = True

@@ -14,6 +14,9 @@ For the client, the SessionActor and the stores, an extra submission costs far m
 6. An extra run costs several times as much as an extra message in a run. So when `post_linger_s` ends a delay, the submission
    includes only the `FLOOD_RUNS_MAX` sessions that have waited longest. The other sessions keep accumulating messages until
    their turn, or until the program pauses.
+7. While syncs are slow, acks carry the partition's pace (``protocol.timing.slow_syncs``). If sends keep arriving later than
+   that after a submission, their callers are *independent* of its response, and the pace ends their delay. Callers that send
+   again whenever they are woken stay in one submission, because two groups would wait for each other's syncs.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ from typing import Final
 
 RESULT_ROUND_TRIPS: Final = 4
 FLOOD_RUNS_MAX: Final = 1_500
+INDEPENDENCE_MIN: Final = 8  # A submission with a late send adds two to the evidence, and any other subtracts one.
 
 
 class Pacer:
@@ -38,7 +42,9 @@ class Pacer:
     """
 
     __slots__ = (
+        "_has_late_send",
         "_has_several_callers",
+        "_independence",
         "_is_polled",
         "_poll",
         "_post_linger_s",
@@ -53,6 +59,7 @@ class Pacer:
         "_submitted_at",
         "has_grown",
         "is_awaited",
+        "pace_s",
     )
 
     def __init__(
@@ -76,6 +83,9 @@ class Pacer:
         self._results_seen = 0
         self._round_began = self._results_until = -inf
         self._runs_left = inf  # How many more runs may be submitted before the next delay begins (rule 6).
+        self.pace_s = 0.0  # That of the last ack, or 0 if it had none (rule 7).
+        self._independence = 0
+        self._has_late_send = False
 
     @property
     def runs_max(self) -> float:
@@ -87,6 +97,12 @@ class Pacer:
         due = self._submitted_at + (self._send_linger_s if self.is_awaited else self._post_linger_s)
         if self._results_until > now:
             due = self._results_until
+        if self.pace_s and self.is_awaited and now < due and not self._is_polled:
+            paced = self._round_began + self.pace_s
+            may_be_woken = self._results_due > 0 and self._results_seen > 0
+            self._has_late_send |= now >= paced and not may_be_woken
+            if self._independence >= INDEPENDENCE_MIN:
+                due = min(due, paced)
         if now >= due:
             if due > -inf:
                 self.release()
@@ -98,6 +114,9 @@ class Pacer:
     def submitted(self, now: float, runs: int, *, has_waiting: bool) -> None:
         """Record a submission of this many runs. The next delay begins once all runs that are due have been submitted."""
         self._runs_left -= runs
+        if self.pace_s:
+            self._independence = min(max(self._independence + (2 if self._has_late_send else -1), 0), 2 * INDEPENDENCE_MIN)
+            self._has_late_send = False
         if self._post_linger_s and (not has_waiting or self.runs_max <= 0):
             self._submitted_at = self._round_began = now
             self._runs_left = inf

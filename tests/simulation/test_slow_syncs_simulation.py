@@ -4,6 +4,7 @@ from concurrent.futures import ProcessPoolExecutor
 
 import pytest
 from real_shells.slow_syncs import play_slowly
+from real_shells.sync_counts import count_syncs
 
 from sizes import sizes
 
@@ -14,3 +15,11 @@ def test_several_frames_in_flight_keep_the_guarantees_under_faults(pool: Process
     outcomes = [*pool.map(play_slowly, range(seeds))]
     assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
     assert sum(one.covered["early frames"] for one in outcomes) >= 10 * seeds
+
+
+def test_each_write_waits_for_at_most_the_running_sync_and_its_own(pool: ProcessPoolExecutor) -> None:
+    outcome = pool.submit(count_syncs, 1).result()
+    assert outcome.anomalies == []
+    assert 1 <= outcome.covered["independent sends"] <= 2
+    assert 2 <= outcome.covered["independent calls"] <= 4
+    assert 6 <= outcome.covered["three steps"] < 7

@@ -114,3 +114,21 @@ def test_while_a_frame_is_in_flight_the_next_frame_is_written_only_if_it_is_full
     assert (sequencer.is_frame_due(0), sequencer.is_frame_due(1)) == (True, False)
     sequencer.submit("client", [["room", sender, 2, [0], [bytes(DEFAULT_LIMITS.frame_bytes_target)]]], 1)
     assert sequencer.is_frame_due(1)
+
+
+def held_sends(pace_s, after_s):
+    """Return for each of 20 submissions whether a send that follows it by `after_s` waits for its ack."""
+    pacer = Pacer(0.025, 0.1)
+    pacer.pace_s = pace_s
+    held = []
+    for now in range(20):
+        pacer.submitted(now, 1, has_waiting=False)
+        pacer.is_awaited = True
+        held.append(pacer.delays(now + after_s))
+    return held
+
+
+def test_independent_callers_stop_waiting_for_each_other_only_while_syncs_are_slow():
+    assert held_sends(pace_s=0.005, after_s=0.01) == [True] * 4 + [False] * 16
+    assert all(held_sends(pace_s=0.005, after_s=0.001))
+    assert all(held_sends(pace_s=0, after_s=0.01))

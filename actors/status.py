@@ -88,6 +88,7 @@ class SessionActorStatus(ProcessStatus):
     hot_sessions: int
     copies_wanted: int
     whole_copies: int
+    move: NotRequired[list[str]]  # the source and the target of the replica that is moving, or nothing
     frames_under_way: int
     is_paused: bool
     readers_lag: int

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.errors import LaunchError, SettingsDiffer, Unavailable
+from trilogue.actors.protocol.errors import LaunchError, SettingsDiffer, Unavailable, counted
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import DIVISION_SINCE
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
@@ -122,6 +122,18 @@ def division_in_words(found: SystemStatus) -> str:
     if division["problem"]:
         return f"{growing} has failed: {division['problem']}; `{partitions_command(found, division['before'])}` abandons it"
     return f"{growing}: {division['percent']} % copied"
+
+
+def balance_in_words(found: SystemStatus) -> str:
+    """Describe what has yet to move until the system is even, or return an empty string if nothing has to."""
+    if (balance := found.get("balance")) is None:
+        return ""
+    left = {"replica": balance["replicas_left"], "writer": balance["writers_left"]}
+    parts = [f"balancing: {' and '.join(counted(count, noun) for noun, count in left.items() if count)} left to move"]
+    parts += [f"partition {one['partition']} is moving from {one['source']} to {one['target']}" for one in balance["moving"]]
+    if balance["waits_for"]:
+        parts.append(f"waiting for {balance['waits_for']}")
+    return "; ".join(parts)
 
 
 def partitions_command(found: SystemStatus, partitions: int) -> str:

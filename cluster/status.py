@@ -167,8 +167,15 @@ def is_change_complete(
     if any((name in status["actors"]) != (name in after) for name in before ^ after):
         return False
     open_names = {one["name"] for one in status["stores"] if one["state"] == "open"}
-    is_open = all(one["state"] == "open" and copies in (0, len(one["stores"])) for one in status["partitions"])
+    is_open = all(one["state"] == "open" and copies in (0, _replica_count(one, status)) for one in status["partitions"])
     return set(new_stores) <= open_names and is_open
+
+
+def _replica_count(partition: PartitionSummary, status: SystemStatus) -> int:
+    """Count the partition's replicas, without the extra one of a move."""
+    moving = status["balance"]["moving"] if "balance" in status else []
+    own = [{move["source"], move["target"]} for move in moving if move["partition"] == partition["partition"]]
+    return len(partition["stores"]) - sum(both.issubset(partition["stores"]) for both in own)
 
 
 def _summarize(system: LocatedSystem, actors: dict[str, AnyActorStatus], route: dict[str, Any]) -> SystemStatus:
@@ -211,6 +218,8 @@ def _summarize(system: LocatedSystem, actors: dict[str, AnyActorStatus], route: 
     }
     if division:
         status["division"] = division
+    if supervisor and (balance := supervisor.get("balance")):
+        status["balance"] = balance
     return status
 
 

@@ -81,6 +81,23 @@ class AssignmentStatus(TypedDict):
     failovers: int
 
 
+class MoveStatus(TypedDict):
+    """A replica that is moving between two stores."""
+
+    partition: int
+    source: str
+    target: str
+
+
+class BalanceStatus(TypedDict):
+    """What has yet to move until the system is even."""
+
+    replicas_left: int  # including those in `moving`
+    writers_left: int
+    moving: list[MoveStatus]
+    waits_for: str  # why no further replica begins to move, or ""
+
+
 class DivisionStatus(TypedDict):
     """A division that is under way."""
 
@@ -121,6 +138,7 @@ class SupervisorStatus(ServerStatus):
     spare_sessions: list[str]
     generation: NotRequired[int]  # that of the logs that serve
     division: NotRequired[DivisionStatus | None]
+    balance: NotRequired[BalanceStatus | None]
     gateways: NotRequired[list[GatewayStatus]]
     failovers: int
 
@@ -242,6 +260,7 @@ class SystemStatus(RunFacts):
     addresses: list[str]
     partitions: list[PartitionSummary]
     division: NotRequired[DivisionStatus]  # only while partitions are being added
+    balance: NotRequired[BalanceStatus]  # only while replicas or writers have to move
     unserved: NotRequired[list[UnservedGroup]]  # only in `trilogue status`, if there are any
     stuck: NotRequired[list[StuckSessions]]  # likewise
     unexamined: NotRequired[list[str]]  # likewise: the groups whose sessions could not be read in time

@@ -10,7 +10,7 @@
    which embeds its own location.
 5. A JOIN record says that the store joins a partition's replicas. It names the frame at which the store's copy of the log
    resumes, and the ranges of earlier frames that the store keeps. Replay thus has these facts even if earlier records are
-   damaged. A JOIN also acts as a fence. Later segments repeat only that fence (rule 3).
+   damaged. A JOIN also acts as a fence. Later segments repeat only that fence (rule 3). A JOIN at `RELEASE_BASE` keeps no frame.
 6. A compacted frame (``protocol.format.compacted_frame``) is part of its partition's chain and embeds its location. Inside a
    FILL, the embedded location is optional.
 7. The HEAD of a compacted segment records the segment's end offsets before and after compaction. The next segment's
@@ -32,6 +32,7 @@ import msgpack
 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, Header, encode_frame, padded
+from trilogue.actors.protocol.format.wire_messages import RELEASE_BASE
 
 FLAG_HEAD = 1
 FLAG_FENCE = 2
@@ -111,6 +112,11 @@ class JoinRecord(NamedTuple):
     def fence(self) -> FenceRecord:
         """The `FenceRecord` that this join record implies."""
         return FenceRecord(self.partition, self.epoch, self.writer, self.address)
+
+    @property
+    def is_release(self) -> bool:
+        """Whether the store gives up all its frames of the partition."""
+        return (self.first, self.prev_crc) == RELEASE_BASE
 
 
 class FillRecord(NamedTuple):

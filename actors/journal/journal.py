@@ -8,6 +8,7 @@ The log is a sequence of segments. One thread appends; any thread may read. Rule
 4. Each segment starts with the fences in effect when it was created.
 5. The store may have lost acknowledged data if the log is damaged, or if the backend reports a loss. The store's incarnation is
    then raised on disk before any truncation or append.
+6. The release of a partition starts a new segment, so that its former frames are in closed segments, apart from later ones.
 """
 
 from __future__ import annotations
@@ -67,6 +68,8 @@ class Journal:
         self.freed_bytes = 0  # Bytes freed in closed segments since the journal was opened.
         self.damage = scanner.damage
         """The byte ranges that were unreadable when the journal was opened."""
+        self.released_in = scanner.released_in
+        """The segment of each partition's latest release. The partition's frames in earlier segments are obsolete."""
         self._medium = medium
         self._read_part: Callable[[int, int, int], bytes] = getattr(medium, "read_part", medium.read)  # `FilesMedium` only.
         self._fences = scanner.fences
@@ -176,7 +179,8 @@ class Journal:
         if total % ALIGNMENT:
             violated("only whole, padded frames are appended")
         in_force, joins = self._with(controls) if controls else (self._fences, self._joins)
-        if self._must_roll or self._offset + total + CLOSED_BYTES > self._medium.capacity:
+        released = [one.partition for one in controls if isinstance(one, JoinRecord) and one.is_release] if controls else ()
+        if released or self._must_roll or self._offset + total + CLOSED_BYTES > self._medium.capacity:
             self._roll(total)
         buffers: Sequence[Any] = self._encoded(entries) if controls or are_copies else entries
         number = self._number
@@ -199,6 +203,8 @@ class Journal:
         self.full = False
         self._fences = in_force
         self._joins = joins
+        for partition in released:
+            self.released_in[partition] = number
         return positions
 
     def _encoded(self, entries: Sequence[Copied]) -> list[Buffer]:

@@ -150,6 +150,7 @@ class Scanner:
     replay: Callable[[Entry], None]
     summaries: bool = False  # Use summaries (``summary``) and replay frames in batches (``replay_batches``).
     fences: dict[int, FenceRecord] = field(default_factory=dict)
+    released_in: dict[int, int] = field(default_factory=dict)  # See `Journal.released_in`.
     incarnation: int = 0
     older_bytes: int = 0  # Total size of the records in all segments except the last.
     partitions: dict[int, PartitionState] = field(default_factory=dict)
@@ -446,6 +447,8 @@ class Scanner:
                     self.replay(record)
             case JoinRecord():
                 self._join(offset, header, record)
+                if record.is_release:
+                    self.released_in[record.partition] = number
             case FillRecord():
                 self._fill(offset, header, record, number)
             case IncarnationRaised(incarnation):

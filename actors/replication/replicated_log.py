@@ -44,7 +44,9 @@ from trilogue.actors.protocol.replication.writer_events import (
     FramesRefusedEvent,
     FramesStoredEvent,
     IdleEvent,
+    MoveOrderedEvent,
     OptionsChangedEvent,
+    ReleaseOrderedEvent,
     SendFrames,
     StoreLostEvent,
     StoreUpEvent,
@@ -102,6 +104,7 @@ class ReplicatedLog:
         self._requests: StoreRequests | None = None
         self._log: LogWriter | None = None
         self._logged: object = None  # the partition record that was last reported in the event log
+        self._zones: dict[str, str] = {}  # by store name
         self._backfilling: set[str] = set()  # stores whose corrupt frames are being backfilled
         self._resting: asyncio.Future[None] | None = None  # completing this future ends the sleep in `_rest`
         self._awake = AwakeTime(_now_ms(), config.limits.writer_ping_ms)
@@ -132,6 +135,16 @@ class ReplicatedLog:
         """Learn which logs are new, so that their records can be created in the register."""
         self._register.births = births_of(layouts)
 
+    def learn_zones(self, zones: dict[str, str]) -> None:
+        """Learn the stores' zones, for the choice of replacements."""
+        self._zones = zones
+        self.change(self._config)
+
+    def order(self, partition: int, order: MoveOrderedEvent | ReleaseOrderedEvent) -> None:
+        """Pass on an order of the Supervisor, if this process is the partition's writer."""
+        if partition == self.partition:
+            self._feed(order)
+
     def change(self, config: SessionConfig) -> None:
         """Apply a new configuration, which may change the stores or the desired replicas."""
         self._config = config
@@ -145,7 +158,7 @@ class ReplicatedLog:
         config = self._config
         preferred = self._first_stores(partition)
         order = (*preferred, *(store for store in config.stores if store not in preferred))
-        return ReplicationOptions(config.copies, config.min_copies, order, frozenset(config.leaving))
+        return ReplicationOptions(config.copies, config.min_copies, order, frozenset(config.leaving), self._zones)
 
     def _first_stores(self, partition: int) -> tuple[str, ...]:
         """Return a new log's replicas. By the time of a division, some of the system's first stores may be gone."""
@@ -226,6 +239,11 @@ class ReplicatedLog:
     def members(self) -> list[str]:
         """The names of the current replicas."""
         return [member.name for member in self._log.members] if self._log is not None else []
+
+    @property
+    def move(self) -> list[str]:
+        """The names of the source and the target of the move under way. The list is empty if there is none."""
+        return [store.name for store in self._log.move or ()] if self._log is not None else []
 
     @property
     def spares(self) -> list[str]:

@@ -34,6 +34,7 @@ from trilogue.actors.protocol.format.records import Sealed
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.layout import DIVISION_SINCE, Layout, Layouts, generation_of, partition_number
 from trilogue.actors.protocol.register.voter_set import voter_set_from
+from trilogue.actors.protocol.replication.writer_events import MoveOrderedEvent, ReleaseOrderedEvent
 from trilogue.actors.protocol.retention_policy import rules_of
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.runtime.process import Usage, end_process, guarded, settle_process, spawn
@@ -64,6 +65,9 @@ class SessionActor:
             one_way={
                 MessageType.PLAN: self._plan,
                 MessageType.LAYOUTS: self._on_layouts,
+                MessageType.MOVE: self._on_placement,
+                MessageType.RELEASE: self._on_placement,
+                MessageType.ZONES: self._on_placement,
                 MessageType.LISTEN: self._listen,
                 MessageType.PERMITS: self._declare_permits,
             },
@@ -151,6 +155,7 @@ class SessionActor:
             "hot_sessions": services.partition.sequencer.hot_sessions if services else 0,
             "copies_wanted": self._config.copies,
             "whole_copies": len(log.holders),
+            "move": log.move,
             "frames_under_way": log.frames_under_way,
             "is_paused": services.partition.cutter.is_paused if services else False,
             "readers_lag": services.readers.lag() if services else 0,
@@ -387,6 +392,17 @@ class SessionActor:
                     self._changes = changes
                     self._supervisor = supervisor
                     self._change(_with_settings(self._config, settings))
+            case _:
+                raise UnknownShape
+
+    def _on_placement(self, _connection: Connection, message: list[Any]) -> None:
+        match message:
+            case [MessageType.MOVE, int(log), str(source), str(target)]:
+                self._log.order(log, MoveOrderedEvent(source, target))
+            case [MessageType.RELEASE, int(log), str(store)]:
+                self._log.order(log, ReleaseOrderedEvent(store))
+            case [MessageType.ZONES, {**zones}]:
+                self._log.learn_zones({str(store): str(zone) for store, zone in zones.items()})
             case _:
                 raise UnknownShape
 

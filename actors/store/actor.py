@@ -42,7 +42,7 @@ from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.server import Server, listen_preferring, respond_later, respond_with_logs
 from trilogue.actors.protocol.errors import Corrupt, DataError, DirectoryInUse, ProtocolError, ServerUnusable, Unavailable
 from trilogue.actors.protocol.format.headers import HEADERS_SINCE
-from trilogue.actors.protocol.format.wire_messages import APPEND, HEARTBEAT, Code, MessageType
+from trilogue.actors.protocol.format.wire_messages import APPEND, HEARTBEAT, RELEASE_BASE, Code, MessageType
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.layout import DIVISION_SINCE, GENERATIONS_MAX, LAYOUTS_LOG, Layouts, generation_of
 from trilogue.actors.protocol.storage.partition_state import Interval
@@ -545,6 +545,7 @@ def _join_of(asked: list[Any]) -> tuple[int, int, int, list[Interval]] | None:
         case [int(number), int(first), int(prev_crc), [*pairs]] if number > 0 and first > 0 and 0 <= prev_crc < 1 << 32:
             if all(isinstance(pair, list) and [*map(type, pair)] == [int, int] for pair in pairs):
                 intervals = [(start, end) for start, end in pairs]
-                if all(0 < start <= end for start, end in intervals) and (first > 1 or prev_crc == 0):
+                is_base = first > 1 or prev_crc == 0 or (first, prev_crc) == RELEASE_BASE
+                if is_base and all(0 < start <= end for start, end in intervals):
                     return number, first, prev_crc, intervals
     return None

@@ -14,6 +14,8 @@ The compactor counts the reclaimable bytes of each segment. It runs in small ste
    first. Erasures are collected for `erase_every_ms` and handled together, to avoid rewriting a whole segment for each one.
    Backfill can bring an erased body back into the journal, so backfilled frames are checked too. The messages of a deleted
    session count as erased, and so do those of a dropped log, whose frames are removed whole.
+5. The frames of a released log are removed in the same way, but only from the segments before the release, because the store
+   may have become a replica again.
 """
 
 from __future__ import annotations
@@ -123,8 +125,19 @@ class Compactor:
     def drop(self, log: int, segments: Iterable[int]) -> None:
         """Remove all frames of this log from the journal, beginning now. They lie in `segments`."""
         self.dropped.add(log)
+        self.forget_counts(log)
+        self._erase_now(segments)
+
+    def release(self, log: int, segments: Iterable[int]) -> None:
+        """Remove the frames that the log had before its release, beginning now. They lie in `segments`."""
+        self._erase_now(segment for segment in segments if segment < self._journal.released_in[log])
+
+    def forget_counts(self, log: int) -> None:
+        """Forget how far the log's trims were counted, because its index is deleted."""
         self._counted.pop(log, None)
         self._counting.pop(log, None)
+
+    def _erase_now(self, segments: Iterable[int]) -> None:
         for segment in segments:
             self._gone_bytes[segment] = self._gone_bytes.get(segment, 0) | HAS_ERASED
             self._erase_at_s = 0.0
@@ -405,9 +418,10 @@ class Compactor:
         elsewhere, it removes only the erased bodies.
         """
         gone: dict[int, Callable[[int, list[Any]], bool]] = {}
+        released_in = self._journal.released_in.copy()  # A segment must lose all of a log's frames, or none.
 
         def left_of(partition: int, frame_index: int, location: Position, frame: bytes) -> bytes:
-            if partition in self.dropped:
+            if partition in self.dropped or location.segment < released_in.get(partition, 0):
                 return b""
             index = self._indexes.indexes.get(partition)
             is_held = self._is_record_at(partition, frame_index, location)

@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Sequence
 
 from trilogue.actors.journal.control_records import (
@@ -22,8 +23,9 @@ from trilogue.actors.journal.control_records import (
     JoinRecord,
     Position,
 )
+from trilogue.actors.protocol.format.wire_messages import RELEASE_BASE
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.storage.partition_state import Fence, PartitionState
+from trilogue.actors.protocol.storage.partition_state import Fence, Interval, PartitionState
 from trilogue.actors.protocol.storage.store_state import StoreState, Write, WriteFill, WriteFrame, WriteJoin
 from trilogue.actors.store.frame_positions import FramePositions
 
@@ -36,6 +38,7 @@ class StoreContents:
         self.places: dict[int, FramePositions] = {}
         self.frames_filled = 0  # Frames backfilled since the store was opened.
         self.filled: dict[int, set[int]] = {}  # partition -> segments with backfilled frames; consumed by the compactor
+        self.released: deque[tuple[int, FramePositions]] = deque()  # logs and their former frames; consumed by the reader
 
     def partitions(self) -> list[int]:
         """Return the partitions that have frames in this store."""
@@ -87,7 +90,7 @@ class StoreContents:
                 self._fill(write.partition, write.frame_index, position, write.base)
                 self.frames_filled += 1
             elif isinstance(write, WriteJoin) and write.kept is not None:
-                self._positions_of(write.partition).join(write.first, write.kept, write.base)
+                self._join(write, write.kept, write.base)
 
     def replay(self, entry: Entry) -> None:
         """Apply the next replayed journal entry."""
@@ -120,12 +123,19 @@ class StoreContents:
             fence = Fence(entry.epoch, entry.writer, entry.address)
             kept = state.replay_join(partition, fence, entry.number, entry.first, entry.prev_crc, entry.intervals)
             if kept is not None:
-                self._positions_of(partition).join(entry.first, kept, state.partition(partition).base)
+                self._join(entry, kept, state.partition(partition).base)
         elif isinstance(entry, ChainBroken):
             kept = state.partition(entry.partition).pass_over(entry.first, entry.prev_crc)
             self._positions_of(entry.partition).join(entry.first, kept, state.partition(entry.partition).base)
         else:
             state.replay_incarnation()
+
+    def _join(self, join: WriteJoin | JoinRecord, kept: list[Interval], base: int) -> None:
+        places = self._positions_of(join.partition)
+        if (join.first, join.prev_crc) == RELEASE_BASE:
+            self.released.append((join.partition, places.take_all()))
+        else:
+            places.join(join.first, kept, base)
 
     def _fill(self, partition: int, index: int, position: Position, base: int) -> None:
         self._positions_of(partition).fill(index, position, base)

@@ -253,6 +253,19 @@ class StoreReader:
             except (DiskIndexDamaged, sqlite3.Error) as damage:
                 self._discard(damage)
 
+    def _free_released(self) -> None:
+        """Have the compactor remove the frames of released logs, and delete their indexes."""
+        while self._held.released:
+            log, former = self._held.released.popleft()
+            self.compactor.release(log, former.segments())
+            self._ahead.pop(log, None)
+            self._warm.discard(log)
+            self._awaited.discard(log)
+            if self._places[log].empty:  # Otherwise the store has joined again since, and needs the index.
+                self._expired = {(other, rule): one for (other, rule), one in self._expired.items() if other != log}
+                self.compactor.forget_counts(log)
+                self._indexes.drop(log)
+
     async def keep_up(self) -> None:
         """Run background work in an endless loop to keep the indexes up to date (rule 4)."""
         clock = asyncio.get_running_loop().time
@@ -284,6 +297,7 @@ class StoreReader:
         began = monotonic()
         lacking: dict[int, int] = {}
         try:
+            self._free_released()
             for partition in self._indexing_order(busy=busy):
                 if monotonic() < began + SLICE_S:
                     self._turns[partition] = next(self._turn)

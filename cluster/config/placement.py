@@ -7,6 +7,7 @@ import ipaddress
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
+from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import InvalidSettings, UsageError, counted
@@ -14,6 +15,8 @@ from trilogue.cluster.config.settings import FILE
 from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, store_names
 
 SPOT: Final = "ray.io/market-type=spot"
+ZONE: Final = "ray.io/availability-zone="
+NO_ZONES: Final[Mapping[str, str]] = MappingProxyType({})
 
 
 class RayNode(NamedTuple):
@@ -31,6 +34,29 @@ class RayNode(NamedTuple):
     def is_avoided(self, record: ClusterRecord) -> bool:
         """Return whether this is a spot node, which its cloud may reclaim, and `record.on` does not ask for such nodes."""
         return SPOT in self.has and SPOT not in record.on
+
+
+def zones_of(nodes: Iterable[RayNode]) -> dict[str, str]:
+    """Return the zone of each machine that has one. Any other machine counts as a zone of its own."""
+    labels = ((node.host, label) for node in nodes for label in node.has if label.startswith(ZONE) and label != ZONE)
+    return {host: label.removeprefix(ZONE) for host, label in labels}
+
+
+def in_zone_of(machine: str, others: Iterable[str], zones: Mapping[str, str]) -> int:
+    """Count the entries of `others` that are in the zone of `machine`."""
+    return sum(zones.get(other, other) == zones.get(machine, machine) for other in others)
+
+
+def across_zones(machines: Sequence[str], zones: Mapping[str, str], taken: Sequence[str] = ()) -> list[str]:
+    """Reorder the machines so that the zones take turns, beginning with those that have the fewest of `taken`."""
+    counts = Counter(zones.get(machine, machine) for machine in taken)
+    turns: dict[str, int] = {}
+    for machine in machines:
+        zone = zones.get(machine, machine)
+        turns[machine] = counts[zone]
+        counts[zone] += 1
+    order = [*counts]
+    return sorted(machines, key=lambda machine: (turns[machine], order.index(zones.get(machine, machine))))
 
 
 def fitting(record: ClusterRecord, nodes: Iterable[RayNode]) -> list[RayNode]:
@@ -61,8 +87,8 @@ def spot_warning(record: ClusterRecord, hosts: Mapping[str, str], nodes: Iterabl
 def plan(record: ClusterRecord, nodes: Sequence[RayNode], here: RayNode, found: Mapping[str, str]) -> dict[str, str]:
     """Return {store: machine}. A store in `found` stays on the machine where its directory was found.
 
-    A new store goes to the machine with the fewest stores, preferring `here`. If an existing store's directory was not found,
-    its machine is down or has lost the directory. The store stays assigned to that machine.
+    A new store goes to the machine with the fewest stores, preferring the zone with the fewest, and then `here`. If an existing
+    store's directory was not found, its machine is down or has lost the directory. The store stays assigned to that machine.
     """
     names = store_names(record)
     before = record.places.hosts if record.places is not None else {}
@@ -73,10 +99,12 @@ def plan(record: ClusterRecord, nodes: Sequence[RayNode], here: RayNode, found: 
     machines = sorted(fit, key=lambda host: (host != here.host, host)) or [here.host]  # this machine first
     if not found and len(set(before.values())) == 1:
         hosts = dict.fromkeys(before, machines[0])  # all stores were on one machine, and their directories are gone
+    zones = zones_of(nodes)
+    machines = across_zones(machines, zones)
     for name in names:
         if name not in hosts:
             count = Counter(hosts.values())
-            hosts[name] = min(machines, key=lambda host: (count[host], machines.index(host)))
+            hosts[name] = min(machines, key=lambda host: (count[host], in_zone_of(host, hosts.values(), zones)))
     return {name: hosts[name] for name in names}
 
 
@@ -139,45 +167,73 @@ def spread_over(number: int, nodes: Iterable[RayNode], others: Sequence[str] = (
     """Return the id of the node for SessionActor `number`, or None if there are no nodes.
 
     `others` lists the machines of the other SessionActors. The machine with the fewest SessionActors is chosen, and ties are
-    broken round-robin. Ray's SPREAD strategy is not used, because it would put actors that reserve no CPU on the same node.
+    broken by zone, and then round-robin. Ray's SPREAD strategy is not used, because it would put actors that reserve no CPU on
+    the same node.
     """
-    order = sorted(nodes)
+    by_id = {node.node_id: node for node in sorted(nodes)}
+    zones = zones_of(by_id.values())
+    node_zones = {node_id: zones[node.host] for node_id, node in by_id.items() if node.host in zones}
+    order = [by_id[node_id] for node_id in across_zones([*by_id], node_zones)]
     rotated = order[number % len(order) :] + order[: number % len(order)] if order else []
-    return min(rotated, key=lambda node: others.count(node.host)).node_id if rotated else None
+    best = min(rotated, key=lambda node: (others.count(node.host), in_zone_of(node.host, others, zones)), default=None)
+    return best.node_id if best is not None else None
 
 
 def session_actor_to_rebalance(at: Mapping[str, str], machines: Collection[str], spares: Collection[str]) -> list[str]:
     """Pick at most one SessionActor to move off a crowded machine, preferably a spare.
 
     A machine is crowded if it runs at least two more SessionActors than some other machine. `at` maps actors to machines.
-    Nothing moves unless a spare exists to take over the partition.
+    Nothing moves unless a spare exists to take over the partition. Once no machine is crowded, a writer is picked if its
+    machine has at least two more writers than that of a spare, which then takes over.
     """
     count = Counter(at.values())
     if not spares or not count.keys() <= {*machines}:
         return []
     fewest = min(count[machine] for machine in machines)
     crowded = [name for name, machine in at.items() if count[machine] >= fewest + 2]
-    return sorted(crowded, key=lambda name: (-count[at[name]], name not in spares))[:1]
+    if crowded:
+        return [min(crowded, key=lambda name: (-count[at[name]], name not in spares))]
+    writers = Counter(machine for name, machine in at.items() if name not in spares)
+    fewest = min((writers[at[name]] for name in spares if name in at), default=len(at))
+    busy = [name for name, machine in at.items() if name not in spares and writers[machine] >= fewest + 2]
+    return sorted(busy, key=lambda name: -writers[at[name]])[:1]
 
 
-def misplaced_supervisor(at: Mapping[str, str], homes: Collection[str], drained: Collection[str]) -> list[str]:
+def writers_to_move(writers: Sequence[str], machines: Collection[str]) -> int:
+    """Return how many writers must move until the machines have equally many. `writers` has the machine of each."""
+    if not machines:
+        return 0
+    each, extra = divmod(len(writers), len(machines))
+    counts = sorted(map(writers.count, machines), reverse=True)
+    return sum(max(0, each + (place < extra) - count) for place, count in enumerate(counts))
+
+
+def misplaced_supervisor(
+    at: Mapping[str, str], homes: Collection[str], drained: Collection[str], zones: Mapping[str, str] = NO_ZONES
+) -> list[str]:
     """Pick at most one Supervisor to move.
 
-    A Supervisor must move if its machine is drained, or if it shares a machine with the other Supervisor. Both Supervisors
-    reach the same decision, so they never both get stopped.
+    A Supervisor must move if its machine is drained, or if it needlessly shares a machine or a zone with the other Supervisor.
+    Both Supervisors reach the same decision, so they never both get stopped.
     """
-    is_together = at[STANDBY] == at[SUPERVISOR] and any(home not in (at[STANDBY], *drained) for home in homes)
+
+    def closeness(machine: str) -> tuple[bool, int]:
+        return machine == at[SUPERVISOR], in_zone_of(machine, [at[SUPERVISOR]], zones)
+
+    is_together = any(closeness(home) < closeness(at[STANDBY]) for home in homes if home not in drained)
     if at[STANDBY] in drained or is_together:
         return [STANDBY]
     return [SUPERVISOR] if at[SUPERVISOR] in drained else []
 
 
 def first_node_outside(taken: Collection[str], nodes: Sequence[RayNode]) -> str | None:
-    """Return the id of the first node whose machine is not in `taken`.
+    """Return the id of the first node whose machine is not in `taken`, if possible in another zone.
 
     If all machines are taken, return the first node's id. Return None if `nodes` is empty.
     """
-    return next((node.node_id for node in (*(one for one in nodes if one.host not in taken), *nodes)), None)
+    zones = zones_of(nodes)
+    best = min(nodes, key=lambda node: (node.host in taken, in_zone_of(node.host, taken, zones) > 0), default=None)
+    return best.node_id if best is not None else None
 
 
 def drained(record: ClusterRecord, machine: str, stores: Mapping[str, str], leaving: Collection[str] = ()) -> ClusterRecord:

@@ -13,9 +13,9 @@ because the stores accept only one writer per partition. Rules:
 4. A partition has at most one order at a time, given to a spare: an actor with no partition and no other order. The order
    succeeds when the spare owns the partition. It fails if the spare refuses, disconnects, becomes unresponsive, gives up, or
    takes longer than `supervisor_take_ms`. Another spare then gets the order.
-5. Spares that have not yet failed to take this partition are preferred. Among them, the first choice is the spare with the
-   partition's number (session-3 for partition 3). Next come the spares whose number matches no partition. After a failure, a
-   spare does not get the order again for `supervisor_again_ms`.
+5. Spares that have not yet failed to take this partition are preferred, and then those on the machines with the fewest
+   writers. Among them, the first choice is the spare with the partition's number (session-3 for partition 3). Next come the
+   spares whose number matches no partition. After a failure, a spare gets no repeated order for `supervisor_again_ms`.
 6. An order carries the partition's highest known epoch, and the spare replaces the writer of that epoch.
 7. A SessionActor that must leave its machine gets no orders. It is stopped at once if it owns no partition. If several such
    actors own partitions, they are stopped one at a time. An owner is stopped only while every partition is served and a spare
@@ -24,7 +24,8 @@ because the stores accept only one writer per partition. Rules:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeAlias
 
@@ -173,6 +174,7 @@ class Assignment:
         self._leaving: frozenset[str] = frozenset()
         self._stopped_ms: dict[str, int] = {}  # leaving actor -> when it was ordered to stop
         self.leads = True  # False on the standby Supervisor, which neither orders takeovers nor stops actors.
+        self.machines: dict[str, str] = {}  # by SessionActor, where known
         self._first_response_ms: int | None = None
         self._now_ms = now_ms
 
@@ -221,6 +223,10 @@ class Assignment:
             )
             for one in self._partitions.values()
         ]
+
+    def owner_of(self, log: int) -> str:
+        """Return the SessionActor that owns the log, or "" if there is none."""
+        return self._partitions[log].owner if log in self._partitions else ""
 
     def spares(self) -> list[str]:
         """Return the SessionActors that are available for a takeover."""
@@ -348,11 +354,16 @@ class Assignment:
         spares = {spare.number: spare for spare in map(self._actors.__getitem__, self.spares())}
         # Prefer the spare whose number matches the partition, so that after a full restart session-3 serves partition 3.
         homes = {log: home for home, log in enumerate(self._partitions) if not self._partitions[log].failed}
-        effects: list[Effect] = [self._order(log, spares.pop(homes[log])) for log in orphans if homes.get(log) in spares]
+        effects: list[Effect] = []
+        for log in (log for log in orphans if homes.get(log) in spares):
+            writers = self._writers_beside(spares.values())
+            if writers[homes[log]] == min(writers.values()):
+                effects.append(self._order(log, spares.pop(homes[log])))
         for number in orphans:
             willing = [spare for spare in spares.values() if self._may_retry(number, spare)]
             if willing and not self._partitions[number].ordered:
-                best = min(willing, key=lambda spare: self._rank(number, spare))
+                writers = self._writers_beside(willing)
+                best = min(willing, key=lambda spare: self._rank(number, spare, writers[spare.number]))
                 effects.append(self._order(number, spares.pop(best.number)))
         return effects
 
@@ -392,10 +403,16 @@ class Assignment:
         failed_ms = self._partitions[number].failed.get(spare.name)
         return failed_ms is None or self._now_ms - failed_ms >= self._limits.supervisor_again_ms
 
-    def _rank(self, number: int, spare: _Actor) -> tuple[int, int, int]:
+    def _writers_beside(self, spares: Iterable[_Actor]) -> dict[int, int]:
+        """Count the writers on each spare's machine. Unresponsive ones count, so that a lost machine does not look idle."""
+        busy = (name for name, one in self._actors.items() if not one.partition == one.ordered == NO_PARTITION)
+        writers = Counter(map(self.machines.get, busy))
+        return {spare.number: writers[self.machines.get(spare.name)] for spare in spares}
+
+    def _rank(self, number: int, spare: _Actor, writers_beside: int) -> tuple[int, int, int, int]:
         failed_ms = self._partitions[number].failed.get(spare.name, -1)
         preference = 0 if spare.number == number else 1 if spare.number >= len(self._partitions) else 2
-        return failed_ms, preference, spare.number
+        return failed_ms, writers_beside, preference, spare.number
 
     def _is_responsive(self, actor: _Actor) -> bool:
         return actor.detector is not None and not actor.detector.is_gone(self._awake.ms)

@@ -18,7 +18,7 @@ from typing import Any
 
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue.actors.protocol.format.wire_messages import MOVES_SINCE, Code, MessageType
 from trilogue.actors.protocol.layout import DIVISION_SINCE, LAYOUTS_LOG, generation_of, partition_number
 from trilogue.actors.protocol.register.voter_set import FOUNDERS
 from trilogue.actors.protocol.replication.partition_record import births_of, register_keys
@@ -81,7 +81,7 @@ class Coordinator:
         """Send the current desired state to the `RegisterKeeper`, the `Assignment` and every SessionActor."""
         self.leaving_stores, self.retired_stores = self._state.leaving_stores, self._state.retired_stores
         self.voter_set = self.register.voter_set
-        self.register.change(self._state.stores, self.leaving_stores)
+        self.register.change(self._state.stores, self.leaving_stores, self._state.store_zones)
         for name in self._state.all_sessions:
             self.send_plan(name)
         if (layouts := self._state.layouts) != self._published:
@@ -95,6 +95,7 @@ class Coordinator:
     def update_assignment(self) -> None:
         state = self._state
         leaving = state.drained_sessions.union(state.former_sessions)
+        self.assignment.machines = state.machines_of(state.all_sessions)
         self.handle(assignment.DesiredActorsEvent(state.all_sessions, leaving, state.now_ms()))
 
     def send_plan(self, name: str) -> None:
@@ -108,6 +109,8 @@ class Coordinator:
             stores = [store for store in state.stores if store not in self.retired_stores]
             plan = record.changes, state.address, *self.voter_set, stores, sorted(self.leaving_stores)
             connection.send([MessageType.PLAN, *plan, record.copies, record.min_copies, *self._retention_for(connection)])
+            if state.zones and connection.version >= MOVES_SINCE:
+                connection.send([MessageType.ZONES, state.store_zones])
 
     def _retention_for(self, connection: Connection) -> list[Any]:
         """Return the retention settings for a PLAN message. [0, 0] tells the SessionActor to delete nothing (rule 3)."""

@@ -4,7 +4,7 @@
 
 1. A machine that has been up for `machine_joined_ms` gets as many stores as it would get in a new system. Stores are no longer
    added once `copies + 1` machines have some, because the system can then lose any one machine. Further machines get stores
-   only when an operator requests more (`--stores`).
+   only when an operator requests more (`--stores`). Machines in the least used zones come first.
 2. A machine is *gone* once it has been down for `machine_gone_ms`, or as soon as a new machine has joined in its place. Other
    machines then get replacement stores. The old stores stay in the record, but are not reported as missing. If the machine
    returns, its stores become spares. Messages that are only on those stores can then be read again.
@@ -15,9 +15,10 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 from trilogue.actors.protocol.limits import STORES_MAX, Limits
+from trilogue.cluster.config.placement import NO_ZONES, across_zones
 from trilogue.cluster.config.settings import stores_for
 from trilogue.cluster.files import ClusterRecord, Places, store_name
 
@@ -30,7 +31,9 @@ class Growth:
         self._up_since_ms: dict[str, int] = {}  # live machine -> when it was first seen
         self._down_since_ms: dict[str, int] = {}  # absent machine with stores -> when its absence was first noticed
 
-    def update(self, record: ClusterRecord, machines: Collection[str], now_ms: int) -> ClusterRecord:
+    def update(
+        self, record: ClusterRecord, machines: Collection[str], now_ms: int, zones: Mapping[str, str] = NO_ZONES
+    ) -> ClusterRecord:
         """Return the updated record. `machines` are the machines that can currently host stores."""
         assert record.places is not None
         limits, stores = self._limits, Counter(record.places.hosts.values())
@@ -50,7 +53,8 @@ class Growth:
                 gone.add(name)
                 successors += successor
         chosen = [*sorted(stores.keys() - gone), *successors]
-        chosen += [name for name in joined if name not in chosen][: max(0, record.copies + 1 - len(chosen))]
+        candidates = across_zones([name for name in joined if name not in chosen], zones, chosen)
+        chosen += candidates[: max(0, record.copies + 1 - len(chosen))]
         each = math.ceil(stores_for(record.copies, len(chosen)) / len(chosen)) if chosen else 0
         new = [name for name in chosen if name in machines for _ in range(each - stores[name])]
         new = new[: STORES_MAX - record.stores]

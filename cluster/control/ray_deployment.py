@@ -55,6 +55,7 @@ class RayDeployment:
         self._searched: set[str] = set()  # newly joined machines that have reported their stores
         self._found: dict[str, str] = {}  # store -> the newly joined machine that holds it
         self._leaving: frozenset[str] = frozenset()  # machines to evacuate although no operator has drained them
+        self._zones: dict[str, str] = {}
 
     def machines(self) -> dict[str, bool]:
         """Map each live machine to whether it must be evacuated: Ray is draining it, or it does not match `--on`.
@@ -66,7 +67,13 @@ class RayDeployment:
         ]
         hosts, fit = {node.host for node in nodes}, {node.host for node in fitting(self._desired.record, nodes)}
         self._leaving = machines.draining_machines(nodes) | hosts - fit
+        absent = {host: zone for host, zone in self._zones.items() if host in self._hosts.values() and host not in hosts}
+        self._zones = absent | placement.zones_of(nodes)
         return {host: host in self._leaving for host in hosts}
+
+    def zones(self) -> dict[str, str]:
+        """Return the zone of each machine that has one, as of the last call of `machines`."""
+        return self._zones
 
     def create(self, name: str, others: Sequence[str] = (), *, is_needed: bool = False) -> Any:
         """Create the actor if it is missing. Return its handle, or None while its machine is down or being evacuated.

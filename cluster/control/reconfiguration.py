@@ -27,7 +27,13 @@ from trilogue.actors.protocol.timing.log_clock import SteadyClock
 from trilogue.actors.runtime.clocks import boot_us, wall_us
 from trilogue.actors.runtime.process import aligned_delay_s, spawn
 from trilogue.cluster.config.omitted_rules import without_expired
-from trilogue.cluster.config.placement import drained, misplaced_supervisor, session_actor_to_rebalance, undrained
+from trilogue.cluster.config.placement import (
+    drained,
+    misplaced_supervisor,
+    session_actor_to_rebalance,
+    undrained,
+    writers_to_move,
+)
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.control.growth import Growth
 from trilogue.cluster.control.watcher import ActorWatcher
@@ -161,11 +167,13 @@ class Reconfigurer:
         state = self._state
         try:
             machines = await _call_ray(state.deployment.machines)
-            if (leaving := frozenset(name for name, leaves in machines.items() if leaves)) != state.leaving:
-                state.leaving = leaving
+            leaving, zones = frozenset(name for name, leaves in machines.items() if leaves), state.deployment.zones()
+            if (leaving, zones) != (state.leaving, state.zones):
+                state.leaving, state.zones = leaving, zones
                 self._coordinator.publish()
+            state.knows_zones = True
             usable = self._usable = machines.keys() - state.drained
-            await self.change(lambda record: self.growth.update(state.deployment.moved(record), usable, state.now_ms()))
+            await self.change(lambda record: self.growth.update(state.deployment.moved(record), usable, state.now_ms(), zones))
         except TrilogueError as error:
             self._usable = set()
             logger.info("cannot check or update the machines: %s", error)
@@ -176,6 +184,15 @@ class Reconfigurer:
         needed = await self._coordinator.needed_stores() if running and self._coordinator.register.has_polled else None
         return sorted(running - needed) if needed is not None else []
 
+    @property
+    def writers_left(self) -> int:
+        """The number of writers that have yet to move to another machine."""
+        state = self._state
+        if not state.desired.record.spare_sessions or state.layouts.beside is not None:
+            return 0
+        writers = state.machines_of(map(self._coordinator.assignment.owner_of, state.layouts.serving.logs))
+        return writers_to_move([*writers.values()], self._usable.intersection(state.machines_of(state.stores).values()))
+
     def _crowded_session_actor(self) -> list[str]:
         """Return the next SessionActor to move from a crowded machine to one that has restarted or newly joined.
 
@@ -185,7 +202,9 @@ class Reconfigurer:
         state, assignment = self._state, self._coordinator.assignment
         homes = {name: host for name, host in state.desired.places.hosts.items() if host in self._usable}
         is_served = all(partition.state == "open" for partition in assignment.serving())
-        if not is_served or not all(map(state.connection_to, (*state.sessions, *homes))):
+        # A SessionActor that has not responded yet is neither a writer nor a spare.
+        is_known = {*state.sessions} <= {*assignment.spares(), *(partition.owner for partition in assignment.serving())}
+        if not is_served or not is_known or not all(map(state.connection_to, (*state.sessions, *homes))):
             return []
         return session_actor_to_rebalance(state.machines_of(state.sessions), {*homes.values()}, assignment.spares())
 
@@ -199,7 +218,7 @@ class Reconfigurer:
             return []
         at, homes = {state.name: state.machine, **state.machines_of(state.others)}, state.machines_of(state.stores).values()
         is_last = not state.drained_sessions and not state.connections(state.drained_stores)
-        return [name for name in misplaced_supervisor(at, homes, state.drained) if name != state.name or is_last]
+        return [name for name in misplaced_supervisor(at, homes, state.drained, state.zones) if name != state.name or is_last]
 
 
 async def _call_ray(function: Callable[..., Result], *arguments: Any) -> Result:

@@ -14,7 +14,8 @@ completed by the next writer that needs the register, or by the next Supervisor.
 5. A store with an outdated voter set is sent the newest one, so that it does not vote under the old one.
 6. A store that is being evacuated is replaced, and never chosen as a replacement.
 7. Voters are on different machines if possible. So a new voter is preferably a store on a machine that has no voter yet. If two
-   voters share a machine, one of them is replaced as soon as such a store has been up for `register_gone_ms`.
+   voters share a machine, one of them is replaced as soon as such a store has been up for `register_gone_ms`. The same holds
+   for zones.
 """
 
 from __future__ import annotations
@@ -65,6 +66,7 @@ class VoterSetWatch:
         self._responded_ms = dict.fromkeys(stores, now_ms)
         self._up_since_ms: dict[str, int] = {}  # responding store -> when it started responding
         self._leaving: frozenset[str] = frozenset()
+        self.zones: Mapping[str, str] = {}  # by store, where known
         self.health: VoterSetHealth | None = None
 
     def change(self, stores: Sequence[str], leaving: frozenset[str]) -> None:
@@ -88,9 +90,10 @@ class VoterSetWatch:
         wanted = list(voter_set.acceptors)
         spares = [name for name in self._stores if name in acceptors and name not in (*wanted, *self._leaving)]
 
-        def voters_beside(name: str) -> int:
-            at = machines.get(name, name)
-            return sum(machines.get(other, other) == at for other in wanted if other != name)
+        def voters_beside(name: str, without: str = "") -> tuple[int, ...]:
+            """Count the other voters on the store's machine, and in its zone."""
+            others = [other for other in wanted if other not in (name, without)]
+            return tuple(sum(at.get(one, one) == at.get(name, name) for one in others) for at in (machines, self.zones))
 
         def replace(name: str) -> None:
             at = wanted.index(name)
@@ -114,9 +117,9 @@ class VoterSetWatch:
         while spares and len(wanted) < FOUNDERS:
             wanted.append(best())
             changed = True
-        close = [name for name in wanted if voters_beside(name)]
         settled = [name for name in spares if self._awake.ms - self._up_since_ms[name] >= self._gone_ms]
-        if close and not changed and any(not voters_beside(name) for name in settled):
+        close = [name for name in wanted if any(voters_beside(spare, name) < voters_beside(name) for spare in settled)]
+        if close and not changed:
             replace(close[-1])
             changed = True
         return tuple(wanted) if changed else None
@@ -154,8 +157,9 @@ class RegisterKeeper:
         self.settled = 0  # the number of the latest voter set to which all register keys were copied
         spawn(self._run(), "the register's keeper")
 
-    def change(self, stores: Sequence[str], leaving: frozenset[str]) -> None:
-        """Set the current stores, then poll them at once. `leaving` names the stores that are being evacuated."""
+    def change(self, stores: Sequence[str], leaving: frozenset[str], zones: Mapping[str, str] = MappingProxyType({})) -> None:
+        """Set the current stores and their zones, then poll them at once. `leaving` names those that are being evacuated."""
+        self._watch.zones = zones
         self._stores = tuple(stores)
         self._watch.change(stores, leaving)
         self._wake_up.set()

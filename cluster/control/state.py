@@ -11,13 +11,14 @@ from trilogue.actors.net.addresses import split_address
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.limits import Limits
+from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.files import ClusterRecord, Desired, session_name, session_names, store_names, supervisor_names
 
 
 class Deployment(Protocol):
     """The Ray operations that the Supervisor needs, as documented in `RayDeployment`.
 
-    Every method except `adopt` and `moved` may block.
+    Every method except `adopt`, `moved` and `zones` may block.
     """
 
     def create(self, name: str, others: Sequence[str], *, is_needed: bool) -> Any: ...
@@ -27,6 +28,7 @@ class Deployment(Protocol):
     def adopt(self, record: ClusterRecord) -> Desired: ...
     def moved(self, record: ClusterRecord) -> ClusterRecord: ...
     def machines(self) -> dict[str, bool]: ...
+    def zones(self) -> dict[str, str]: ...
 
 
 @dataclass(slots=True)
@@ -36,6 +38,7 @@ class WatchedActor:
     address: str = ""
     state: str = "not looked at yet"
     connection: Connection | None = None
+    connected_at_ms: int = 0
     losses: int = 0
 
 
@@ -53,6 +56,8 @@ class SupervisorState:
         self.is_current = asyncio.Event()  # set while `desired` is known to be up to date
         self.tokens_may_be_stale = False  # True if some machine may still have outdated tokens
         self.leaving: frozenset[str] = frozenset()  # machines that Ray is draining or that no longer match `--on`
+        self.zones: dict[str, str] = {}  # by machine, where known
+        self.knows_zones = desired.host in LOOPBACK  # Otherwise Ray has to be asked first.
         self.layouts = desired.record.layouts  # The newest known, from the record or from the register.
         self.sessions: tuple[str, ...] = ()
         self.former_sessions: tuple[str, ...] = ()  # No longer wanted, but they may still run, and even own a partition.
@@ -80,6 +85,11 @@ class SupervisorState:
 
     def machines_of(self, names: Iterable[str]) -> dict[str, str]:
         return {name: connection.machine for name, connection in self.connections(names).items()}
+
+    @property
+    def store_zones(self) -> dict[str, str]:
+        """The zone of each store, where known."""
+        return {name: self.zones[host] for name, host in self.desired.places.hosts.items() if host in self.zones}
 
     @property
     def other_supervisor(self) -> Connection | None:

@@ -19,6 +19,7 @@ from trilogue.actors.protocol.layout import DIVISION_SINCE
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.runtime.process import aligned_delay_s, guarded, settle_process, spawn
 from trilogue.cluster.control.assignment import AssignmentTickEvent
+from trilogue.cluster.control.balancer import Balancer
 from trilogue.cluster.control.coordinator import Coordinator
 from trilogue.cluster.control.divider import Divider
 from trilogue.cluster.control.growth import Growth
@@ -53,6 +54,7 @@ class Supervisor:
         self._watcher = ActorWatcher(state, leadership, self._coordinator, self._run_files, book, self._tick)
         self._reconfigurer, self._gateways = Reconfigurer(self._watcher), GatewayList(limits)
         self._divider = Divider(state, leadership, self._coordinator, self._reconfigurer)
+        self._balancer = Balancer(state, leadership, self._coordinator)
         requests = SupervisorRequests(state, leadership, self._reconfigurer, self._divider, self._gateways, self.status)
         info = {"role": SUPERVISOR, "name": name, "cluster": desired.record.cluster, "pid": os.getpid()}
         self._server = Server(state.trust, info, guarded(requests.on_message), lambda _: None, lambda *_: None, limits)
@@ -71,6 +73,7 @@ class Supervisor:
             self._watcher.watch(name)
         spawn(self._reconfigurer.run(), "reconfiguration")
         spawn(self._divider.run(), "divisions")
+        spawn(self._balancer.run(), "balancing")
         spawn(self._run_files.poll_facts(), "polls of the run file")
         while True:
             await asyncio.sleep(aligned_delay_s(state.limits.supervisor_ping_ms / 2000))
@@ -163,6 +166,7 @@ class Supervisor:
             },
             "generation": state.layouts.serving.generation,
             "division": self._divider.status(),
+            "balance": self._balancer.status(self._reconfigurer.writers_left),
             "spare_sessions": self._coordinator.assignment.spares(),
             "gateways": self._gateways.status(state.clock()),
             "failovers": sum(one.failovers for one in serving),

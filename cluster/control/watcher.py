@@ -58,6 +58,7 @@ class ActorWatcher:
             actor.address = address
             self.run_files.record(name, address, connection.peer_info.get("pid"))
             actor.connection, actor.state = connection, "connected"
+            actor.connected_at_ms = state.now_ms()
             self._on_connected(name, connection)
             actor.state = f"lost: {await lost}"
             actor.connection, actor.losses = None, actor.losses + 1

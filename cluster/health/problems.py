@@ -9,7 +9,7 @@ from typing import Final
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.retention_policy import RULES_SINCE
 from trilogue.actors.status import SessionActorStatus
-from trilogue.cluster.changes import copies_in_words, division_in_words, partitions_command
+from trilogue.cluster.changes import balance_in_words, copies_in_words, division_in_words, partitions_command
 from trilogue.cluster.config.descriptions import grace_in_words
 from trilogue.cluster.locate import restart_command
 from trilogue.cluster.status import backfilling_replicas, leading, record_in, session_actors_in
@@ -33,6 +33,7 @@ def warnings_in_words(found: SystemStatus) -> list[str]:
                 *retention,
                 copies_in_words(found),
                 division_in_words(found),
+                balance_in_words(found),
                 saturation_in_words(found),
                 grace_in_words(record_in(found), found["data"]),
             ],

@@ -106,6 +106,9 @@ class ThreadDeployment:
     def machines(self) -> dict[str, bool]:
         return dict.fromkeys(self._desired.places.hosts.values(), False)
 
+    def zones(self) -> dict[str, str]:
+        return {}
+
 
 def hosts_of(record: ClusterRecord) -> dict[str, str]:
     """Return the machine of each store, which is always this one."""

@@ -14,6 +14,7 @@
 --growth is like --real, with growing actors on more workers than partitions (`real_shells/growth.py`).
 --division is like --growth, while partitions are added (`real_shells/division.py`).
 --one-copy is like --real, while one copy grows to three (`real_shells/one_copy.py`).
+--moves is like --real, while replicas move between stores (`real_shells/moves.py`).
 """
 
 from __future__ import annotations
@@ -138,6 +139,7 @@ def main() -> int:
     parser.add_argument("--growth", action="store_true")
     parser.add_argument("--division", action="store_true")
     parser.add_argument("--one-copy", action="store_true")
+    parser.add_argument("--moves", action="store_true")
     parser.add_argument("--bug", choices=sorted([*BUGS, *REAL_BUGS]))
     parser.add_argument("--shrink", action="store_true")
     parser.add_argument("--only", help="comma-separated step numbers")
@@ -147,7 +149,7 @@ def main() -> int:
     if options.handlers or options.shares or options.logs or options.calls:
         run = CallsRun if options.calls else SharedRun if options.shares else LoggedRun if options.logs else handled.HandlerRun
         return int(replay_handlers(run(int(first))))
-    if options.real or options.features or options.growth or options.division or options.one_copy:
+    if options.real or options.features or options.growth or options.division or options.one_copy or options.moves:
         kind, plans = SystemRun, plan_of
         if options.growth:
             from real_shells import growth
@@ -161,6 +163,10 @@ def main() -> int:
             from real_shells import one_copy
 
             kind, plans = one_copy.OneCopyRun, one_copy.one_copy_plan
+        if options.moves:
+            from real_shells import moves
+
+            kind, plans = moves.MovesRun, moves.moves_plan
         if options.features:
             from real_shells.features import FeaturesRun as kind  # Only these runs need Arrow and pandas.
         return int(replay_real(int(first), int(last) if last else None, options.bug, only, options.shrink, kind, plans))

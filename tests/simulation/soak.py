@@ -10,6 +10,7 @@
 .venv/bin/python tests/simulation/soak.py --growth           simulate growing actors on many workers (``real_shells``)
 .venv/bin/python tests/simulation/soak.py --division         the same, while partitions are added
 .venv/bin/python tests/simulation/soak.py --one-copy         simulate the growth from one copy to three (``real_shells``)
+.venv/bin/python tests/simulation/soak.py --moves            simulate replicas that move between stores (``real_shells``)
 .venv/bin/python tests/simulation/soak.py --seeds 20000      run 20,000 seeds, starting at 0
 .venv/bin/python tests/simulation/soak.py --minutes 30 --first 1000000
 The exit code is 1 if a run violated a guarantee. Each failing run is printed with the command that replays it.
@@ -110,6 +111,13 @@ def play_one_copy_chunk(first: int, count: int) -> SoakResult:
     return play_real_chunk(first, count, play_one_copy)
 
 
+def play_moves_chunk(first: int, count: int) -> SoakResult:
+    """Like `play_real_chunk`, while replicas move."""
+    from real_shells.moves import play_moves
+
+    return play_real_chunk(first, count, play_moves)
+
+
 def play_handlers_chunk(first: int, count: int, play: Callable[[int], Any] = handled.play) -> SoakResult:
     """Like `play_chunk`, for handlers."""
     played = SoakResult(count, Counter(), [])
@@ -134,6 +142,7 @@ KINDS = {
     " --growth": play_growth_chunk,
     " --division": play_division_chunk,
     " --one-copy": play_one_copy_chunk,
+    " --moves": play_moves_chunk,
 }
 
 
@@ -219,6 +228,7 @@ def main() -> int:
         "--growth": "growing actors on many workers",
         "--division": "divisions of the partitions",
         "--one-copy": "the growth from one copy to three",
+        "--moves": "replicas that move between stores",
     }
     for name, what in simulations.items():
         parser.add_argument(name, dest="option", action="store_const", const=f" {name}", default="", help=f"simulate {what}")

@@ -226,7 +226,8 @@ class MessageType(IntEnum):
     # [partition, epoch, writer, [frame …]]: the store responds with STORED or NOT_STORED
     APPEND = 35
     # [id, partition, epoch, writer, address, number, first, prev_crc, [[from, to] …]] -> a `FenceResponse`: become a replica
-    # from the frame `first` onward. The [from, to] intervals are the frames that the partition record lists for this store
+    # from the frame `first` onward. The [from, to] intervals are the frames that the partition record lists for this store.
+    # Since version 10, `first` and `prev_crc` may be `RELEASE_BASE`
     JOIN = 36
     # [id, partition] -> [base, index, crc]: `base` is the first frame of the store's contiguous log. `index` and `crc` identify
     # the next frame that must be backfilled, and `index` is 0 if there is none
@@ -321,6 +322,12 @@ class MessageType(IntEnum):
     # the settings, so the receiver keeps the settings with the highest count. Since version 7, the message ends with the
     # retention rules if there are any: [[pattern, keep_s, last] …]
     PLAN = 82
+    # [partition, source, target]: move the replica from one store to another (``moves``). Since version 10
+    MOVE = 220
+    # [partition, store]: have this former replica delete its frames. The writer ignores an unsafe order. Since version 10
+    RELEASE = 221
+    # [{store: zone}]: the stores' zones, where known. Since version 10
+    ZONES = 222
 
     # ---------------------------------------------------------------- a command to the Supervisor
 
@@ -390,6 +397,15 @@ AWAIT_AGAIN_SINCE: Final = 10
 
 SLOW_SYNCS_SINCE: Final = 10
 """The first wire version in which STORED may have `sync_us`, and ACKED `pace_us`."""
+
+MOVES_SINCE: Final = 10
+"""The first wire version with MOVE, RELEASE, ZONES and `RELEASE_BASE`."""
+
+RELEASE_BASE: Final = (1, 1)
+"""The `first` and `prev_crc` of a JOIN by which a store gives up all its frames of a log.
+
+No log has this position, because frame 1 follows the CRC 0. So earlier releases also keep no frame when they replay it.
+"""
 
 LARGE_BODIES_SINCE: Final = 6
 """The first wire version that accepts bodies above `SMALL_BODY_BYTES_MAX`.

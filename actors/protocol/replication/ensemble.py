@@ -14,9 +14,10 @@ The set of replicas is the *ensemble*; ``log_writer`` carries out changes to it.
 5. Two ranges are merged when every replica of the newer range holds the log from the older range's first frame onward.
 6. A draining store is replaced by any spare store, and never becomes a replica.
 7. Replicas are on different machines if possible, so a spare store on a machine without a replica is preferred. Once such a
-   store has been connected for a while, it replaces a replica that shares a machine with another replica.
+   store has been connected for a while, it replaces a replica that shares a machine with another replica. Among
+   machines without a replica, one in a zone without a replica is preferred.
 8. If there are more replicas than `copies`, the least useful are removed: first those that are disconnected, slow or draining,
-   then those that share a machine.
+   then those that lack older frames, then those that share a machine, and then those that share a zone.
 9. A log with several replicas never goes back to one copy. Options that ask for that date from before the system got more
    copies, so the writer changes nothing until it has the current ones.
 """
@@ -24,6 +25,7 @@ The set of replicas is the *ensemble*; ``log_writer`` carries out changes to it.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from types import MappingProxyType
 from typing import NamedTuple
 
 from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica
@@ -36,6 +38,7 @@ class ReplicationOptions(NamedTuple):
     min_copies: int
     order: tuple[str, ...]
     leaving: frozenset[str] = frozenset()
+    zones: Mapping[str, str] = MappingProxyType({})  # by store name, where known
 
 
 class EnsembleChange:
@@ -63,13 +66,14 @@ def choose_replicas(
     slow: Collection[str],
     machines: Mapping[str, str],
     settled: Collection[str],
+    partial: Collection[str] = (),
 ) -> tuple[Replica, ...] | None:
     """Return the new set of replicas, or None if nothing should change.
 
     `up` maps keys to connected stores. `failed` lists stores that are lost, full or damaged. A `slow` replica is replaced only
     by a store that is not slow, and a slow store is chosen only as a last resort. `machines` maps stores to machines, where
     known. `settled` lists the stores that have been connected for a while. Only these stores may replace a healthy replica in
-    order to spread the copies across machines.
+    order to spread the copies across machines. `partial` lists the replicas that lack older frames.
 
     Even if all replicas have lost data, their stores can be chosen again: the writer still has the frames that they confirmed.
     """
@@ -83,7 +87,7 @@ def choose_replicas(
         return None
     choice = _ReplicaChoice(options, members, up, failed, slow, machines)
     leaving = choice.failed_replicas() or choice.replaceable_replicas() or choice.colocated_replica(settled)
-    staying = choice.without_surplus([member for member in members if member.key not in leaving])
+    staying = choice.without_surplus([member for member in members if member.key not in leaving], partial)
     if any(member.key not in up for member in staying):
         return None
     wanted = choice.with_spares(staying, leaving)
@@ -126,7 +130,7 @@ class _ReplicaChoice:
 
     def colocated_replica(self, settled: Collection[str]) -> set[str]:
         """Return the key of one replica that shares its machine with another, if a spare is on an unused machine (rule 7)."""
-        if len(self._members) < self._options.copies:
+        if len(self._members) != self._options.copies:
             return set()
         free = {self._machine_of(one.key) for one in self._spares if one.key in settled and one.key not in self._slow}
         if free <= {self._machine_of(member.key) for member in self._members}:
@@ -134,13 +138,14 @@ class _ReplicaChoice:
         shared = [member.key for member in self._members if self._neighbours(member, self._members) > 1]
         return set(shared[-1:])
 
-    def without_surplus(self, replicas: list[Replica]) -> list[Replica]:
+    def without_surplus(self, replicas: list[Replica], partial: Collection[str]) -> list[Replica]:
         """Remove the least useful replicas until at most `copies` are left (rule 8)."""
         left = [*replicas]
 
-        def usefulness(member: Replica) -> tuple[bool, int, int]:
+        def usefulness(member: Replica) -> tuple[bool, bool, int, int, int]:
             is_good = member.key in self._up and not self._is_unwanted(member)
-            return is_good, -self._neighbours(member, left), -_preference(self._options, member)
+            apart = -self._neighbours(member, left), -self._in_zone(member, left)
+            return is_good, member.key not in partial, *apart, -_preference(self._options, member)
 
         while len(left) > self._options.copies:
             left.remove(min(left, key=usefulness))
@@ -155,11 +160,12 @@ class _ReplicaChoice:
         # Prefer a former replica to other spares: even after it has truncated a damaged log, it still has most frames.
         former = {member.store for member in self._members}
 
-        def rank(spare: Replica) -> tuple[bool, bool, int, bool, int]:
+        def rank(spare: Replica) -> tuple[bool, bool, int, int, bool, int]:
             return (
                 spare.key in self._slow,
                 self._machine_of(spare.key) in silent,
                 self._neighbours(spare, wanted),
+                self._in_zone(spare, wanted),
                 spare.store not in former,
                 _preference(self._options, spare),
             )
@@ -179,6 +185,11 @@ class _ReplicaChoice:
     def _neighbours(self, store: Replica, replicas: Iterable[Replica]) -> int:
         """Return how many of the replicas are on this store's machine."""
         return sum(self._machine_of(one.key) == self._machine_of(store.key) for one in replicas)
+
+    def _in_zone(self, store: Replica, replicas: Iterable[Replica]) -> int:
+        """Return how many of the replicas are in this store's zone."""
+        zones = self._options.zones
+        return sum(zones.get(one.name, one.key) == zones.get(store.name, store.key) for one in replicas)
 
 
 def _preference(options: ReplicationOptions, member: Replica) -> int:

@@ -19,6 +19,9 @@ Pure. A `LogWriter` lives for one epoch and starts where ``takeover`` ends. Stor
    committed frames.
 8. A divided log must keep its `ending` (``format.inherited_frames``). So in a sealed log, the frame of rule 6 repeats the seal.
    A child that is still copying gets no such frame: its frames' contents do not depend on their writer.
+9. A healthy replica leaves only after its successor holds the whole log (``moves``), unless its store is draining.
+10. A store is *released*, and deletes its frames, only while the confirmed record does not name it, no change is under way, and
+    all replicas hold the whole log. A release is a numbered JOIN, so it cannot undo a later JOIN by this or a newer writer.
 
 The per-frame steps `propose` and `stored` are separate methods with plain arguments and results. Going through the events and
 effects of `handle` would cost 6.6 µs per frame instead of 3.0.
@@ -32,7 +35,7 @@ from collections.abc import Iterable, Sequence
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.inherited_frames import ending_of
 from trilogue.actors.protocol.format.records import Inherited, pack_records
-from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse
+from trilogue.actors.protocol.format.wire_messages import RELEASE_BASE, Code, FenceResponse
 from trilogue.actors.protocol.invariants import require, violated
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.replication.ensemble import (
@@ -43,6 +46,7 @@ from trilogue.actors.protocol.replication.ensemble import (
     merged,
     with_range,
 )
+from trilogue.actors.protocol.replication.moves import ReplicaMove, move_between
 from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Replica, recorded_intervals
 from trilogue.actors.protocol.replication.stalls import StallDetector
 from trilogue.actors.protocol.replication.writer_events import (
@@ -56,9 +60,11 @@ from trilogue.actors.protocol.replication.writer_events import (
     FramesStoredEvent,
     IdleEvent,
     JoinedEvent,
+    MoveOrderedEvent,
     OptionsChangedEvent,
     PayloadProposedEvent,
     RecordWriteResultEvent,
+    ReleaseOrderedEvent,
     SendFenceEffect,
     SendFrames,
     SendJoinEffect,
@@ -106,6 +112,7 @@ class LogWriter:
         self.has_room = len(tail) < limits.frames_in_flight_max  # True if another frame may be proposed now.
         self.connected: tuple[str, ...] = ()  # the stores that receive frames: fenced replicas and joined stores
         self.changing = False  # True while an ensemble change waits for responses from stores.
+        self.move: ReplicaMove | None = None
         self._log_id = log_id
         self._partition = partition
         self._limits = limits
@@ -157,8 +164,8 @@ class LogWriter:
 
     @property
     def machines(self) -> int:
-        """The number of distinct machines that the replicas are on, as far as is known."""
-        return len({self._machines.get(member.key, member.key) for member in self.members})
+        """The number of distinct machines that the replicas are on, as far as is known, and at most one per wanted copy."""
+        return min(self._options.copies, len({self._machines.get(member.key, member.key) for member in self.members}))
 
     @property
     def missing(self) -> list[str]:
@@ -221,6 +228,10 @@ class LogWriter:
             case SlowDisksEvent(stores):
                 self._slow_disks = stores
                 return self._consider()
+            case MoveOrderedEvent(source, target):
+                return self._on_move(source, target)
+            case ReleaseOrderedEvent(name):
+                return self._on_release(name)
             case FencedEvent(store, answer):
                 return self._on_fenced(store, answer)
             case JoinedEvent():
@@ -393,10 +404,7 @@ class LogWriter:
         """Start the next ensemble change if one is needed. Only one change runs at a time."""
         if self._change is not None or self._merge is not None:
             return []
-        members = self.members
-        failed = {member.key for member in members if self._is_gone(member)} | self._bad.keys()
-        settled = [key for key, ms in self._up_since_ms.items() if self._now_ms - ms >= self._limits.spread_after_ms]
-        wanted = choose_replicas(self._options, members, self._up, failed, self._avoided(), self._machines, settled)
+        wanted = self._next_replicas()
         if wanted is None:
             return self._fill_or_merge()
         fresh = frozenset(member.key for member in wanted) - self._votes.keys()
@@ -413,6 +421,45 @@ class LogWriter:
             if m.key in fresh
         ]
         return asks or self.go_on()
+
+    def _next_replicas(self) -> tuple[Replica, ...] | None:
+        """Return the next ensemble, or None if nothing should change now."""
+        members = self.members
+        if self.move is None or not self._can_continue(self.move):
+            self.move = None
+            failed = {member.key for member in members if self._is_gone(member)} | self._bad.keys()
+            settled = [key for key, ms in self._up_since_ms.items() if self._now_ms - ms >= self._limits.spread_after_ms]
+            partial = [member.key for member in members if member not in self.record.ranges[0].members]
+            avoided = self._avoided()
+            wanted = choose_replicas(self._options, members, self._up, failed, avoided, self._machines, settled, partial)
+            if wanted is None or (move := move_between(members, wanted)) is None or not self._can_continue(move):
+                return wanted
+            self.move = move
+        return self.move.next_replicas(members, self.whole)
+
+    def _can_continue(self, move: ReplicaMove) -> bool:
+        unfit = {*self._slow, *self._bad}
+        healthy = [one for key, one in self._up.items() if key not in unfit and one.name not in self._options.leaving]
+        return move.can_continue(self.members, self._options.copies, healthy)
+
+    def _on_move(self, source: str, target: str) -> list[Effect]:
+        stores = {one.name: one for one in self._up.values()}
+        if self.move is None and source in stores and target in stores:
+            self.move = ReplicaMove(stores[source], stores[target])
+        return self._consider()
+
+    def _on_release(self, name: str) -> list[Effect]:
+        """Have a former replica delete its frames, if that is safe now (rule 10)."""
+        store = next((one for one in self._up.values() if one.name == name), None)
+        if store is None or not self._can_do_without(store):
+            return []
+        self._joins += 1
+        return [SendJoinEffect(store.key, self._joins, *RELEASE_BASE, [])]
+
+    def _can_do_without(self, store: Replica) -> bool:
+        is_settled = self._change is None and len(self.record.ranges) == 1 and self.committed >= self.open_at
+        is_whole = len(self.whole) == len(self.members) >= self._options.copies
+        return is_settled and is_whole and all(member.store != store.store for member in self.members)
 
     def _avoided(self) -> set[str]:
         """Return the slow stores to replace and not to choose. A stalled replica blocks all commits, so it is replaced first,

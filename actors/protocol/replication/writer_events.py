@@ -64,6 +64,19 @@ class SlowDisksEvent(NamedTuple):
     stores: frozenset[str]
 
 
+class MoveOrderedEvent(NamedTuple):
+    """The Supervisor wants the replica on the store named `source` to move to the store named `target`."""
+
+    source: str
+    target: str
+
+
+class ReleaseOrderedEvent(NamedTuple):
+    """The Supervisor wants the store with this name to delete its frames, because it is no longer a replica."""
+
+    name: str
+
+
 class FencedEvent(NamedTuple):
     """A replica has accepted this writer's fence. `answer` describes the frames that it holds."""
 
@@ -175,6 +188,8 @@ Event = (
     | StoreLostEvent
     | OptionsChangedEvent
     | SlowDisksEvent
+    | MoveOrderedEvent
+    | ReleaseOrderedEvent
     | FencedEvent
     | JoinedEvent
     | RecordWriteResultEvent

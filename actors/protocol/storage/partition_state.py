@@ -23,6 +23,7 @@ The running store and the journal scan share this code, so a replay reproduces t
 8. After damage (`doubt`), the store is uncertain of which frames it held. The next JOIN makes it `certain` again, under its new
    incarnation. A `certain` store is not necessarily a *replica*: it must also be named in the partition record. The writer
    names it there only after sending it every frame that a replica needs.
+9. A join at `RELEASE_BASE` is a *release*: the store forgets all frames, and keeps only its fence.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from collections.abc import Callable, Iterable, MutableSequence
 from typing import Generic, NamedTuple, TypeVar
 
 from trilogue.actors.protocol.format.frames import Header
-from trilogue.actors.protocol.format.wire_messages import FenceResponse, TailEntry
+from trilogue.actors.protocol.format.wire_messages import RELEASE_BASE, FenceResponse, TailEntry
 from trilogue.actors.protocol.invariants import require, violated
 
 Item = TypeVar("Item")
@@ -377,6 +378,9 @@ class PartitionState:
         require(number > self.joins, "join {} of epoch {} comes after join {}", number, self.fence.epoch, self.joins)
         self.joins = number
         self.certain = True
+        if (first, prev_crc) == RELEASE_BASE:
+            self.committed_upto = 0
+            return self._begin_at(1, 0, [])
         chain = self.chain
         if chain.first <= first <= self.last_index + 1 and self.crc_before(first) == prev_crc:
             return None

@@ -10,8 +10,9 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import AsyncExitStack
+from copy import deepcopy
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
@@ -25,6 +26,9 @@ from trilogue.cluster.locate import LocatedSystem, connection_to
 from trilogue.cluster.status import gather, layout_in, stores_in
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Bars
+
+READS_MAX: Final = 4
+"""A partition is read again if a replica moves meanwhile, because its former store deletes the frames."""
 
 
 class StoreCopy(NamedTuple):
@@ -70,17 +74,36 @@ async def verify(system: LocatedSystem, bars: Bars) -> dict[str, Any]:
                 if generation_of(partition) == layout.generation and partition not in layout.logs
             ]:
                 findings.add("misplaced", store, f"it holds frames of partitions {beyond}, which do not exist")
-        for number, (partition, about) in enumerate(zip(layout.logs, status["partitions"], strict=True)):
-            stores = [name for name in about["stores"] or holders.get(partition, []) if name in connections]
-            firsts = {name: _first_index(responding[name], partition) for name in stores}
-            checker = PartitionChecker(partition, partitions, firsts, log_id, DEFAULT_LIMITS.frame_bytes_max, findings)
-            try:
-                await _read_partition(checker, firsts, connections, int(about["committed"] or 0), bars)
-            except (TrilogueError, Refused) as error:
-                findings.add("unreachable", f"partition {number}", f"{error}: it was not read completely")
+        for number, partition in enumerate(layout.logs):
+            before = findings
+            for _ in range(READS_MAX):
+                about, findings = status["partitions"][number], deepcopy(before)
+                stores = [name for name in about["stores"] or holders.get(partition, []) if name in connections]
+                firsts = {name: _first_index(responding[name], partition) for name in stores}
+                checker = PartitionChecker(partition, partitions, firsts, log_id, DEFAULT_LIMITS.frame_bytes_max, findings)
+                try:
+                    await _read_partition(checker, firsts, connections, int(about["committed"] or 0), bars)
+                except (TrilogueError, Refused) as error:
+                    findings.add("unreachable", f"partition {number}", f"{error}: it was not read completely")
+                if findings.problem_count == before.problem_count or not (now := await _after_move(system, status, number)):
+                    break
+                status = now
+                responding |= stores_in(status["actors"])
     counts = {key: getattr(findings, key) for key in ("frames", "bytes", "messages", "skips", "aliases", "sessions", "senders")}
     seconds = time.monotonic() - started
     return findings.report(seconds, cluster=status["cluster"], partitions=partitions, stores=sorted(connections), counts=counts)
+
+
+async def _after_move(system: LocatedSystem, before: SystemStatus, number: int) -> SystemStatus | None:
+    """Return the current status if one of the partition's replicas has moved off a store that still responds."""
+    try:
+        now = await gather(system)
+    except Unavailable:
+        return None
+    if layout_in(now) != layout_in(before) or not (replicas := now["partitions"][number]["stores"]):
+        return None
+    former = {*before["partitions"][number]["stores"]} - {*replicas}
+    return now if former & now["actors"].keys() else None
 
 
 async def _read_partition(

@@ -112,6 +112,9 @@ class Deployment:
         """Machines are not tracked in this simulation."""
         return {}
 
+    def zones(self) -> dict[str, str]:
+        return {}
+
 
 class System:
     """All processes of one system. They start immediately."""

@@ -13,7 +13,7 @@ with flags 0 is a frame of a partition's log. All other records hold their own s
     4 RAISED   [incarnation]: the store detected data loss
     8 JOIN     [writer, address, number, first, prev_crc, [[from, to] …]]: a fence that sets the base. Unless the chain already
                has that position, all frames from `first` on are dropped. So are the frames below it, except those in the
-               intervals and those that this store knew to be committed
+               intervals and those that this store knew to be committed. With `first` 1 and `prev_crc` 1, nothing remains
     16 FILL    a backfilled frame
     32 THIN    a compacted frame, which replaces the original: its 64-byte header, then its records. Trimmed runs become GONE
                [7, session, sender_id, first_n, first_seq, stored_at_us, messages, keys]
@@ -151,7 +151,10 @@ class Holding:
 
     def join(self, first: int, prev_crc: int, intervals: Sequence[Sequence[int]]) -> None:
         """Restart the chain at `first`, unless it already contains that position."""
-        if not (self.base <= first <= self.last + 1 and self.crc_before(first) == prev_crc):
+        if (first, prev_crc) == (1, 1):
+            self.committed_upto = 0
+            self.begin_at(1, 0, [])
+        elif not (self.base <= first <= self.last + 1 and self.crc_before(first) == prev_crc):
             self.begin_at(first, prev_crc, [[1, self.committed_upto], *intervals])
 
     def begin_at(self, first: int, prev_crc: int, allowed: Sequence[Sequence[int]]) -> None:

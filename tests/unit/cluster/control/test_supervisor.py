@@ -129,6 +129,9 @@ class World:
     def moved(self, record: ClusterRecord) -> ClusterRecord:
         return record
 
+    def zones(self) -> dict[str, str]:
+        return {}
+
     def machines(self) -> dict[str, bool]:
         return {machine: machine in self.ending for machine in {*self.free, *self.written.places.hosts.values()}}
 

@@ -1,0 +1,166 @@
+"""The pure rule that decides which replicas move to which stores.
+
+A placement's *cost* is four numbers, which are compared in this order:
+
+1. The pairs of copies of one log that share a machine.
+2. The pairs that share a zone.
+3. The sum of the squares of the stores' replica counts.
+4. The same sum for the machines.
+
+A replica moves only if that lowers the cost. So the moves always end, and an even system moves nothing.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+MOVES_AT_ONCE_MAX: Final = 8
+
+
+class Site(NamedTuple):
+    """Where a store is. A machine whose zone is unknown counts as a zone of its own.
+
+    Replicas move only to a store that `is_target`. `leftovers` are the logs of which it has frames without being a replica. It
+    gets those first, because less has to be copied.
+    """
+
+    machine: str
+    zone: str
+    is_target: bool = True
+    leftovers: frozenset[int] = frozenset()
+
+
+class Move(NamedTuple):
+    """The replica of `log` moves from the store `source` to the store `target`."""
+
+    log: int
+    source: str
+    target: str
+
+
+class Plan(NamedTuple):
+    """The moves to begin now, and the number of moves until the system is even, including those that are under way."""
+
+    begin: list[Move]
+    moves_left: int
+
+
+def plan_moves(sites: Mapping[str, Site], replicas: Mapping[int, Collection[str]], moving: Sequence[Move] = ()) -> Plan:
+    """Plan the next moves. `replicas` has each log's stores, all of which must be in `sites`. `moving` are under way.
+
+    Each log and each store takes part in one move at a time.
+    """
+    expected = {log: {*stores} for log, stores in replicas.items()}
+    for move in moving:
+        expected[move.log] = expected[move.log] - {move.source} | {move.target}
+    needed = [*_Placement(sites, expected).settle()]
+    placement = _Placement(sites, expected)
+    busy_logs = {move.log for move in moving}
+    busy_stores = {store for move in moving for store in (move.source, move.target)}
+    begin: list[Move] = []
+    for move in needed:
+        is_free = move.log not in busy_logs and busy_stores.isdisjoint((move.source, move.target))
+        # A move that overtakes others must lower the cost without them.
+        if is_free and len(moving) + len(begin) < MOVES_AT_ONCE_MAX and placement.cost_change(move) < _NO_CHANGE:
+            placement.apply(move)
+            begin.append(move)
+            busy_stores |= {move.source, move.target}
+        busy_logs.add(move.log)
+    return Plan(begin, len(moving) + len(needed))
+
+
+_NO_CHANGE: Final = (0, 0, 0, 0)
+
+
+class _Placement:
+    """A placement on which moves are tried out."""
+
+    def __init__(self, sites: Mapping[str, Site], replicas: Mapping[int, Collection[str]]) -> None:
+        self._sites = sites
+        self._targets = [store for store, site in sites.items() if site.is_target]
+        self._stores_of = {log: sorted(stores) for log, stores in replicas.items()}
+        self._logs_on: dict[str, list[int]] = {store: [] for store in sites}
+        self._machine_loads: Counter[str] = Counter()
+        for log, stores in replicas.items():
+            for store in stores:
+                self._logs_on[store].append(log)
+                self._machine_loads[sites[store].machine] += 1
+
+    def apply(self, move: Move) -> None:
+        log, source, target = move
+        self._stores_of[log].remove(source)
+        self._stores_of[log].append(target)
+        self._logs_on[source].remove(log)
+        self._logs_on[target].append(log)
+        self._machine_loads[self._sites[source].machine] -= 1
+        self._machine_loads[self._sites[target].machine] += 1
+
+    def settle(self) -> Iterator[Move]:
+        """Apply and yield moves until none lowers the cost."""
+        while moves := [*self._separate_copies(), *self._even_out()]:
+            yield from moves
+
+    def cost_change(self, move: Move) -> tuple[int, int, int, int]:
+        """Return how the move would change the cost. The changes of the two sums are halved."""
+        log, source, target = move
+        machine_before, zone_before = self._neighbours(log, source, source)
+        machine_after, zone_after = self._neighbours(log, source, target)
+        return machine_after - machine_before, zone_after - zone_before, *self._load_change(source, target)
+
+    def _separate_copies(self) -> Iterator[Move]:
+        for log, stores in self._stores_of.items():
+            moves = [
+                Move(log, source, target)
+                for source in stores
+                if any(neighbours := self._neighbours(log, source, source))
+                for target in self._targets
+                if target not in stores and self._neighbours(log, source, target) < neighbours
+            ]
+            if moves:
+                move = min(moves, key=lambda one: (self.cost_change(one), one.log not in self._sites[one.target].leftovers))
+                self.apply(move)
+                yield move
+
+    def _even_out(self) -> Iterator[Move]:
+        """Move replicas from the fullest stores to the emptiest ones that can take them."""
+        sources = sorted(self._sites, key=self._load)
+        targets = sorted(self._targets, key=self._load)
+        while sources:
+            if (move := self._move_from(sources[-1], targets)) is None:
+                sources.pop()
+                continue
+            self.apply(move)
+            yield move
+            sources.sort(key=self._load)
+            targets.sort(key=self._load)
+
+    def _move_from(self, source: str, emptiest_first: Sequence[str]) -> Move | None:
+        logs = self._logs_on[source]
+        for target in emptiest_first:
+            if len(self._logs_on[target]) >= len(logs):
+                break
+            if self._load_change(source, target) < (0, 0):
+                for log in (*sorted(self._sites[target].leftovers.intersection(logs)), *logs):
+                    if target not in self._stores_of[log] and self.cost_change(Move(log, source, target)) < _NO_CHANGE:
+                        return Move(log, source, target)
+        return None
+
+    def _load(self, store: str) -> tuple[int, int]:
+        return len(self._logs_on[store]), self._machine_loads[self._sites[store].machine]
+
+    def _load_change(self, source: str, target: str) -> tuple[int, int]:
+        old, new = self._sites[source].machine, self._sites[target].machine
+        of_machines = 0 if old == new else self._machine_loads[new] + 1 - self._machine_loads[old]
+        return len(self._logs_on[target]) + 1 - len(self._logs_on[source]), of_machines
+
+    def _neighbours(self, log: int, without: str, store: str) -> tuple[int, int]:
+        """Count the log's copies, except the one on `without`, that are on the machine of `store`, and in its zone."""
+        site = self._sites[store]
+        on_machine = in_zone = 0
+        for other in self._stores_of[log]:
+            if other != without:
+                on_machine += self._sites[other].machine == site.machine
+                in_zone += self._sites[other].zone == site.zone
+        return on_machine, in_zone

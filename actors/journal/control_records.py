@@ -10,7 +10,8 @@
    which embeds its own location.
 5. A JOIN record says that the store joins a partition's replicas. It names the frame at which the store's copy of the log
    resumes, and the ranges of earlier frames that the store keeps. Replay thus has these facts even if earlier records are
-   damaged. A JOIN also acts as a fence. Later segments repeat only that fence (rule 3). A JOIN at `RELEASE_BASE` keeps no frame.
+   damaged. A JOIN also acts as a fence. Later segments repeat only that fence (rule 3). A *release* is a JOIN that
+   keeps no frame.
 6. A compacted frame (``protocol.format.compacted_frame``) is part of its partition's chain and embeds its location. Inside a
    FILL, the embedded location is optional.
 7. The HEAD of a compacted segment records the segment's end offsets before and after compaction. The next segment's

@@ -26,7 +26,7 @@ from trilogue.cluster.control import balance_schedule, balancer
 from trilogue.cluster.control.balance import Move
 from trilogue.cluster.control.balance_schedule import BalanceSchedule, Leftover, Orders
 
-EVEN_S = 120
+EVEN_S = 20
 SEEDS_MAX = 20
 
 
@@ -98,7 +98,7 @@ class MovesRun(SystemRun):
 
     def _replicas(self) -> dict[int, set[str]]:
         records = self.system.register().partitions
-        return {log: {name for one in record.ranges for name, *_ in one.members} for log, record in records.items()}
+        return {log: {name for one in record.ranges for name in one.members} for log, record in records.items()}
 
     def _unfinished(self) -> str:
         replicas = self._replicas()

@@ -8,7 +8,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Sequence
 
 from trilogue.actors.journal.control_records import (
@@ -38,7 +38,9 @@ class StoreContents:
         self.places: dict[int, FramePositions] = {}
         self.frames_filled = 0  # Frames backfilled since the store was opened.
         self.filled: dict[int, set[int]] = {}  # partition -> segments with backfilled frames; consumed by the compactor
-        self.released: deque[tuple[int, FramePositions]] = deque()  # logs and their former frames; consumed by the reader
+        self.released: deque[tuple[int, set[int]]] = deque()  # (log, segments with its frames); consumed by the reader
+        # partition -> segments with frames since its last release. Unlike `places`, this covers superseded frames.
+        self._segments: defaultdict[int, set[int]] = defaultdict(set)
 
     def partitions(self) -> list[int]:
         """Return the partitions that have frames in this store."""
@@ -75,6 +77,7 @@ class StoreContents:
         """Forget a log, and return the segments that have its frames. No key is removed, because other threads iterate them."""
         self.state.partitions[log] = PartitionState(certain=False)
         self.filled.pop(log, None)
+        self._segments.pop(log, None)
         if (places := self.places.get(log)) is None:
             return set()
         self.places[log] = FramePositions()
@@ -86,6 +89,7 @@ class StoreContents:
             if isinstance(write, WriteFrame):
                 places = self.places.get(write.partition) or self._positions_of(write.partition)
                 places.take(write.frame_index, position)
+                self._segments[write.partition].add(position.segment)
             elif isinstance(write, WriteFill):
                 self._fill(write.partition, write.frame_index, position, write.base)
                 self.frames_filled += 1
@@ -99,6 +103,7 @@ class StoreContents:
             partition = entry.header.partition
             state.replay_frame(entry.header)
             self._positions_of(partition).take(entry.header.index, entry.position)
+            self._segments[partition].add(entry.position.segment)
             if isinstance(entry, FrameUnreadable):
                 state.partition(partition).bad.add(entry.header.index)
         elif isinstance(entry, FramesFound):
@@ -106,6 +111,7 @@ class StoreContents:
             first = entry.first
             state.partition(partition).take_run(first, entry.prev_crc, entry.committed_upto, entry.epochs, entry.crcs)
             self._positions_of(partition).take_run(first, entry.segment, entry.offsets, entry.sizes)
+            self._segments[partition].add(entry.segment)
         elif isinstance(entry, FrameFilled):
             partition = entry.header.partition
             state.replay_fill(entry.header)
@@ -131,17 +137,16 @@ class StoreContents:
             state.replay_incarnation()
 
     def _join(self, join: WriteJoin | JoinRecord, kept: list[Interval], base: int) -> None:
-        places = self._positions_of(join.partition)
+        self._positions_of(join.partition).join(join.first, kept, base)
         if (join.first, join.prev_crc) == RELEASE_BASE:
-            self.released.append((join.partition, places.take_all()))
-        else:
-            places.join(join.first, kept, base)
+            self.released.append((join.partition, self._segments.pop(join.partition, set())))
 
     def _fill(self, partition: int, index: int, position: Position, base: int) -> None:
         self._positions_of(partition).fill(index, position, base)
         self._note_filled(partition, position.segment)
 
     def _note_filled(self, partition: int, segment: int) -> None:
+        self._segments[partition].add(segment)
         if segment not in (segments := self.filled.get(partition, set())):
             self.filled[partition] = segments | {segment}  # Copy the set, as the compactor's thread may be using it.
 

@@ -317,17 +317,6 @@ class FramePositions:
             self.last_index = first - 1
             self._settle(base)
 
-    def take_all(self) -> FramePositions:
-        """Remove all positions and return them, in constant time."""
-        taken = FramePositions()
-        with self._lock:
-            self._sums.clear()
-            taken.base, self.base = self.base, 1
-            taken.last_index, self.last_index = self.last_index, 0
-            taken._chain, self._chain = self._chain, taken._chain
-            taken._older, self._older = self._older, taken._older
-        return taken
-
     def fill(self, index: int, position: Position, base: int) -> None:
         """Record a backfilled frame, replacing any frame at its index. The chain then starts at `base`."""
         with self._lock:

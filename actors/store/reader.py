@@ -256,8 +256,8 @@ class StoreReader:
     def _free_released(self) -> None:
         """Have the compactor remove the frames of released logs, and delete their indexes."""
         while self._held.released:
-            log, former = self._held.released.popleft()
-            self.compactor.release(log, former.segments())
+            log, segments = self._held.released.popleft()
+            self.compactor.release(log, segments)
             self._ahead.pop(log, None)
             self._warm.discard(log)
             self._awaited.discard(log)

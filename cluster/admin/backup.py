@@ -16,6 +16,7 @@ The backup is a data directory with one store. Rules:
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import uuid
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -131,6 +132,10 @@ async def _round(
                 return
         except (TrilogueError, Refused) as error:
             problem = error
+        if holder == holders[-1]:  # The replicas may have moved to other stores meanwhile.
+            with contextlib.suppress(TrilogueError, Refused):
+                _, current = await ask(owner, system.trust, MessageType.HOLDERS, partition)
+                holders += [address for address in current if address not in holders]
     raise Unavailable(f"partition {partition} was copied up to frame {index - 1} of {upto}: {problem}")
 
 

@@ -94,6 +94,9 @@ class _Placement:
         self._stores_of[log].append(target)
         self._logs_on[source].remove(log)
         self._logs_on[target].append(log)
+        for store in self._stores_of[log]:  # Other logs go first from now on, so that they can move at the same time.
+            self._logs_on[store].remove(log)
+            self._logs_on[store].append(log)
         self._machine_loads[self._sites[source].machine] -= 1
         self._machine_loads[self._sites[target].machine] += 1
 

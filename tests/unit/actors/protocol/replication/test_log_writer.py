@@ -25,8 +25,10 @@ from trilogue.actors.protocol.replication.writer_events import (
     FramesStoredEvent,
     IdleEvent,
     JoinedEvent,
+    MoveOrderedEvent,
     PayloadProposedEvent,
     RecordWriteResultEvent,
+    ReleaseOrderedEvent,
     SendFenceEffect,
     SendFrames,
     SendJoinEffect,
@@ -972,3 +974,40 @@ def test_writer_reports_the_number_of_machines_that_hold_each_message() -> None:
     for member, machine in ((A, "one"), (B, "one"), (C, "two"), (D, "three")):
         driver.told(StoreUpEvent(member, machine))
     assert (driver.log.copies, driver.log.machines) == (3, 2)
+
+
+# ---------------------------------------------------------------------- rules 9 and 10: moves and releases
+
+
+def test_the_source_of_a_move_leaves_after_the_backfill_and_is_released_once_no_range_names_it(driver: Driver) -> None:
+    def releases() -> list[tuple[str, int]]:
+        return [ask for store in (A, B, C, D) for ask in asks_join(driver.told(ReleaseOrderedEvent(store.name)))]
+
+    driver.up(D)
+    assert asks_join(driver.told(MoveOrderedEvent(A.name, D.name))) == [(D.key, 1)]
+    assert releases() == []
+    assert range_of(driver.joined(D, 1)) == Range(11, (A, B, C, D))
+    assert kinds(driver.settled()) == ["Backfill"]
+    assert releases() == []
+    assert range_of(driver.told(BackfillDoneEvent(1, D.key, 1))) == Range(11, (B, C, D))
+    assert range_of(driver.settled()) == Range(1, (B, C, D))
+    assert releases() == []
+    driver.settled()
+    assert releases() == [(A.key, 3)]
+
+
+@pytest.mark.parametrize("lost", [A, B, D])
+def test_a_move_ends_with_the_other_three_stores_if_one_is_lost(driver: Driver, lost: Replica) -> None:
+    driver.up(D)
+    driver.told(MoveOrderedEvent(A.name, D.name))
+    driver.joined(D, 1)
+    driver.settled()
+    assert {*range_of(driver.lost(lost)).members} == {A, B, C, D} - {lost}
+
+
+def test_a_new_writer_keeps_the_whole_replicas_of_an_unfinished_move() -> None:
+    driver = Driver(ranges=(Range(1, (B, C, D)), Range(11, (B, C, D, A))), fenced=False)
+    for store in (A, B, C, D):
+        driver.up(store)
+    effects = [effect for store in (A, B, C, D) for effect in driver.fenced(store, base=11 if store == A else 1)]
+    assert range_of(effects).members == (B, C, D)

@@ -76,21 +76,28 @@ async def first_response(asks: Iterable[Ask[Answer]], patience_s: float, *, at_o
             task.cancel()
 
 
-async def responses_within(asks: Iterable[Ask[Answer]], patience_s: float, enough: int | None = None) -> list[Answer]:
+async def responses_within(
+    asks: Iterable[Ask[Answer]], patience_s: float, enough: int | None = None, *, first_s: float = 0.0
+) -> list[Answer]:
     """Send all requests concurrently, and return the responses that arrive within `patience_s`.
 
-    Return early once `enough` responses have arrived.
+    Return early once `enough` responses have arrived. If none arrives in time, wait another `first_s` for the first.
     """
     asked = [asyncio.ensure_future(ask()) for ask in asks]
     answers: list[Answer] = []
+
+    async def collect(timeout_s: float, count: int | None) -> None:
+        with contextlib.suppress(TimeoutError):
+            for answer in asyncio.as_completed(asked, timeout=timeout_s):
+                with contextlib.suppress(Unavailable, Refused):
+                    answers.append(await answer)
+                if len(answers) == count:
+                    break
+
     try:
-        for answer in asyncio.as_completed(asked, timeout=patience_s):
-            with contextlib.suppress(Unavailable, Refused):
-                answers.append(await answer)
-            if len(answers) == enough:
-                break
-    except TimeoutError:
-        pass
+        await collect(patience_s, enough)
+        if first_s and not answers:
+            await collect(first_s, 1)
     finally:
         for task in asked:
             task.cancel()

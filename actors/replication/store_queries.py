@@ -19,9 +19,7 @@ from trilogue.actors.runtime.clocks import boot_us, wall_us
 async def where(stores: Iterable[Connection], limits: Limits, known: dict[str, Any]) -> dict[str, Any]:
     """Build the response to WHERE: the fields in `known`, plus each partition's writer if any store responds."""
     asks = [partial(_route, store) for store in stores]
-    routes = await responses_within(asks, limits.where_gather_ms / 1000)
-    if not routes:
-        routes = await responses_within(asks, limits.hedge_ms / 1000, enough=1)
+    routes = await responses_within(asks, limits.where_gather_ms / 1000, first_s=limits.hedge_ms / 1000)
     return newest([known, *routes])
 
 

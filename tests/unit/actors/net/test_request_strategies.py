@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from trilogue.actors.net.connection import Refused
-from trilogue.actors.net.request_strategies import Ask, first_response
+from trilogue.actors.net.request_strategies import Ask, first_response, responses_within
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.wire_messages import Code
 
@@ -136,3 +136,15 @@ def test_cancelling_the_caller_cancels_all_requests() -> None:
         assert sorted(stores.let_go) == ["a", "b"]
 
     run(scenario())
+
+
+def test_gathering_waits_for_the_first_late_response_without_asking_again() -> None:
+    async def run() -> None:
+        stores = Stores()
+        gathering = asyncio.ensure_future(responses_within(map(stores.store, "ab"), 0.0, first_s=FOR_EVER_S))
+        for _ in range(20):
+            await asyncio.sleep(0)
+        stores.answers["b"].set_result("late")
+        assert (await gathering, stores.let_go) == (["late"], ["a"])
+
+    asyncio.run(run())

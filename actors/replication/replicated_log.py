@@ -6,8 +6,9 @@ has its own `PartitionWriter`. Rules:
 1. Until a spare is ordered to `take` a partition, it only stays connected to the stores and keeps track of the voter set.
 2. If an attempt fails during the takeover, the process is a spare again. If it fails later, the process exits: a writer never
    resumes.
-3. A writer sends every store a heartbeat every `writer_ping_ms`, or `writer_rest_ping_ms` when idle. A store responds only to
-   report another writer or corrupt frames. The writer backfills corrupt frames from other stores.
+3. A writer sends each replica a heartbeat every `writer_ping_ms`, or `writer_rest_ping_ms` when idle. A store responds only to
+   report another writer or corrupt frames. The writer backfills corrupt frames from other stores. The stores that are
+   not replicas get heartbeats in turn (``protocol.timing.heartbeats``).
 4. The attempt gets a `WriterTickEvent` every `tick_ms`. While the log is idle, ticks are rarer: one comes with each heartbeat,
    and one just before any other event. Ticks count only the time that this process ran, so a writer that was suspended or busy
    does not blame the delay on its stores (``protocol.timing.failure_detector``).
@@ -56,6 +57,7 @@ from trilogue.actors.protocol.replication.writer_events import (
     WriterTickEvent,
 )
 from trilogue.actors.protocol.timing.failure_detector import AwakeTime
+from trilogue.actors.protocol.timing.heartbeats import HeartbeatTargets
 from trilogue.actors.protocol.timing.log_clock import ClockReading
 from trilogue.actors.protocol.timing.slow_syncs import FramePacer
 from trilogue.actors.replication.disk_watch import DiskWatch
@@ -108,6 +110,7 @@ class ReplicatedLog:
         self._zones: dict[str, str] = {}  # by store name
         self._backfilling: set[str] = set()  # stores whose corrupt frames are being backfilled
         self._resting: asyncio.Future[None] | None = None  # completing this future ends the sleep in `_rest`
+        self._heartbeats = HeartbeatTargets()
         self._awake = AwakeTime(_now_ms(), config.limits.writer_ping_ms)
         self._began_ms = self._awake.ms
         self._ordered = time.monotonic()
@@ -522,8 +525,10 @@ class ReplicatedLog:
     def _send_heartbeats(self, log: LogWriter) -> None:
         links = self._links.by_key
         warm = warm_stores({key: links[key].machine for key in log.whole if key in links})
-        for key, connection in self._links.by_key.items():
-            connection.send([HEARTBEAT, self.partition, log.epoch, self.writer, key in warm])
+        links = self._links.by_key
+        replicas = (*log.connected, *(member.key for member in log.members))
+        for key in self._heartbeats.choose(links, replicas, is_blocked=bool(self.why_waiting())):
+            links[key].send([HEARTBEAT, self.partition, log.epoch, self.writer, key in warm])
 
     async def _backfill_damage(self, store: str) -> None:
         """Backfill a store's corrupt frames from the other stores."""

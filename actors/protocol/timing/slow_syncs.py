@@ -14,7 +14,6 @@ disk, each such wait adds whole syncs. Rules:
 from __future__ import annotations
 
 from collections import deque
-from math import inf
 from typing import Final
 
 SLOW_SYNC_S: Final = 0.002
@@ -24,6 +23,7 @@ FAST_SYNC_WEIGHT: Final = 4  # One fast sync offsets this many slow ones.
 FRAMES_PER_SYNC: Final = 4
 PACE_S_MIN: Final = 0.001  # The resolution of an event loop's timers.
 PROMPT_COMMIT_SYNCS_MAX: Final = 3
+_NEVER: Final = float("inf")
 
 
 class SyncGauge:
@@ -54,12 +54,12 @@ class FramePacer:
         self.pace_us = 0  # 0 if there is no pace.
         self._reports: dict[str, tuple[int, int]] = {}  # {store: (the frame that it confirmed, µs per sync)}
         self._in_flight: deque[tuple[int, float]] = deque()  # (frame, when it was proposed)
-        self._proposed_s = -inf
+        self._proposed_s = -_NEVER
 
     @property
     def due_s(self) -> float:
         """When a frame that is not full may join those in flight."""
-        return self._proposed_s + self.pace_us / 1_000_000 if self.pace_us else inf
+        return self._proposed_s + self.pace_us / 1_000_000 if self.pace_us else _NEVER
 
     def reported(self, store: str, index: int, sync_us: int) -> None:
         """Record that a store with slow syncs has confirmed the frame `index`."""
@@ -78,10 +78,10 @@ class FramePacer:
         if not self.sync_us:
             self.pace_us = 0
             self._in_flight.clear()
-        oldest_s = inf
-        while self._in_flight and self._in_flight[0] <= (upto, inf):
+        oldest_s = _NEVER
+        while self._in_flight and self._in_flight[0] <= (upto, _NEVER):
             _, proposed_s = self._in_flight.popleft()
             oldest_s = min(oldest_s, proposed_s)
-        if oldest_s < inf:
+        if oldest_s < _NEVER:
             is_prompt = (now_s - oldest_s) * 1_000_000 <= PROMPT_COMMIT_SYNCS_MAX * self.sync_us
             self.pace_us = max(self.sync_us // FRAMES_PER_SYNC, round(PACE_S_MIN * 1_000_000)) if is_prompt else 0

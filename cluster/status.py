@@ -167,15 +167,8 @@ def is_change_complete(
     if any((name in status["actors"]) != (name in after) for name in before ^ after):
         return False
     open_names = {one["name"] for one in status["stores"] if one["state"] == "open"}
-    is_open = all(one["state"] == "open" and copies in (0, _replica_count(one, status)) for one in status["partitions"])
+    is_open = all(one["state"] == "open" and copies in (0, len(one["stores"])) for one in status["partitions"])
     return set(new_stores) <= open_names and is_open
-
-
-def _replica_count(partition: PartitionSummary, status: SystemStatus) -> int:
-    """Count the partition's replicas, without the extra one of a move."""
-    moving = status["balance"]["moving"] if "balance" in status else []
-    own = [{move["source"], move["target"]} for move in moving if move["partition"] == partition["partition"]]
-    return len(partition["stores"]) - sum(both.issubset(partition["stores"]) for both in own)
 
 
 def _summarize(system: LocatedSystem, actors: dict[str, AnyActorStatus], route: dict[str, Any]) -> SystemStatus:
@@ -303,12 +296,15 @@ def _partition(
         }
     if view is not None and view["actor"] != writer["name"]:
         since = None
+    # The target of a move counts as a spare until it has replaced the source.
+    move = writer.get("move", [])
+    arriving = move[1:] if {*move} <= {*writer["members"]} else []
     return {
         "partition": partition,
         "state": writer["state"],
         "epoch": writer["epoch"],
         "copies": writer["copies"],
-        "spares": writer["spares"],
+        "spares": [*writer["spares"], *arriving],
         "address": writer["address"],
         "committed": writer["committed"],
         "floor": writer["floor"],
@@ -316,7 +312,7 @@ def _partition(
         "hot_sessions": writer["hot_sessions"],
         "clock_ahead_s": writer.get("clock_ahead_s"),
         "actor": writer["name"],
-        "stores": writer["members"],
+        "stores": [name for name in writer["members"] if name not in arriving],
         "since": since,
         "failovers": failovers,
     }

@@ -21,6 +21,7 @@ from trilogue.cluster.control.balance import Move, Site, plan_moves
 
 PATIENCE_MS: Final = 60_000
 RETRY_MS_MAX: Final = 600_000
+FRUITLESS_STOPS_MAX: Final = 5
 FREE_LOGS_MIN: Final = 2
 """A target needs free space for this many logs of average size."""
 
@@ -133,3 +134,27 @@ class BalanceSchedule:
             leftovers = frozenset(log for log in one.logs if (log, name) in self._leftover_since_ms)
             sites[name] = Site(one.machine, one.zone, has_room and name not in avoided, leftovers)
         return sites
+
+
+class WriterPace:
+    """Limits the stops of writers that bring no progress, as when the spare on the emptiest machine cannot take over."""
+
+    def __init__(self) -> None:
+        self._left = 0
+        self._fruitless = 0
+        self._stopped_ms = 0
+
+    def reset(self) -> None:
+        """Record that the writers are even."""
+        self._left = self._fruitless = 0
+
+    def allow_stop(self, writers_left: int, now_ms: int) -> bool:
+        """Return whether a writer may be stopped now, and count the stop if so."""
+        if writers_left < self._left:
+            self._fruitless = 0
+        self._left = writers_left
+        if self._fruitless >= FRUITLESS_STOPS_MAX and now_ms - self._stopped_ms < RETRY_MS_MAX:
+            return False
+        self._fruitless += 1
+        self._stopped_ms = now_ms
+        return True

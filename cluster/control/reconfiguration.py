@@ -35,6 +35,7 @@ from trilogue.cluster.config.placement import (
     writers_to_move,
 )
 from trilogue.cluster.config.settings import LOOPBACK
+from trilogue.cluster.control.balance_schedule import WriterPace
 from trilogue.cluster.control.growth import Growth
 from trilogue.cluster.control.watcher import ActorWatcher
 from trilogue.cluster.files import ClusterRecord, Desired
@@ -54,6 +55,7 @@ class Reconfigurer:
         self._changing = asyncio.Lock()
         self._usable: set[str] = set()  # the machines that Ray reports as live and that are not drained
         self._clock = SteadyClock(wall_us(), boot_us(), self._state.limits)
+        self._writer_pace = WriterPace()
         self.growth = Growth(self._state.limits)
 
     async def run(self) -> None:
@@ -206,7 +208,10 @@ class Reconfigurer:
         is_known = {*state.sessions} <= {*assignment.spares(), *(partition.owner for partition in assignment.serving())}
         if not is_served or not is_known or not all(map(state.connection_to, (*state.sessions, *homes))):
             return []
-        return session_actor_to_rebalance(state.machines_of(state.sessions), {*homes.values()}, assignment.spares())
+        spares = assignment.spares()
+        if not (chosen := session_actor_to_rebalance(state.machines_of(state.sessions), {*homes.values()}, spares)):
+            self._writer_pace.reset()
+        return [name for name in chosen if name in spares or self._writer_pace.allow_stop(self.writers_left, state.now_ms())]
 
     def _misplaced_supervisor(self) -> list[str]:
         """Return the Supervisor to move to another machine, if any.

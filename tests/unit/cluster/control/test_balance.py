@@ -13,7 +13,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.config.placement import session_actor_to_rebalance, writers_to_move
 from trilogue.cluster.control.assignment import ActorDisconnectedEvent, ActorReportedEvent, Assignment
 from trilogue.cluster.control.balance import Move, Site, plan_moves
-from trilogue.cluster.control.balance_schedule import PATIENCE_MS, BalanceSchedule, LogReport, Orders, StoreReport
+from trilogue.cluster.control.balance_schedule import PATIENCE_MS, BalanceSchedule, LogReport, Orders, StoreReport, WriterPace
 
 
 def spread(counts: Any) -> int:
@@ -143,6 +143,12 @@ def test_a_store_that_keeps_restarting_delays_the_others_only_for_a_while() -> N
 def test_a_move_that_fails_is_retried_ever_more_rarely() -> None:
     schedule = BalanceSchedule(DEFAULT_LIMITS)
     assert [second for second in range(200) if update(schedule, 1000 * second).begin] == [0, 11, 32, 73, 154]
+
+
+def test_writers_are_stopped_rarely_once_that_brings_no_progress() -> None:
+    pace = WriterPace()
+    assert all(pace.allow_stop(left, 0) for left in range(20, 1, -1))
+    assert [second for second in range(1_000) if pace.allow_stop(1, 1000 * second)] == [0, 1, 2, 3, 4, 604]
 
 
 def test_a_returning_store_gets_the_log_that_it_had() -> None:

@@ -10,7 +10,7 @@ import shutil
 import sqlite3
 import tempfile
 from pathlib import Path
-from time import perf_counter
+from time import monotonic
 from typing import Any, Final
 
 from trilogue.actors.net.tls import CERTIFICATE, read_pem
@@ -52,8 +52,8 @@ def time_syncs_s(directory: str, count: int) -> list[float]:
     waits_s: list[float] = []
     with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
         while len(waits_s) < count and sum(waits_s) < SYNCS_S_MAX:
-            began_s = perf_counter()
+            began_s = monotonic()
             os.pwrite(file.fileno(), os.urandom(4096), 0)
             os.fdatasync(file.fileno())
-            waits_s.append(perf_counter() - began_s)
+            waits_s.append(monotonic() - began_s)
     return waits_s

@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-import time
 from statistics import fmean
+from time import monotonic, sleep
 from typing import Final, NamedTuple
 
 from trilogue.actors.host_checks import time_syncs_s
@@ -87,7 +87,7 @@ def _wakeup_us() -> int:
     """
     longest_s = NAP_S
     for _ in range(NAPS):
-        began_s = time.monotonic()
-        time.sleep(NAP_S)
-        longest_s = max(longest_s, time.monotonic() - began_s)
+        began_s = monotonic()
+        sleep(NAP_S)
+        longest_s = max(longest_s, monotonic() - began_s)
     return int((longest_s - NAP_S) * 1e6)

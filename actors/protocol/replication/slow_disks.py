@@ -17,7 +17,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Mapping
-from statistics import median_high
 from typing import Final, NamedTuple
 
 SAMPLE_S: Final = 1.0
@@ -57,7 +56,8 @@ class DiskHistory:
         if in_backfill:
             net_us = min(net_us, self._sustained_us())
         self._net_us.append(net_us)
-        self.report = DiskReport(median_high(self._full_us), write_us, net_us, self._sustained_us())
+        median_us = sorted(self._full_us)[len(self._full_us) // 2]
+        self.report = DiskReport(median_us, write_us, net_us, self._sustained_us())
 
     def _sustained_us(self) -> int:
         return sorted(self._net_us)[-SLOW_SAMPLES] if len(self._net_us) >= SLOW_SAMPLES else 0

@@ -114,6 +114,7 @@ class World:
         """Replace the operating system's functions for this whole process. This is irreversible, so use a child process."""
         give_modules({
             time.monotonic: self.clock,
+            time.sleep: lambda _: None,  # A store sleeps only to measure how late it wakes up.
             time.monotonic_ns: lambda: round(self.clock() * 1e9),
             time.time: self.wall_clock,
             time.time_ns: lambda: round(self.wall_clock() * 1e9),

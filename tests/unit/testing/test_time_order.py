@@ -9,6 +9,7 @@ from uuid import UUID
 import pytest
 
 from trilogue.client import InvalidRange, UsageError
+from trilogue.client.durable import timers
 from trilogue.client.handlers import timer_table
 from trilogue.cluster import App, Context, RetryPolicy, read_only, retried
 from trilogue.testing import NotSettled, TestSystem
@@ -114,16 +115,17 @@ def test_replacing_a_schedule_on_a_past_anchor_keeps_its_times(system):
     assert notes(system) == ["old", "new"]
 
 
-def test_setting_a_schedule_does_not_serialize_the_others_again(system, monkeypatch):
-    packed_bytes = []
+def test_setting_a_schedule_does_not_measure_the_others_again(system, monkeypatch):
+    measured = []
 
-    def counted(value, pack=timer_table.pack):
-        packed_bytes.append(len(packed := pack(value)))
-        return packed
+    def counted(name, timer, size_of=timers.size_of):
+        measured.append(name)
+        return size_of(name, timer)
 
-    monkeypatch.setattr(timer_table, "pack", counted)
+    for module in (timers, timer_table):
+        monkeypatch.setattr(module, "size_of", counted)
     system.client.actor(Diary, "d").plan(5_000)
-    assert 5_000 < sum(packed_bytes) < 5_000 * 200
+    assert 5_000 <= len(measured) < 5_000 * 20
 
 
 def test_the_time_and_the_random_values_are_equal_in_every_attempt(system):

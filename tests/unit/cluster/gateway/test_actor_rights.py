@@ -381,13 +381,15 @@ async def test_a_restricted_caller_cannot_cancel_a_failing_schedule_of_another_p
 
 
 @in_system
-async def test_the_schedules_of_restricted_callers_leave_room_for_the_state(system):
+async def test_the_schedules_of_restricted_callers_leave_room_for_those_of_others(system, monkeypatch):
+    monkeypatch.setattr("trilogue.client.handlers.timer_table.TIMERS_BYTES_MAX", 1_000_000)
     async with system.working(app), client_of(system) as ann:
         note = ann.actor(Wallet, "a").note
         acks = [await note.schedule(after=900)("x" * 100_000) for _ in range(10)]
         with pytest.raises(MessageTooLarge, match="cancel some schedules"):
             await note.result(acks[-1].seq)
-        await system.client.actor(Wallet, "a").note.send("y" * 200_000)
+        await system.client.actor(Wallet, "a").note.schedule(after=1)("y" * 200_000)
+        await asyncio.sleep(60)
         assert len(await log_of(system)) == 1
 
 

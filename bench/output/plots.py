@@ -257,8 +257,9 @@ def rate_by_machines(title: str, axis: str, rates: Mapping[int, Sequence[float]]
         label = f"median and range of {repeats} runs" if repeats > 1 else "one run"
         axes.errorbar(counts, middle, (middle - low, high - middle), color=BLUE, marker="o", ms=4, capsize=4, label=label)
         axes.fill_between(counts, low, high, color=BLUE, alpha=0.12, linewidth=0)
+        halo = [withStroke(linewidth=3, foreground="white")]
         for count, rate in zip(counts, middle, strict=True):
-            axes.annotate(format_figure(rate), (count, rate), (7, -11), textcoords="offset points", fontsize=8.5)
+            axes.annotate(format_figure(rate), (count, rate), (7, -11), textcoords="offset points", size=8.5, path_effects=halo)
         axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,.0f}"))
         axes.set(xticks=counts, xlabel=axis, xlim=(0, 1.25 * counts[-1]), ylim=(0, 1.25 * max(ideal, *high)))
         axes.set_title(f"{title.capitalize()} per second")

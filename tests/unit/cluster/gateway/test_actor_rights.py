@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 from typing import Any
+from unittest.mock import patch
 
 import msgpack
 import pytest
@@ -381,8 +382,8 @@ async def test_a_restricted_caller_cannot_cancel_a_failing_schedule_of_another_p
 
 
 @in_system
-async def test_the_schedules_of_restricted_callers_leave_room_for_those_of_others(system, monkeypatch):
-    monkeypatch.setattr("trilogue.client.handlers.timer_table.TIMERS_BYTES_MAX", 1_000_000)
+@patch("trilogue.client.handlers.timer_table.TIMERS_BYTES_MAX", 1_000_000)
+async def test_the_schedules_of_restricted_callers_leave_room_for_those_of_others(system):
     async with system.working(app), client_of(system) as ann:
         note = ann.actor(Wallet, "a").note
         acks = [await note.schedule(after=900)("x" * 100_000) for _ in range(10)]

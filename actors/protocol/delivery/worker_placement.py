@@ -18,7 +18,6 @@ import struct
 from collections.abc import Sequence
 from hashlib import shake_128
 from itertools import permutations
-from math import ceil
 from typing import Final
 
 REMNANTS_MERGED_MAX: Final = 6
@@ -29,9 +28,9 @@ Units = dict[int, int]
 def place_workers(workers: Sequence[str], partitions: int) -> list[Units]:
     """Return the units of each worker. The names must be distinct."""
     placed = _auction(workers, partitions)
-    served_max = ceil(partitions / len(workers)) + 1
+    served_max = -(-partitions // len(workers)) + 1
     for units in placed:
-        goal = max(served_max, ceil(len(units) / REMNANTS_MERGED_MAX))
+        goal = max(served_max, -(-len(units) // REMNANTS_MERGED_MAX))
         while len(units) > goal and _trade(units, goal, placed, served_max):
             pass
     return placed

@@ -25,7 +25,6 @@ The set of replicas is the *ensemble*; ``log_writer`` carries out changes to it.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from types import MappingProxyType
 from typing import NamedTuple
 
 from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica
@@ -38,7 +37,7 @@ class ReplicationOptions(NamedTuple):
     min_copies: int
     order: tuple[str, ...]
     leaving: frozenset[str] = frozenset()
-    zones: Mapping[str, str] = MappingProxyType({})  # by store name, where known
+    zones: Mapping[str, str] | None = None  # by store name, where known
 
 
 class EnsembleChange:
@@ -188,7 +187,7 @@ class _ReplicaChoice:
 
     def _in_zone(self, store: Replica, replicas: Iterable[Replica]) -> int:
         """Return how many of the replicas are in this store's zone."""
-        zones = self._options.zones
+        zones = self._options.zones or {}
         return sum(zones.get(one.name, one.key) == zones.get(store.name, store.key) for one in replicas)
 
 

@@ -290,9 +290,9 @@ class Campaign:
         return history
 
     def anomalies(self, history: History, stores: Sequence[Path]) -> list[Anomaly]:
-        """Return the anomalies that the checker finds in these stores. Reread them if a commit happened during the read."""
+        """Return the anomalies that the checker finds in these stores. Reread them after a concurrent commit or move."""
         while True:
-            before = self.system.committed()
-            contents, register = list(map(self.system.contents_of, stores)), read_register(self.system.stores)
-            if self.system.committed() == before:
+            before, register = self.system.committed(), read_register(self.system.stores)
+            contents = list(map(self.system.contents_of, stores))
+            if (self.system.committed(), read_register(self.system.stores)) == (before, register):
                 return check_history(history, contents, copies=self.system.copies, register=register)

@@ -19,7 +19,7 @@ from trilogue.actors.protocol.format.records import pack_records, unpack_items
 
 FRAME_BYTES_MAX = 1 << 30
 RUNS = 1, 6  # The record types of runs without and with keys.
-FRAME, JOIN, FILL = 0, 8, 16
+FRAME, HEAD, JOIN, FILL, CLOSED = 0, 1, 8, 16, 64
 Change = Callable[[list[Any]], list[Any]]
 
 
@@ -55,7 +55,12 @@ class Rewriting:
         written = bytearray()
         for path in sorted(store.glob("journal-*.trl")):
             for header, data in _records(path):
-                if header.flags == FRAME:
+                if header.flags == CLOSED or (header.flags == HEAD and written):  # The copy has a single segment.
+                    continue
+                if header.flags == HEAD:
+                    *items, _, _ = msgpack.unpackb(payload_of(data, header))
+                    data = _note(header, msgpack.packb([*items, bytes(8), bytes(8)]), 0)  # It is not a compacted one.
+                elif header.flags == FRAME:
                     data = frames[header.header_crc][0]
                 elif header.flags == FILL:
                     inner = decode_header(data[HEADER_BYTES : 2 * HEADER_BYTES], 0, FRAME_BYTES_MAX)

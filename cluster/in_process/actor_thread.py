@@ -62,7 +62,13 @@ class _Loop(asyncio.SelectorEventLoop):
 
     def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
         if threading.main_thread().is_alive():
-            return super().run_in_executor(executor, func, *args)
+            try:
+                return super().run_in_executor(executor, func, *args)
+            except RuntimeError as error:
+                if self.is_cut_off or "shutdown" not in str(error):
+                    raise
+            if executor is not None:  # The main thread is just ending the pools. Their last jobs must not overlap this one.
+                executor.shutdown()
         # Python ends all thread pools with the main thread, but other threads and exit handlers may still use the system.
         return run_inline(self, func, *args)
 

@@ -106,7 +106,7 @@ def upgrade_in_place(machines: Machines, machine: int) -> None:
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G5")
-@pytest.mark.parametrize("release", [*dict.fromkeys([releases.PREVIOUS, releases.V0_2, releases.LATEST])])
+@pytest.mark.parametrize("release", [*dict.fromkeys([releases.PREVIOUS, releases.V0_2, releases.V0_3, releases.LATEST])])
 def test_a_cluster_of_an_earlier_release_is_upgraded_machine_by_machine_under_load(release: str) -> None:
     """Use both upgrade procedures. The sender keeps the release's code until the end, as do the actors' caller and worker."""
     with Machines(3) as machines:

@@ -48,7 +48,7 @@ CHANGES = (
     (
         "actors/replication/replicated_log.py",
         "self.writer, key in warm])",
-        f"self.writer, key in warm, *['full'] * (connection.version >= {NEXT})])",
+        f"self.writer, key in warm, *['full'] * (links[key].version >= {NEXT})])",
     ),
     (
         "actors/store/actor.py",

@@ -40,7 +40,6 @@ from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 from trilogue.actors.protocol.replication.log_writer import LogWriter
 from trilogue.actors.protocol.replication.partition_record import Replica, births_of
 from trilogue.actors.protocol.replication.partition_writer import PartitionWriter, RecoveredEffect
-from trilogue.actors.protocol.replication.warm_indexes import warm_stores
 from trilogue.actors.protocol.replication.writer_events import (
     FramesCommittedEffect,
     FramesRefusedEvent,
@@ -523,12 +522,21 @@ class ReplicatedLog:
             self._send_tick(self._attempt)
 
     def _send_heartbeats(self, log: LogWriter) -> None:
-        links = self._links.by_key
-        warm = warm_stores({key: links[key].machine for key in log.whole if key in links})
+        warm = self._warm_stores(log)
         links = self._links.by_key
         replicas = (*log.connected, *(member.key for member in log.members))
         for key in self._heartbeats.choose(links, replicas, is_blocked=bool(self.why_waiting())):
             links[key].send([HEARTBEAT, self.partition, log.epoch, self.writer, key in warm])
+
+    def _warm_stores(self, log: LogWriter) -> list[str]:
+        """Return the stores that must keep their index up to date, so that the next writer can query them without delay. Stores
+        on two machines are chosen, because one machine may be lost together with this writer."""
+        links = self._links.by_key
+        first_on: dict[str, str] = {}
+        for key in log.whole:
+            if key in links:
+                first_on.setdefault(links[key].machine, key)
+        return [*first_on.values()][:2]
 
     async def _backfill_damage(self, store: str) -> None:
         """Backfill a store's corrupt frames from the other stores."""

@@ -65,10 +65,14 @@ def install(commit: str, directory: Path) -> Path:
     commit's version number and commands there. All other packages are those of the current environment.
     """
     settings = tomllib.loads(git("show", f"{commit}:pyproject.toml").decode())
-    folders = settings["tool"]["setuptools"]["package-dir"].values()
+    folders = settings["tool"]["setuptools"]["package-dir"]
+    root = folders.pop("trilogue", None)
     uninstall(directory)
     (directory / "trilogue").mkdir(parents=True)
-    subprocess.run(["tar", "-x", "-m", "-C", str(directory / "trilogue")], input=git("archive", commit, *folders), check=True)
+    archive = git("archive", commit, *folders.values())
+    subprocess.run(["tar", "-x", "-m", "-C", str(directory / "trilogue")], input=archive, check=True)
+    # Releases up to 0.3.0 are namespace packages. Python would prefer the current regular package, even later in the path.
+    (directory / "trilogue" / "__init__.py").write_bytes(git("show", f"{commit}:{root}/__init__.py") if root else b"")
 
     project = settings["project"]
     version = project.get("version") or runpy.run_path(str(directory / "trilogue" / "actors" / "release.py"))["RELEASE"]

@@ -4,7 +4,6 @@
 set -eu
 cd "$(dirname "$0")/../.."
 uv=.venv/bin/uv
-test -x $uv || .venv/bin/python -m pip install --quiet --disable-pip-version-check uv
 export UV_PYTHON_DOWNLOADS=never OPENAI_AGENTS_DISABLE_TRACING=1
 # uv installs no bytecode. If Python may not write any either, each actor compiles Ray again, and a start can time out.
 unset PYTHONDONTWRITEBYTECODE

@@ -2,7 +2,7 @@
 # Put redis-server, valkey-server (7.2 and newer: WAITAOF), prometheus, promtool, chromium, openapi-python-client and the
 # conformance suite of Durable Streams into the environment given ($1, default .venv).
 #
-# The set-up calls it. The packages are the distribution's own, fetched and checked by apt-get with lists of its own, and unpacked into
+# The Makefile calls it. The packages are the distribution's own, fetched and checked by apt-get with lists of its own, and unpacked into
 # $1/servers: no root is needed, nothing is installed or started, nothing outside $1 is changed. Programs already on the PATH are
 # skipped. This never fails the set-up: an unavailable program is reported in one line, and again by the tests that need it.
 set -u

@@ -16,7 +16,7 @@ from typing import NamedTuple
 import pytest
 
 from guarantees import GUARANTEES
-from selection import is_selected
+from selection import ENTRIES
 
 ROOT = Path(__file__).parents[2]
 TESTS = ROOT / "tests"
@@ -72,7 +72,8 @@ def test_ci_tests_each_guarantee_on_at_least_two_test_levels(marked: list[tuple[
 
 
 def test_make_test_checks_each_guarantee(marked: list[tuple[Path, MarkedTest]]) -> None:
-    selected = [test for path, test in marked if test.runs_in_ci and is_selected(f"{path}::{test.name}")]
+    without_parameters = tuple(entry.partition("[")[0] for entry in ENTRIES)
+    selected = [test for path, test in marked if test.runs_in_ci and f"{path}::{test.name}".startswith(without_parameters)]
     assert {name for test in selected for name in test.guarantees} == {*GUARANTEES}
 
 

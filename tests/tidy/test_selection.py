@@ -1,7 +1,8 @@
-"""The selection of `make test` names existing tests on every level, and the rotation reaches every long test."""
+"""The selection of `make test` names existing tests, and CI's other target and its rotation reach all the others."""
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -9,21 +10,33 @@ from pathlib import Path
 
 import pytest
 
-from selection import FAST_LEVELS, SLOW_WITHOUT_A_SYSTEM, WITH_A_SYSTEM
+from selection import ENTRIES
 
 TESTS = Path(__file__).parents[1]
-SELECTED = [entry for entries in WITH_A_SYSTEM.values() for entry in entries]
 
 
-@pytest.mark.parametrize("entry", [*SLOW_WITHOUT_A_SYSTEM, *SELECTED])
+@pytest.mark.parametrize("entry", ENTRIES)
 def test_each_entry_of_the_selection_names_an_existing_test(entry):
-    file, _, name = entry.partition("::")
-    assert re.search(rf"^(async def|def|class) {name.partition('[')[0] or 'test_'}", (TESTS / file).read_text(), re.MULTILINE)
+    path, _, name = entry.partition("::")
+    files = (TESTS / path).rglob("test_*.py") if path.endswith("/") else [TESTS / path]
+    definition = rf"^(async def|def|class) {name.partition('[')[0] or 'test_'}"
+    assert any(re.search(definition, file.read_text(), re.MULTILINE) for file in files)
 
 
-def test_the_selection_has_tests_of_every_level():
-    levels = {path.relative_to(TESTS).parts[0] for path in TESTS.rglob("test_*.py")}
-    assert {entry.partition("/")[0] for entry in (*FAST_LEVELS, *SELECTED)} == levels
+def test_the_two_targets_of_ci_together_run_every_level_and_the_rotation():
+    levels = {f"tests/{path.relative_to(TESTS).parts[0]}" for path in TESTS.rglob("test_*.py")}
+    assert re.findall(r"^make (\w+)$", (TESTS.parent / ".ci" / "run").read_text(), re.MULTILINE) == ["test", "moretests"]
+    quick, rest = (commands_of(target) for target in ("test", "moretests"))
+    assert {*re.findall(r"tests/\w+(?![\w/.])", "".join(line for line in quick if "-m quick" in line))} == levels
+    assert {*re.findall(r"tests/\w+", "".join(line for line in rest if '"not quick and not long" tests' in line))} == levels
+    assert any("tests/rotation.py" in line for line in rest)
+    assert not any("fetch_servers" in line for line in quick)
+
+
+def commands_of(target):
+    """Return the commands that the target would run in a fresh clone."""
+    command = ["make", "--dry-run", "--always-make", target]
+    return subprocess.check_output(command, cwd=TESTS.parent, text=True, env={"PATH": os.environ["PATH"]}).splitlines(True)
 
 
 def test_each_long_test_is_in_exactly_one_share():

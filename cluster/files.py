@@ -6,6 +6,7 @@
     DATA/run.json       the run file: where the system runs. It exists from the beginning of startup until shutdown
     DATA/token          the system's shared secret, readable only by its owner
     ~/.local/state/trilogue/run.json    the run file of this user's last `up`, used by commands without --data
+    ~/.local/state/trilogue/projects/   the records of `trilogue dev`, which may take precedence (``connection.projects``)
 
 Each file is replaced atomically, even across a crash. Only the token file holds a secret. A run file may be stale: verify its
 contents before acting on them.
@@ -42,7 +43,8 @@ from trilogue.actors.protocol.retention_policy import GracePeriod, RetentionPoli
 from trilogue.actors.release import RELEASE
 from trilogue.actors.text_files import TextFileError, read_text
 from trilogue.client.connection.discovery import SUPERVISORS, namespace_of
-from trilogue.client.connection.discovery import run_file as user_run_file
+from trilogue.client.connection.projects import all_projects, default_run_file, enclosing
+from trilogue.client.connection.projects import run_file as user_run_file
 from trilogue.client.paths import absolute_data_path, users_directory
 from trilogue.cluster.status_types import RayStatus, RunFacts
 
@@ -338,6 +340,12 @@ def data_home() -> Path:
     return directory
 
 
+def default_data() -> Path:
+    """Return the data directory of the enclosing project of `trilogue dev`, or else `data_home()`."""
+    projects = enclosing(all_projects())
+    return projects[0].data if projects else data_home()
+
+
 # ---------------------------------------------------------------------- run file
 
 
@@ -421,14 +429,14 @@ def writable_user_run_file() -> Path | None:
 
 
 def find_run_file(data: Path | None) -> RunFile | None:
-    """Read the run file in `data`, or the user's own run file if `data` is None.
+    """Read the run file in `data`, or that of the default system if `data` is None.
 
-    Return None if the file is missing. The user's own run file also counts as missing if it is unreadable. Raises the same
+    Return None if the file is missing. The default system's file also counts as missing if it is unreadable. Raises the same
     errors as `read_run_file`.
     """
     if data is not None:
         return read_run_file(data_run_file(absolute_data_path(data)))
-    path = user_run_file()
+    path = default_run_file()
     return read_run_file(path) if path is not None and os.access(path, os.R_OK) else None
 
 

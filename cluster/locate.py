@@ -1,7 +1,7 @@
 """Locates the running system and sends requests to its actors, for commands and `launch`. Works even when Ray is down.
 
-The location comes from the first of these that exists: `--address`, `--data`, `TRILOGUE_ADDRESS`, the run file of this user's
-last `up`, the run file in the default data directory, the Ray cluster at `RAY_ADDRESS`.
+The location comes from the first of these that exists: `--address`, `--data`, `TRILOGUE_ADDRESS`, the run file of `dev` or of
+the last `up` (``connection.projects``), the run file in the default data directory, the Ray cluster at `RAY_ADDRESS`.
 """
 
 from __future__ import annotations
@@ -24,8 +24,9 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import Client
 from trilogue.client.addresses import split_addresses
 from trilogue.client.connection.discovery import through_ray_address
+from trilogue.client.connection.projects import all_run_files
 from trilogue.client.paths import absolute_data_path
-from trilogue.cluster.files import RunFile, data_home, find_run_file
+from trilogue.cluster.files import RunFile, data_run_file, default_data, find_run_file, read_run_file
 from trilogue.cluster.status_types import RunFacts
 from trilogue.cluster.terminal import shell_command_line
 
@@ -99,7 +100,7 @@ def locate(address: str | None, data: Path | None) -> LocatedSystem:
         # Also try the run file's addresses, because the actor at the given address may be down.
         others = run.addresses if run is not None else []
         return _with_credentials(list(dict.fromkeys([*addresses, *others])), run)
-    run = find_run_file(data) or (find_run_file(data_home()) if data is None else None)
+    run = find_run_file(data) or (find_run_file(default_data()) if data is None else None)
     if run is None and data is None and (found := through_ray_address()) is not None:
         token_file = os.environ.get("TRILOGUE_TOKEN_FILE", "")
         token = read_token(token_file) if token_file else found.token
@@ -136,15 +137,16 @@ async def data_unless_running(address: str | None, data: Path | None) -> Path | 
         if address is not None or (data is None and os.environ.get("TRILOGUE_ADDRESS")):
             raise
         run = find_run_file(None) if data is None else None
-        return absolute_data_path(data) if data is not None else Path(run.data) if run is not None else data_home()
+        return absolute_data_path(data) if data is not None else Path(run.data) if run is not None else default_data()
     return None
 
 
 def _run_file_with(addresses: list[str], data: Path | None) -> RunFile | None:
     """Return the run file that lists one of `addresses`, or None if it is missing or damaged."""
-    with contextlib.suppress(DataError, Unavailable):
-        run = find_run_file(data)
-        return run if run is not None and set(addresses) & set(run.addresses) else None
+    for path in all_run_files() if data is None else [data_run_file(absolute_data_path(data))]:
+        with contextlib.suppress(DataError, Unavailable):
+            if (run := read_run_file(path)) is not None and set(addresses) & set(run.addresses):
+                return run
     return None
 
 

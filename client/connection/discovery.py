@@ -1,5 +1,5 @@
 """Finds the system, trying in order: an argument, the environment, the system that this process belongs to, this process's Ray
-cluster, `trilogue up`'s run file, and the Ray cluster at RAY_ADDRESS.
+cluster, the default run file (``projects``), and the Ray cluster at RAY_ADDRESS.
 
 Explicit settings always take precedence over discovered ones. Ray is used in this process only if the program has imported it.
 """
@@ -21,8 +21,9 @@ from trilogue.actors.protocol.limits import RAY_ANSWER_S, RAY_HEDGE_S
 from trilogue.actors.text_files import read_text
 from trilogue.client import ownership
 from trilogue.client.addresses import split_addresses
+from trilogue.client.connection.projects import all_run_files, default_run_file
+from trilogue.client.connection.projects import run_file as run_file
 from trilogue.client.connection.ray_lookup import ask_supervisors
-from trilogue.client.paths import users_directory
 
 RAY_NAMESPACE = "trilogue"
 SUPERVISORS = ("supervisor", "supervisor-2")
@@ -78,12 +79,6 @@ def own_namespace() -> str:
     return next(reversed(_known), None) or namespace_of(os.environ.get("TRILOGUE_NAME", ""))
 
 
-def run_file() -> Path | None:
-    """Return the file in which `trilogue up` records the system's addresses, or None if the user has no home."""
-    state = users_directory("XDG_STATE_HOME", ".local/state")
-    return state / "run.json" if state is not None else None
-
-
 async def find(address: str | None, token: str | os.PathLike[str] | None, tls: str | None = None) -> DiscoveredSystem:
     """Return the system's addresses and credentials without connecting to it.
 
@@ -96,7 +91,6 @@ async def find(address: str | None, token: str | os.PathLike[str] | None, tls: s
     named = address
     if named is None and (named := os.environ.get("TRILOGUE_ADDRESS") or None) is not None:
         source = "TRILOGUE_ADDRESS"
-    run = _read_run_file()
     tls = tls or os.environ.get("TRILOGUE_TLS_DIR", "")
     if token is None and (file := os.environ.get("TRILOGUE_TOKEN_FILE")):
         token = Path(file)
@@ -106,12 +100,15 @@ async def find(address: str | None, token: str | os.PathLike[str] | None, tls: s
         raise NotAuthorized("token= is empty: pass a token, or omit the argument")
     if named is not None:
         addresses = split_addresses(named, source)
-        if run is not None and set(addresses) & set(run["addresses"]):
+        runs = filter(None, map(_read_run_file, all_run_files()))
+        if run := next((one for one in runs if set(addresses) & set(one["addresses"])), None):
             token = token or read_token(run["token_file"])
             tls = tls or str(run.get("tls", ""))
         if not token:
             raise NotAuthorized(f"{source} names the system, but there is no token: pass token= or set TRILOGUE_TOKEN_FILE")
         return DiscoveredSystem(addresses, token, source, tls)
+    path = default_run_file()
+    run = _read_run_file(path)
     found = own_systems[-1].discovered() if own_systems else await from_ray()
     if found is None and run is None:
         found = await asyncio.to_thread(through_ray_address) if "RAY_ADDRESS" in os.environ else None
@@ -120,7 +117,7 @@ async def find(address: str | None, token: str | os.PathLike[str] | None, tls: s
     if run is not None:
         token = token or read_token(run["token_file"])
         tls = tls or str(run.get("tls", ""))
-        return DiscoveredSystem(run["addresses"], token, str(run_file()), tls)
+        return DiscoveredSystem(run["addresses"], token, str(path), tls)
     raise Unavailable(
         "no trilogue system was named or found: start one with `trilogue up` (or trilogue.cluster.launch), "
         'or give address="HOST:PORT" and token=, or set TRILOGUE_ADDRESS and TRILOGUE_TOKEN_FILE'
@@ -139,8 +136,8 @@ def through_ray_address() -> DiscoveredSystem | None:
     return DiscoveredSystem(where["addresses"], where["token"], "RAY_ADDRESS", where.get("tls", ""))
 
 
-def _read_run_file() -> dict[str, Any] | None:
-    if (path := run_file()) is None:
+def _read_run_file(path: Path | None) -> dict[str, Any] | None:
+    if path is None:
         return None
     try:
         run = json.loads(read_text(path))

@@ -18,6 +18,7 @@ from trilogue.client.connection.discovery import own_namespace
 from trilogue.client.handlers.group import Group
 from trilogue.client.management import group_status, listing, operator_commands, rebuilding
 from trilogue.client.management.rebuilding import RebuildReport
+from trilogue.cluster.admin.user_code import describe_failure, importing_from_source, print_traceback
 from trilogue.cluster.app import App
 from trilogue.cluster.locate import LocatedSystem, client_of, stop_workers
 from trilogue.cluster.on_ray.worker_homes import join_system
@@ -34,13 +35,25 @@ def check_module(target: str) -> None:
 
 
 def load_group(target: str) -> Group:
-    """Import `MODULE:APP` and return its group. Raises `UsageError`."""
+    """Import `MODULE:APP` from its source files, and return its group. Raises `UsageError`.
+
+    If the code fails, print its traceback, and raise an error that names the file and line: a `UsageError` for a missing module
+    or a misuse of trilogue, and otherwise a `LaunchError`.
+    """
     module, _, name = target.partition(":")
     module = module.removesuffix(".py")
+    advice = "write MODULE:APP, in the folder of MODULE.py"
+    if not all(module.split(".")):
+        raise UsageError(f"{target} names no module: {advice}")
     try:
-        imported = importlib.import_module(module or "?")
-    except ModuleNotFoundError as error:
-        raise UsageError(f"{target} cannot be imported ({error}): write MODULE:APP, in the folder of MODULE.py") from None
+        with importing_from_source():
+            imported = importlib.import_module(module)
+    except (Exception, SystemExit) as error:
+        if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
+            raise UsageError(f"{target} cannot be imported ({error}): {advice}") from None
+        print_traceback(error)
+        kind = UsageError if isinstance(error, ModuleNotFoundError | UsageError) else LaunchError
+        raise kind(f"{target} cannot be imported: {describe_failure(error)}") from None
     if not isinstance(found := getattr(imported, name or "app", None), App):
         apps = " or ".join(f"{module}:{key}" for key, value in vars(imported).items() if isinstance(value, App))
         raise UsageError(f"{module} has no App named {name or 'app'!r}: write {apps or 'MODULE:APP'}")

@@ -16,6 +16,7 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.retention_policy import GRACE_SINCE, RULES_SINCE
 from trilogue.actors.runtime.platforms import check_platform
+from trilogue.cluster.admin.project_records import yield_to_up
 from trilogue.cluster.changes import add_copies, grow, request_supervisor
 from trilogue.cluster.config.descriptions import grace_in_words
 from trilogue.cluster.config.keep_rules import options_text
@@ -27,7 +28,7 @@ from trilogue.cluster.files import (
     RayRun,
     RunFile,
     actor_names,
-    data_home,
+    default_data,
     find_run_file,
     make_directory,
     read_record,
@@ -74,7 +75,7 @@ class UpResult(NamedTuple):
     overshadowed: str  # the previous default system's data directory if that system is still running, otherwise ""
     changed: dict[str, tuple[Any, Any]]  # the settings that changed on a running system: {name: (before, now)}
     http: str = ""  # the URL of the gateway that `up` started, if any
-    warning: str = ""  # about omitted retention rules
+    warning: str = ""  # about omitted retention rules, or a `trilogue dev` that hides this system
 
     @property
     def report(self) -> dict[str, Any]:
@@ -97,6 +98,8 @@ def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: 
     Raises `DataError`, `LaunchError` or `UsageError`.
     """
     result = _up(settings, ray_address, timeout_s, progress)
+    if result.run.started_by == "up":
+        result = result._replace(warning="; ".join(filter(None, (result.warning, yield_to_up(settings.data)))))
     # Do not hold the lock meanwhile: another `up` may abandon the division, and `down` may stop the system.
     if settings.copies is not None and _is_adding_copies(result.run):
         add_copies(LocatedSystem.of(result.run), settings, timeout_s, progress)
@@ -299,7 +302,7 @@ def _other_system(data: Path) -> str:
         other = find_run_file(None)
     except TrilogueError:
         return ""
-    return other.data if other is not None and Path(other.data) != data and is_responding(other) else ""
+    return other.data if other is not None and Path(other.data).resolve() != data.resolve() and is_responding(other) else ""
 
 
 def down(address: str | None, data: Path | None, progress: Progress) -> RunFile | None:
@@ -344,7 +347,7 @@ def _has_program(run_file: RunFile) -> bool:
 
 def _find_run_file_to_stop(address: str | None, data: Path | None) -> RunFile | None:
     if address is None and not os.environ.get("TRILOGUE_ADDRESS"):
-        run_file = find_run_file(data) or (find_run_file(data_home()) if data is None else None)
+        run_file = find_run_file(data) or (find_run_file(default_data()) if data is None else None)
         if run_file is None or not os.environ.get("TRILOGUE_TOKEN_FILE"):
             return run_file
     found = locate(address, data)

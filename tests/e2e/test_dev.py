@@ -1,12 +1,16 @@
 """`trilogue dev` as a developer uses it: edit, save, call."""
 
+import importlib.util
 import json
+import os
+import py_compile
 import re
 import shutil
 import signal
 import socket
+import time
 import urllib.request
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import psutil
 import pytest
@@ -54,7 +58,7 @@ def test_code_is_reloaded_and_states_survive_edits_mistakes_and_restarts(scripts
     dev.until("bank:app is reloaded\n")
     assert deposit() == 6
     (scripts.folder / "rates.py").write_text("AMOUNT = = 7")
-    assert "SyntaxError" in dev.until("its previous code keeps running").output
+    assert "rates.py, line 1: SyntaxError" in dev.until("its previous code keeps running").output
     url = re.search(r"http://\S+", dev.output)[0].rstrip("/")
     request = urllib.request.Request(f"{url}/v1/actor/Account/ann/deposit", b"{}", {"content-type": "application/json"})
     with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=DEADLINE_S) as response:
@@ -103,6 +107,67 @@ def test_ctrl_c_does_not_interrupt_a_starting_worker(scripts):
 
     eventually(has_started, DEADLINE_S, lambda: dev.output)
     assert "bank:app runs" in dev.output
+
+
+def test_the_code_on_disk_runs_whatever_else_changes(scripts):
+    """The module is outside the project, has stale bytecode, and is saved while it is being imported."""
+    project, rates, gate = scripts.folder / "project", scripts.folder / "library/rates.py", scripts.folder / "gate"
+    for name, folder in (("bank.py", project), ("rates.py", rates.parent)):
+        folder.mkdir()
+        (scripts.folder / name).rename(folder / name)
+    rates.write_text("print('importing')\nimport time\ntime.sleep(1000)")
+    scripts.folder = project
+    path = os.pathsep.join(filter(None, (str(rates.parent), os.environ.get("PYTHONPATH"))))
+    dev = scripts.command("dev", "bank:app", "--http", "off", PYTHONPATH=path).until("importing")
+    gate.write_text("AMOUNT = 2")
+    os.utime(gate, (1e9, 1e9))
+    py_compile.compile(
+        gate, importlib.util.cache_from_source(rates), invalidation_mode=py_compile.PycInvalidationMode.TIMESTAMP
+    )
+    gate.write_text("AMOUNT = 3")
+    os.utime(gate, (1e9, 1e9))
+    gate.rename(rates)
+
+    def has_started():
+        (project / "generated.py").write_text(f"# {time.monotonic()}")
+        return "bank:app runs" in dev.output
+
+    eventually(has_started, DEADLINE_S, lambda: dev.output)
+    assert int(scripts.command("call", "Account", "ann", "deposit").finish()) == 3
+
+
+def test_ctrl_c_reports_a_blocking_call_and_a_second_one_ends_it(scripts):
+    (scripts.folder / "rates.py").write_text("import time\ndef __getattr__(name):\n print('blocking', name)\n time.sleep(1000)")
+    dev = scripts.command("dev", "bank:app", "--http", "off").until("bank:app runs")
+    scripts.command("call", "Account", "ann", "deposit")
+    [worker] = psutil.Process(dev.until("blocking AMOUNT").process.pid).children()
+    dev.process.send_signal(signal.SIGINT)
+    dev.until("for running calls").process.send_signal(signal.SIGINT)
+    dev.finish()
+    assert not alive(worker.pid)
+
+
+@pytest.mark.long
+def test_two_projects_without_options_have_their_own_data_ports_and_commands(scripts):
+    def deposit(project):
+        return project.command("call", "Account", "ann", "deposit")
+
+    shutil.copytree(scripts.folder, (folder := directory_on_disk("trilogue-dev-")), dirs_exist_ok=True)
+    (folder / "rates.py").write_text("AMOUNT = 100")
+    with ExitStack() as stack:
+        stack.callback(shutil.rmtree, folder)
+        other = stack.enter_context(closing(Scripts(folder)))
+        other.environment = scripts.environment
+        first = scripts.command("dev", "bank:app").until("bank:app runs")
+        second = other.command("dev", "bank:app").until("bank:app runs")
+        assert "has its own data" in second.output
+        assert "another program has port 4437" in second.output
+        assert (int(deposit(scripts).finish()), int(deposit(other).finish())) == (1, 100)
+        second.process.terminate()
+        second.finish()
+        assert "nothing is running" in deposit(other).finish(1)
+        assert int(deposit(scripts).finish()) == 2
+        assert "is reloaded\n" not in first.output
 
 
 @pytest.mark.long

@@ -15,11 +15,13 @@ from trilogue.client import Client
 from trilogue.client.calls.call_messages import session_of
 from trilogue.client.catalogue.entries import Catalogue
 from trilogue.client.client import parts_of
-from trilogue.client.durable.commits import GroupSessionNames
-from trilogue.client.durable.partition_io import PartitionAccess, with_partition_for
+from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit
+from trilogue.client.durable.parked_list import commits_of
+from trilogue.client.durable.partition_io import Partition, PartitionAccess, with_all_partitions, with_partition_for
 from trilogue.client.durable.state_io import current_state
 from trilogue.client.durable.state_log import manifest_of
 from trilogue.client.management.timeline.reading import read_page, read_past
+from trilogue.client.parts import ClientParts
 from trilogue.cluster.gateway.actor_calls import ActorRoutes
 from trilogue.cluster.gateway.authentication import AdmittedRequest, check_member_may
 from trilogue.cluster.gateway.console import access, actions, views
@@ -52,6 +54,7 @@ class ConsoleRoutes:
             "system": self._health,
             "doctor": self._findings,
             "classes": self._classes,
+            "marks": self._marks,
             "timeline": self._timeline,
             "state": self._state,
             "messages": self._messages,
@@ -84,6 +87,17 @@ class ConsoleRoutes:
         catalogue = await self._actors.current_catalogue()
         uncached = Catalogue(catalogue.number, catalogue.entries)
         return await self._decode(call, views.classes_response, uncached, call.rights, self._has_keys)
+
+    async def _marks(self, call: AdmittedRequest) -> HttpResponse:
+        """Respond with the statuses that the list of actors shows. The parameter `id` repeats."""
+        query = query_of(call.request, ("class", "id"))
+        class_name, ids = dict(query).get("class", ""), {value for name, value in query if name == "id"}
+        if not 0 < len(ids) <= PAGE_ENTRIES:
+            raise BadRequest(400, f"give 1 to {PAGE_ENTRIES} ids")
+        sessions = [session_of(class_name, one) for one in ids]
+        for session in sessions:
+            check_member_may(call.rights, Mutation(session))
+        return json_response({"marks": await _read_marks(self._parts, await self._actors.group_of(class_name), sessions)})
 
     async def _timeline(self, call: AdmittedRequest) -> HttpResponse:
         query = dict(query_of(call.request, ("class", "id", "before", "limit")))
@@ -146,11 +160,30 @@ class ConsoleRoutes:
 async def _read_state(session: str, bytes_max: int, partition: PartitionAccess, names: GroupSessionNames) -> tuple[Any, ...]:
     """Return the arguments of `state_response`."""
     _, commit = await partition.newest_commit(names, session)
-    if (log_bytes := manifest_of(commit.state).cost_bytes) > bytes_max:
-        return views.version_of(commit.state), log_bytes, None, False
+    if manifest_of(commit.state).cost_bytes > bytes_max:
+        return views.version_of(commit.state), _stored_bytes(commit.state), None, False
     commit, state = await current_state(partition, names, session, commit)
-    size_bytes = len(state) if isinstance(state, bytes) else state.size_bytes
-    return views.version_of(commit.state), size_bytes, *views.abridged(state)
+    return views.version_of(commit.state), _stored_bytes(commit.state), *views.abridged(state)
+
+
+def _stored_bytes(state_field: bytes) -> int:
+    """Return the size of a state with its change log, which is the only size that is known without loading it."""
+    return manifest_of(state_field).cost_bytes or len(state_field)
+
+
+async def _read_marks(parts: ClientParts, group: str, sessions: list[str]) -> dict[str, str]:
+    """Return {session: status} for those of the sessions that are parked, paused or failing."""
+
+    async def read(partitions: list[Partition]) -> list[dict[str, HandlerCommit]]:
+        shares = [(access, names, [*filter(names.has, sessions)]) for access, names in partitions]
+        return await asyncio.gather(*(commits_of(access, names, own) for access, names, own in shares if own))
+
+    return {
+        session: "paused" if commit.parked.is_paused else "parked" if commit.needs_operator else "failing"
+        for commits in await with_all_partitions(parts, group, read)
+        for session, commit in commits.items()
+        if commit.parked is not None
+    }
 
 
 def _number_of(query: dict[str, str], name: str) -> int | None:

@@ -50,7 +50,8 @@ function stateOf(actor, timeline) {
       isOutdated && h("p.faint", "The state has changed since."),
       (isOutdated || (isOmitted(state) && !large)) && h("div.buttons", button("Load the state", loadLarge)))
   }
-  const draw = () => card("State", feed.data?.state && h("span.faint", size(feed.data.size_bytes)), loaded(feed, content))
+  const stored = () => feed.data?.state && h("span.faint", `${size(feed.data.size_bytes)} stored`)
+  const draw = () => card("State", stored(), loaded(feed, content))
   return { feed, draw }
 }
 

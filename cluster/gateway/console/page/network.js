@@ -12,7 +12,9 @@ export const hasToken = () => sessionStorage.getItem(TOKEN) !== null
 export const signIn = token => sessionStorage.setItem(TOKEN, token)
 export const signOut = () => sessionStorage.removeItem(TOKEN)
 
-export const queryOf = values => String(new URLSearchParams(Object.entries(values).filter(([, value]) => (value ?? "") !== "")))
+/** An array repeats its parameter. */
+export const queryOf = values => String(new URLSearchParams(Object.entries(values)
+  .flatMap(([name, value]) => [value].flat().map(one => [name, one])).filter(([, value]) => (value ?? "") !== "")))
 
 /** A failed request. `status` is 0 if there was no response. `isTransient` means that the same request may yet succeed. */
 export class Failure extends Error {

@@ -2,20 +2,22 @@
 
 import { h } from "./dom.js"
 import { count, counted, fromNow } from "./format.js"
-import { Feed, get } from "./network.js"
-import { VERBATIM, card, empty, linkTo, linkToActor, loaded, named, pager, table, time } from "./parts.js"
+import { Feed, get, queryOf } from "./network.js"
+import { VERBATIM, badge, card, empty, linkTo, linkToActor, loaded, named, pager, table, time } from "./parts.js"
 
 const PAGE_SESSIONS = 50
+const QUERY_CHARACTERS_MAX = 4000  // Proxies refuse long addresses.
 const literal = text => text.replace(/[[?]/g, "[$&]")
 
 /** Lists the sessions below `prefix()` that match the address's `q`. A pattern needs a scan, so it is not polled. */
-function listing(route, prefix) {
+function listing(route, prefix, more = () => ({})) {
   const isPattern = () => Boolean(route.query.q?.includes("*"))
   return new Feed(async () => {
     const { q = "", after } = route.query, start = await prefix()
     if (start === null) return { sessions: [], next: null }
     const filter = isPattern() ? { prefix: start, pattern: literal(start + q) } : { prefix: start + q }
-    return { start, ...await get("../v1/sessions", { ...filter, after, limit: PAGE_SESSIONS }) }
+    const page = { start, ...await get("../v1/sessions", { ...filter, after, limit: PAGE_SESSIONS }) }
+    return { ...page, ...await more(page) }
   }, () => isPattern() ? Infinity : 3000)
 }
 
@@ -67,13 +69,25 @@ function classList(classes, chosen) {
       h("span.faint", named(one.group), ` · ${counted(Object.keys(one.methods).length, "method")}`))))))
 }
 
+/** Finds the parked, paused and failing actors of a page. The list is shown even if that fails. */
+async function marksOf({ start, sessions }) {
+  const batches = []
+  for (const id of sessions.map(one => one.session.slice(start.length)).filter(Boolean)) {
+    if (!batches.length || queryOf({ id: batches.at(-1) }).length > QUERY_CHARACTERS_MAX) batches.push([])
+    batches.at(-1).push(id)
+  }
+  const found = await Promise.allSettled(batches.map(id => get("api/marks", { class: start.slice(0, -1), id })))
+  return { marks: Object.assign({}, ...found.map(one => one.value?.marks)) }
+}
+
 function actorsOf(route, name, page) {
   const { q, after } = route.query, idOf = one => one.session.slice(page.start.length)
   const link = id => h("a", { href: linkToActor({ class: name, id }) }, named(id))
   const none = q && !q.includes("*")
     ? empty("No id starts with this text. An actor exists from its first call, so you can still open ", link(q), ".")
     : empty(q || after ? "No id matches." : "This class has no actors yet. An actor exists from its first call.")
-  return [page.sessions.length === 0 && none, results(route, page, "Id", one => link(idOf(one)))]
+  const marked = one => [link(idOf(one)), page.marks[one.session] && [" ", badge(page.marks[one.session])]]
+  return [page.sessions.length === 0 && none, results(route, page, "Id", marked)]
 }
 
 export function actorsView(route) {
@@ -82,7 +96,7 @@ export function actorsView(route) {
   const found = listing(route, async () => {
     const name = route.query.class ?? chosenOf(catalogue.data?.classes.length ? catalogue.data : await get("api/classes"))
     return name === undefined ? null : `${name}/`
-  })
+  }, marksOf)
   function drawClasses({ classes }) {
     const name = chosenOf({ classes }), doc = classes.find(one => one.name === name)?.doc
     if (name === undefined) {

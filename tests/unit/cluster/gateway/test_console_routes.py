@@ -77,7 +77,7 @@ class Console:
         return Console(self.gateway, authorization=f"Bearer {token_of('ann', **rights)}")
 
     def get(self, route: str, **query: Any) -> AsgiRequest:
-        return AsgiRequest(self.gateway, "GET", f"/console/api/{route}?{urlencode(query)}", **self.headers)
+        return AsgiRequest(self.gateway, "GET", f"/console/api/{route}?{urlencode(query, doseq=True)}", **self.headers)
 
     def act(self, action: str, headers: dict[str, str] | None = None, **more: Any) -> AsgiRequest:
         body = {"action": action, "session": "Order/17", "group": "shop", **more}
@@ -262,12 +262,31 @@ async def test_a_large_state_is_loaded_on_request_and_shows_the_ends_of_its_coll
         small = await console.actor("state")
         assert small["state"] == {"json": {"count": 0, "lines": ["0", "1"], "prices": {"0": "0", "1": "1"}}}
         await order.fill(5_000, 100)
-        assert [*(await console.actor("state"))["state"]] == ["omitted_bytes"]
+        unloaded = await console.actor("state")
+        assert [*unloaded["state"]] == ["omitted_bytes"]
         large = await console.actor("state", large="true")
+        assert 500_000 < unloaded["size_bytes"] == large["size_bytes"]
         assert small["version"] != large["version"] == (await console.actor())["state_version"]
         lines, prices = large["state"]["json"]["lines"], large["state"]["json"]["prices"]
         assert [lines[0], *map(int, lines[1:])] == ["… 4,952 earlier items", *range(4_950, 5_000)]
         assert [*prices] == ["… 4,950 earlier items", *map(str, range(4_950, 5_000))]
+
+
+@in_system
+async def test_the_list_of_actors_can_mark_those_that_are_held_up(system: System) -> None:
+    async with serving(system, has_key=True) as console:
+        operator = console.member(read=["*"], trim=["*"], watch=True)
+        for number in (17, 18):
+            await system.client.actor(Order, number).add()
+        await system.client.actor(Order, 19).refuse.send()
+        await system.client.actor(Order, 20).pay.send()
+        assert (await operator.act("pause")).status == 200
+        await asyncio.sleep(60)
+        query = {"class": "Order", "id": range(17, 22)}
+        marks = (await operator.get("marks", **query)).json["marks"]
+        assert marks == {"Order/17": "paused", "Order/19": "parked", "Order/20": "failing"}
+        assert (await console.member(read=["Order/17"]).get("marks", **query)).status == 403
+        assert (await operator.get("marks", **{"class": "Order", "id": range(51)})).status == 400
 
 
 @in_system

@@ -1,0 +1,82 @@
+"""Imports a user's modules from their source files, and says where an import has failed."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import os
+import sysconfig
+import traceback
+from collections.abc import Callable, Iterator
+from importlib.machinery import SourceFileLoader
+from itertools import islice
+from types import CodeType, FrameType
+from typing import Final
+
+from trilogue.actors.printable import printable_block
+from trilogue.cluster.terminal import one_line, write_lines
+
+PACKAGE_FOLDERS: Final = frozenset({"site-packages", "dist-packages"})
+_STANDARD_LIBRARY: Final = os.path.join(sysconfig.get_path("stdlib"), "")
+
+
+def _is_users(module: str, path: str) -> bool:
+    is_library = path.startswith((_STANDARD_LIBRARY, "<")) or not PACKAGE_FOLDERS.isdisjoint(path.split(os.sep))
+    return not is_library and module.partition(".")[0] != "trilogue"
+
+
+_listeners: list[Callable[[str], object]] = []
+
+
+@contextlib.contextmanager
+def importing_from_source(before_reading: Callable[[str], object] = lambda _: None) -> Iterator[None]:
+    """During the block, ignore the cached bytecode of modules that are not installed, and report the path of each.
+
+    Python accepts bytecode if the source has the same size and was changed in the same second, which can hide an edit.
+    """
+    get_cached = SourceFileLoader.get_code
+
+    def get_code(loader: SourceFileLoader, name: str) -> CodeType | None:
+        if not _is_users(name, loader.path):
+            return get_cached(loader, name)
+        for listener in _listeners:
+            listener(loader.path)
+        source = loader.get_data(loader.path)
+        if b"\0" in source:  # Python's own error names no file.
+            line = source.partition(b"\0")[0].count(b"\n") + 1
+            raise SyntaxError("the file contains a null byte: save it as UTF-8", (loader.path, line, None, None))
+        return compile(source, loader.path, "exec", dont_inherit=True)
+
+    # Editable installs and other finders create this loader themselves, so a path hook would miss their modules.
+    SourceFileLoader.get_code = get_code  # type: ignore[method-assign,assignment]
+    _listeners.append(before_reading)
+    try:
+        yield
+    finally:
+        _listeners.pop()
+        SourceFileLoader.get_code = get_cached  # type: ignore[method-assign]
+
+
+def describe_failure(error: BaseException) -> str:
+    """Return the error as one line, after the innermost file and line of the user's code that led to it."""
+    frames = [(frame.f_globals.get("__name__", ""), frame.f_code.co_filename, line) for frame, line in _frames(error)]
+    places = [(path, line) for module, path, line in frames if _is_users(str(module), path)]
+    places = places or [(path, line) for _, path, line in frames if not path.startswith("<")]
+    text = one_line(error) if str(error) else ""
+    if isinstance(error, SyntaxError) and error.filename and os.path.isfile(error.filename):
+        places, text = [(error.filename, error.lineno or 1)], error.msg
+    where = "".join(f"{path}, line {line}: " for path, line in places[-1:])
+    return f"{where}{type(error).__name__}: {text}".removesuffix(": ")
+
+
+def _frames(error: BaseException) -> Iterator[tuple[FrameType, int]]:
+    """Skip the frame that has caught the error."""
+    return islice(traceback.walk_tb(error.__traceback__), 1, None)
+
+
+def print_traceback(error: BaseException) -> None:
+    """Print the error's traceback on standard error, without the frames of the import system."""
+    report = traceback.TracebackException.from_exception(error)
+    machinery = ("<frozen importlib", importlib.__file__, __file__)
+    report.stack[:] = [frame for frame in report.stack[1:] if not frame.filename.startswith(machinery)]
+    write_lines(*printable_block("".join(report.format()).rstrip()).split("\n"), stderr=True)

@@ -20,6 +20,7 @@ import typer
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.bench import limits
+from trilogue.cluster.commands.declaring import Commands
 from trilogue.cluster.commands.options import bytes_option, named_path, seconds_option
 from trilogue.cluster.terminal import reporting_interruption, write_lines
 
@@ -44,7 +45,7 @@ PEERS = ("trilogue", "nats", "kafka", "redis")
 PEER_CONFIGURATIONS = ("default", "syncing")
 PEER_WORKLOADS = ("lone", "callers", "new-sessions", "history", "pipelined", "failover")
 
-app = typer.Typer(
+app = Commands(
     name="bench",
     help="Run benchmarks. Each one also checks for lost, duplicated and reordered messages.",
     no_args_is_help=True,

@@ -9,6 +9,7 @@ import typer
 
 from trilogue.actors.printable import printable_block
 from trilogue.actors.protocol.errors import UsageError
+from trilogue.cluster.commands.declaring import Commands
 from trilogue.cluster.commands.options import Address, Data, Json, flag, named_by, option, read_standard_input, seconds_option
 from trilogue.cluster.commands.output import FAILURE, end_with, json_lines
 from trilogue.cluster.locate import locate
@@ -17,7 +18,7 @@ from trilogue.cluster.terminal import json_text, reporting_interruption, run, sh
 if TYPE_CHECKING:
     from trilogue.client.catalogue.entries import ClassDescription, Schema
 
-app = typer.Typer()
+app = Commands()
 
 ClassName = Annotated[str, typer.Argument(metavar="CLASS", help="The actor's class.")]
 ActorId = Annotated[str, typer.Argument(metavar="ID", help="The actor's id.")]

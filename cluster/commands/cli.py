@@ -22,6 +22,7 @@ from trilogue.actors.protocol.errors import TrilogueError, UsageError
 from trilogue.cluster.commands import actor_calls, data, deployment, importing, lifecycle, monitoring, sessions
 from trilogue.cluster.commands.options import flag
 from trilogue.cluster.commands.output import FAILURE, SUCCESS, USAGE_ERROR
+from trilogue.cluster.commands.overview import SectionedGroup
 from trilogue.cluster.config.quantities import SettingsWarning
 from trilogue.cluster.terminal import INTERRUPTED, Interrupted, prepare_streams, silence, stop_once, write_lines
 from trilogue.cluster.urls import without_secrets
@@ -30,7 +31,8 @@ PLUGINS: Final = "trilogue.commands"
 
 app = typer.Typer(
     name="trilogue",
-    help="Ordered, durable sessions on Ray: every message is on three disks before its sender gets the ack.",
+    help="A replicated message log with durable actors, for chat back ends, order state machines, event sourcing and agents.",
+    cls=SectionedGroup,
     add_completion=False,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,

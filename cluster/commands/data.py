@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from trilogue.actors.protocol.errors import Unavailable, UsageError, counted
+from trilogue.cluster.commands.declaring import Commands
 from trilogue.cluster.commands.options import Address, Data, Json, flag, named_by, named_path, option, warn_deprecated
 from trilogue.cluster.commands.output import PROBLEMS_SHOWN, console, end_with, print_lines, progress_bars, steps_with_bar
 from trilogue.cluster.locate import locate
@@ -19,7 +20,7 @@ from trilogue.cluster.urls import shown_url
 if TYPE_CHECKING:
     from trilogue.cluster.admin.rescue import RescueFacts
 
-app = typer.Typer()
+app = Commands()
 
 
 @app.command(help="Export messages as Parquet files, sorted by session and seq. Later runs add only the new messages.")

@@ -10,6 +10,7 @@ import typer
 
 from trilogue.actors.protocol.errors import counted
 from trilogue.cluster.admin.nodes import MachineStatus, drain_machine, machines_of
+from trilogue.cluster.commands.declaring import Commands
 from trilogue.cluster.commands.options import (
     Address,
     Data,
@@ -26,7 +27,7 @@ from trilogue.cluster.locate import locate
 from trilogue.cluster.status import gather
 from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, shell_word
 
-app = typer.Typer()
+app = Commands()
 
 
 @app.command(help="Issue or renew the TLS certificate of the system or of a client. Creates a private CA if needed.")

@@ -15,6 +15,7 @@ from trilogue.client.management import operator_commands
 from trilogue.client.management.group_status import Backlog, GroupStatus, HungSession, ParkedSession
 from trilogue.cluster.admin import handler_groups
 from trilogue.cluster.app import start_workers
+from trilogue.cluster.commands.declaring import Commands
 from trilogue.cluster.commands.options import Address, Data, Json, named_by
 from trilogue.cluster.commands.output import PROBLEMS_SHOWN, end_with
 from trilogue.cluster.console import OutputConsole
@@ -22,7 +23,7 @@ from trilogue.cluster.locate import check_system_responds, locate
 from trilogue.cluster.on_ray.worker_homes import join_system
 from trilogue.cluster.terminal import duration, reporting_interruption, run, shell_command_line, write_lines
 
-app = typer.Typer(help="Run a group of handlers, show its status, and manage its sessions.", no_args_is_help=True)
+app = Commands(help="Run a group of handlers, show its status, and manage its sessions.", no_args_is_help=True)
 
 GroupName = Annotated[str, typer.Argument(metavar="GROUP", help="The name of the group's App.")]
 Target = Annotated[str, typer.Argument(metavar="MODULE:APP", help="shop:app is the App named `app` in shop.py.")]

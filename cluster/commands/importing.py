@@ -13,6 +13,7 @@ import typer
 
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.cluster.commands.declaring import Commands
 from trilogue.cluster.commands.options import Address, Data, Json, option
 from trilogue.cluster.commands.output import console, end_with, print_lines, progress_bars
 from trilogue.cluster.locate import check_system_responds, locate
@@ -20,7 +21,7 @@ from trilogue.cluster.terminal import reporting_interruption, run
 
 PREVIEW_CHARACTERS_MAX: Final = 200
 
-app = typer.Typer()
+app = Commands()
 
 
 @app.command(

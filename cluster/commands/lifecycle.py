@@ -12,6 +12,7 @@ import typer
 from trilogue.actors.log_records import escape_record
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.actors.protocol.limits import WORKERS_MAX
+from trilogue.cluster.commands.declaring import Commands
 from trilogue.cluster.commands.options import Address, Data, Json, flag, named_path, option, seconds_option, warn_deprecated
 from trilogue.cluster.commands.output import end_with, print_lines, step_progress
 from trilogue.cluster.config.quantities import SettingsWarning, warn
@@ -24,7 +25,7 @@ from trilogue.cluster.terminal import reporting_interruption, run, shell_command
 if TYPE_CHECKING:
     from trilogue.cluster.admin.up_down import UpResult
 
-app = typer.Typer()
+app = Commands()
 
 Partitions = Annotated[
     int | None,
@@ -247,7 +248,7 @@ def _print_started(result: UpResult, apps: list[str]) -> None:
 def dev(
     target: Annotated[str, typer.Argument(metavar="MODULE:APP", help="bank:app is the App named `app` in bank.py.")],
     data: Data = None,
-    http: Annotated[str | None, option("[HOST:]PORT", "Serve HTTP here, or `off`. Default: 4437, if installed.")] = None,
+    http: Annotated[str | None, option("[HOST:]PORT", "Serve HTTP here, or `off`. Default: first free from 4437.")] = None,
 ) -> None:
     from trilogue.cluster.admin.development import develop
     from trilogue.cluster.admin.gateway_launcher import is_installed, parse_gateway_options
@@ -255,7 +256,7 @@ def dev(
     wants_http = is_installed() if http is None else http != "off"
     options = parse_gateway_options(http or "4437", None, None) if wants_http else None
     with contextlib.suppress(KeyboardInterrupt):
-        develop(target, data, options, write_lines)
+        develop(target, data, options, write_lines, is_port_fixed=http is not None)
 
 
 @app.command(help="Serve sessions over HTTP (Durable Streams) and the chat page until Ctrl-C. Any number of gateways can run.")

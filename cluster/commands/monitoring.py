@@ -8,14 +8,13 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Annotated, Any
 
-import typer
-
 from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import LOG_EVENTS_MAX
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule
 from trilogue.actors.runtime.event_log import LEVELS, line_of
 from trilogue.cluster.admin.merged_logs import recent_events
+from trilogue.cluster.commands.declaring import Commands
 from trilogue.cluster.commands.options import Address, Data, Json, flag, named_by, named_path, option, seconds_option
 from trilogue.cluster.commands.output import console, end_with, print_lines, print_table
 from trilogue.cluster.config.descriptions import describe_policy
@@ -27,7 +26,7 @@ from trilogue.cluster.status import gather, healthy
 from trilogue.cluster.status_types import GatewayStatus, PartitionSummary, RetentionStatus, StoreSummary, SystemStatus
 from trilogue.cluster.terminal import json_text, reporting_interruption, run, size, write_lines
 
-app = typer.Typer()
+app = Commands()
 
 
 @app.command(

@@ -18,6 +18,7 @@ from trilogue.actors.protocol.errors import HistoryTrimmed, UsageError, counted
 from trilogue.actors.protocol.format.headers import pack_headers
 from trilogue.actors.protocol.messages import Message, SessionInfo
 from trilogue.cluster.admin import messages
+from trilogue.cluster.commands.declaring import Commands
 from trilogue.cluster.commands.options import (
     Address,
     Data,
@@ -34,7 +35,7 @@ from trilogue.cluster.commands.output import end_with
 from trilogue.cluster.locate import locate
 from trilogue.cluster.terminal import json_text, reporting_interruption, run, write_lines
 
-app = typer.Typer()
+app = Commands()
 
 ExpectedSeq = Annotated[int | None, option("SEQ", "Change nothing unless this is the session's last seq.", min=0)]
 

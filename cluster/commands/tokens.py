@@ -14,13 +14,14 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.rights import Rights
 from trilogue.cluster.admin.limited_tokens import write_limited_token
 from trilogue.cluster.changes import request_supervisor
+from trilogue.cluster.commands.declaring import Commands
 from trilogue.cluster.commands.options import Address, Data, Json, named_by, named_path
 from trilogue.cluster.commands.output import end_with
 from trilogue.cluster.config.quantities import FOREVER, bytes_text, seconds_of, size_of
 from trilogue.cluster.locate import locate
 from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, shell_word
 
-app = typer.Typer(help="Create tokens with limited rights, and rotate the system token.", no_args_is_help=True)
+app = Commands(help="Create tokens with limited rights, and rotate the system token.", no_args_is_help=True)
 DEFAULTS: Final = Rights("")
 
 

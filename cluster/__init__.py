@@ -9,7 +9,7 @@ in tests/unit/cluster/test_ray_pickles.py lists these classes and functions. Nev
 """
 
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from trilogue.actors.protocol.errors import TerminalError
@@ -63,8 +63,12 @@ _HOMES = {
     "ImportReport": "cluster.importing.job",
 }
 
+if not TYPE_CHECKING:  # A type checker that saw `__getattr__` would accept every misspelt name.
 
-def __getattr__(name: str) -> Any:
-    if name not in _HOMES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"trilogue.{_HOMES[name]}"), name)
+    def __getattr__(name: str) -> object:
+        if name not in _HOMES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module(f"trilogue.{_HOMES[name]}"), name)
+
+    def __dir__() -> list[str]:
+        return [*globals(), *__all__]

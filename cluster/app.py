@@ -152,13 +152,14 @@ class App:
         """
         return start_workers(self.group, None, workers, ray_options)
 
+    # This overload is first because pyright selects the first one for a client of unknown type, such as a fixture's.
+    @overload
+    def state(self, client: SyncClient, session: str, *, after: Ack | int = 0, timeout_s: float | None = 60) -> Any: ...
+
     @overload
     def state(
         self, client: Client, session: str, *, after: Ack | int = 0, timeout_s: float | None = 60
     ) -> Coroutine[Any, Any, Any]: ...
-
-    @overload
-    def state(self, client: SyncClient, session: str, *, after: Ack | int = 0, timeout_s: float | None = 60) -> Any: ...
 
     def state(self, client: Client | SyncClient, session: str, *, after: Ack | int = 0, timeout_s: float | None = 60) -> Any:
         """Return the session's latest committed state, or a default state if nothing was handled. With a `Client`, await it.
@@ -188,11 +189,12 @@ class App:
         """
         return _call_with(client, partial(listing.ids, selection=listing.select(self.group, of)))
 
-    @overload
-    def table(self, client: Client, of: type | str) -> Coroutine[Any, Any, pyarrow.Table]: ...
-
+    # As for `state`: the result is `Any` to a type checker, because pyarrow has no type hints.
     @overload
     def table(self, client: SyncClient, of: type | str) -> pyarrow.Table: ...
+
+    @overload
+    def table(self, client: Client, of: type | str) -> Coroutine[Any, Any, pyarrow.Table]: ...
 
     def table(self, client: Client | SyncClient, of: type | str) -> Any:
         """Return an Arrow table with one state for each item of `ids`, in the same order. With a `Client`, await it.

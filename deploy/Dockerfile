@@ -2,6 +2,7 @@
 FROM rayproject/ray:2.61.0-py311
 
 COPY --chown=ray:users pyproject.toml README.md LICENSE /tmp/trilogue/
+COPY --chown=ray:users root /tmp/trilogue/root
 COPY --chown=ray:users actors /tmp/trilogue/actors
 COPY --chown=ray:users client /tmp/trilogue/client
 COPY --chown=ray:users cluster /tmp/trilogue/cluster

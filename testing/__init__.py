@@ -4,7 +4,7 @@ Pytest loads this package in every run, because it has a plugin. So the public n
 """
 
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from trilogue.testing.crashes import CrashPoint
@@ -22,8 +22,12 @@ _HOMES = {
     "NotSettled": "failures",
 }
 
+if not TYPE_CHECKING:  # A type checker that saw `__getattr__` would accept every misspelt name.
 
-def __getattr__(name: str) -> Any:
-    if name not in _HOMES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
+    def __getattr__(name: str) -> object:
+        if name not in _HOMES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
+
+    def __dir__() -> list[str]:
+        return [*globals(), *__all__]

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from local_system.waiting import eventually
-from trilogue.client import LaunchError, SyncClient
+from trilogue import App, SyncClient
+from trilogue.client import LaunchError
 from trilogue.client.management import group_status
 from trilogue.client.sync import with_client
-from trilogue.cluster import App
 
 DEADLINE_S = 600.0
 
@@ -25,6 +25,9 @@ def counter(code: str) -> App:
     async def count(event: Any, ctx: Any) -> None:
         import ray
 
+        from trilogue import Context  # The worker imports it.
+
+        assert isinstance(ctx, Context)
         one = await ctx.once("task", ray.put, 1)  # A step may return a Ray object reference.
         ctx.state.update(count=ctx.state.get("count", 0) + one, code=code, colour=os.environ.get("COLOUR"))
 

@@ -11,11 +11,10 @@ import shutil
 from pathlib import Path
 
 import releases
-import trilogue.actors
+import trilogue
 from trilogue.actors.net.handshake import OLDEST, VERSION
 
 NEXT = VERSION + 1
-PACKAGES = ("actors", "client", "cluster", "testing", "bench")
 FIELD = '    phase: str = "full"\n'
 SHOWN = '"version": VERSION, "phase": [self._config.phase, self._limits.phase_ms],'
 
@@ -61,10 +60,8 @@ CHANGES = (
 
 def install_today(directory: Path) -> None:
     """Install the current version into `directory`, replacing its contents."""
-    here = Path(next(iter(trilogue.actors.__path__))).parent
     releases.uninstall(directory)
-    for package in PACKAGES:
-        shutil.copytree(here / package, directory / "trilogue" / package, ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copytree(Path(trilogue.__file__).parent, directory / "trilogue", ignore=shutil.ignore_patterns("__pycache__"))
 
 
 def install(directory: Path, *, alone: bool = False) -> Path:

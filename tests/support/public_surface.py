@@ -39,6 +39,8 @@ REQUIRES = " requires "
 
 
 def _python() -> Iterator[str]:
+    # The root's names are aliases, so their members are listed only in the packages below.
+    yield from (f"python trilogue.{name}" for name in importlib.import_module("trilogue").__all__)
     paths = [f"{package}.{name}" for package in PACKAGES for name in importlib.import_module(package).__all__]
     for path in (*paths, *ADAPTERS):
         module, _, name = path.rpartition(".")

@@ -15,7 +15,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("actors", "client", "cluster", "testing", "bench")
-MODULES = sorted(path for folder in FOLDERS for path in (ROOT / folder).rglob("*.py"))
+MODULES = sorted(path for folder in ("root", *FOLDERS) for path in (ROOT / folder).rglob("*.py"))
 PROTOCOL = sorted((ROOT / "actors" / "protocol").rglob("*.py"))
 ALLOWED_IN_PROTOCOL = {
     "__future__", "array", "bisect", "collections", "dataclasses", "enum", "hashlib", "itertools", "msgpack", "struct",
@@ -48,7 +48,7 @@ def test_each_module_has_a_docstring(path: Path) -> None:
     assert ast.get_docstring(ast.parse(path.read_text()))
 
 
-def test_the_namespace_package_has_no_init_file() -> None:
+def test_the_checkout_and_the_tests_are_not_packages() -> None:
     assert not (ROOT / "__init__.py").exists()
     assert not list((ROOT / "tests").rglob("__init__.py")) or all(
         "tests/support" in str(path) or "tests/simulation" in str(path) for path in (ROOT / "tests").rglob("__init__.py")
@@ -59,12 +59,13 @@ def test_every_package_of_the_tree_is_declared() -> None:
     """A package that is missing from `packages` works in an editable install and is silently absent from the wheel."""
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"]
     in_tree = {"trilogue." + ".".join(path.parent.relative_to(ROOT).parts) for path in MODULES}
+    in_tree = in_tree - {"trilogue.root"} | {"trilogue"}
     assert in_tree | {"trilogue.cluster.gateway.page", "trilogue.cluster.gateway.console.page"} == set(declared)
 
 
 def test_there_is_no_import_cycle() -> None:
     """Imports inside functions and under `TYPE_CHECKING` count too."""
-    graph = grimp.build_graph(*(f"trilogue.{folder}" for folder in FOLDERS), cache_dir=None)
+    graph = grimp.build_graph("trilogue", cache_dir=None)
     assert len(graph.modules) >= len(MODULES)
     try:
         TopologicalSorter({module: graph.find_modules_directly_imported_by(module) for module in graph.modules}).prepare()
@@ -74,8 +75,8 @@ def test_there_is_no_import_cycle() -> None:
 
 def test_the_import_linter_layers_cover_every_module() -> None:
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]
-    assert settings["root_packages"] == [f"trilogue.{folder}" for folder in FOLDERS]
-    assert settings["contracts"][0]["layers"] == settings["root_packages"][::-1]
+    assert settings["root_packages"] == ["trilogue"]
+    assert settings["contracts"][0]["layers"] == [f"trilogue.{folder}" for folder in reversed(FOLDERS)]
     inside_packages = [contract for contract in settings["contracts"] if "containers" in contract]
     assert any("trilogue.actors" in contract["containers"] for contract in inside_packages)
     assert [contract["name"] for contract in inside_packages if not contract.get("exhaustive")] == []

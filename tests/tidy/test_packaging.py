@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from installations import Environment, copy_source
 from trilogue.actors.protocol import errors
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -53,18 +54,8 @@ CLIENT_NAMES = {
 
 @pytest.fixture(scope="session")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The wheel, built from a copy of the source so that the build leaves no files in the checkout."""
     place = tmp_path_factory.mktemp("wheel")
-    tree = place / "tree"
-    tree.mkdir()
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
-        (tree / name).write_bytes((ROOT / name).read_bytes())
-    for folder in FOLDERS:
-        for path in (ROOT / folder).rglob("*"):
-            if path.is_file() and "__pycache__" not in path.parts:
-                copy = tree / path.relative_to(ROOT)
-                copy.parent.mkdir(parents=True, exist_ok=True)
-                copy.write_bytes(path.read_bytes())
+    tree = copy_source(place / "tree")
     done = subprocess.run(
         [sys.executable, "-m", "build", "--wheel", "--no-isolation", "--outdir", str(place), str(tree)],
         capture_output=True,
@@ -86,7 +77,7 @@ def test_wheel_contains_every_source_module_and_nothing_else(wheel: Path) -> Non
         for path in (ROOT / folder).rglob("*")
         if path.name == "py.typed" or path.suffix == ".py" or path.parent.name == "page"
     }
-    assert inside == tree
+    assert inside == tree | {"trilogue/__init__.py", "trilogue/py.typed"}
     assert {f"trilogue/{folder}/py.typed" for folder in FOLDERS} <= inside
 
 
@@ -97,6 +88,28 @@ def test_wheel_has_the_licence_and_the_entry_points(wheel: Path) -> None:
     assert any(name.endswith("licenses/LICENSE") for name in names)
     assert "trilogue = trilogue.cluster.commands.cli:main" in entry_points
     assert "[trilogue.commands]" in entry_points
+
+
+def test_the_root_imports_work_from_a_wheel(wheel: Path, tmp_path: Path) -> None:
+    environment = Environment(tmp_path / "venv")
+    environment.install(wheel)
+    assert environment.source_files(cwd=wheel.parent / "tree") == environment.files_in_site_packages
+
+
+@pytest.mark.long
+def test_the_root_imports_work_from_a_git_url(tmp_path: Path) -> None:
+    tree, environment = copy_source(tmp_path / "tree"), Environment(tmp_path / "venv")
+    for command in ("init", "add .", "-c user.name=test -c user.email=test@example.com commit --no-gpg-sign -m source"):
+        subprocess.run(["git", *command.split()], cwd=tree, capture_output=True, check=True)
+    environment.install(f"trilogue @ git+{tree.as_uri()}")
+    assert environment.source_files(cwd=tmp_path) == environment.files_in_site_packages
+
+
+def test_the_root_imports_work_in_an_editable_install_from_inside_and_beside_a_clone(tmp_path: Path) -> None:
+    clone, environment = copy_source(tmp_path / "trilogue"), Environment(tmp_path / "venv")
+    environment.install("--editable", clone)
+    for folder in (clone, tmp_path):
+        assert environment.source_files(cwd=folder) == [clone / "root/__init__.py", clone / "cluster/app.py"]
 
 
 def test_client_exports_exactly_the_public_names_and_every_error() -> None:

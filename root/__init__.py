@@ -1,0 +1,78 @@
+"""A replicated message log with durable actors. This package has the names that most programs need::
+
+    from trilogue import App, Client, Context
+
+Each is the same object as in `trilogue.client` or `trilogue.cluster`, which also have the less common names. `trilogue.testing`
+has the tools for tests. The names are imported on first use, so importing this package loads no other module of trilogue.
+"""
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+__all__ = [
+    "App",
+    "Context",
+    "Event",
+    "RetryPolicy",
+    "read_only",
+    "retried",
+    "internal",
+    "DurableList",
+    "DurableDict",
+    "Client",
+    "SyncClient",
+    "Message",
+    "Ack",
+    "Limits",
+    "launch",
+    "read_sessions",
+    "write_sessions",
+    "TrilogueError",
+    "TerminalError",
+    "CallFailed",
+    "CallTimeout",
+    "ConflictingRetry",
+    "HistoryTrimmed",
+    "UnexpectedSeq",
+]
+
+if TYPE_CHECKING:
+    from trilogue.client import (
+        Ack,
+        CallFailed,
+        CallTimeout,
+        Client,
+        ConflictingRetry,
+        DurableDict,
+        DurableList,
+        HistoryTrimmed,
+        Limits,
+        Message,
+        SyncClient,
+        TerminalError,
+        TrilogueError,
+        UnexpectedSeq,
+    )
+    from trilogue.cluster import (
+        App,
+        Context,
+        Event,
+        RetryPolicy,
+        internal,
+        launch,
+        read_only,
+        read_sessions,
+        retried,
+        write_sessions,
+    )
+else:  # A type checker that saw `__getattr__` would accept every misspelt name.
+
+    def __getattr__(name: str) -> object:
+        if name not in __all__:
+            advice = "less common names are imported from trilogue.client, trilogue.cluster and trilogue.testing"
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}: {advice}")
+        cluster = import_module("trilogue.cluster")
+        return getattr(cluster if name in cluster.__all__ else import_module("trilogue.client"), name)
+
+    def __dir__() -> list[str]:
+        return [*globals(), *__all__]

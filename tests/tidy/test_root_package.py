@@ -1,0 +1,49 @@
+"""`from trilogue import …` offers the common names, and loads only what a program uses."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import trilogue
+from trilogue import client, cluster, testing
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def modules_after(statement: str) -> set[str]:
+    return set(
+        subprocess.check_output([sys.executable, "-c", f"{statement}; import sys; print(*sys.modules)"], text=True).split()
+    )
+
+
+def test_each_name_is_the_object_that_its_package_exports():
+    exported = {name: package for package in (client, cluster) for name in package.__all__}
+    assert [name for name in trilogue.__all__ if getattr(trilogue, name) is not getattr(exported[name], name)] == []
+
+
+@pytest.mark.parametrize("package", [trilogue, cluster, testing])
+def test_dir_lists_the_names_that_are_loaded_on_first_use(package):
+    assert set(package.__all__) <= set(dir(package))
+
+
+def test_the_error_for_an_unknown_name_says_where_to_look():
+    with pytest.raises(AttributeError, match=r"no attribute 'Edit'.*trilogue\.client"):
+        _ = trilogue.Edit
+
+
+def test_importing_the_root_loads_no_other_module_of_trilogue():
+    assert {name for name in modules_after("import trilogue") if name.startswith("trilogue")} == {"trilogue"}
+
+
+def test_no_name_of_the_root_loads_ray():
+    assert "ray" not in modules_after("from trilogue import *")
+
+
+def test_the_reference_lists_exactly_the_names_of_the_root():
+    table = "".join(re.findall(r"^\|.*", (ROOT / "docs/reference/client.md").read_text(), re.MULTILINE))
+    assert set(re.findall(r"`(\w+)`", table)) == set(trilogue.__all__)

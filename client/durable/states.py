@@ -18,10 +18,10 @@ from trilogue.client.values.collections.references import Attacher, Separator, S
 from trilogue.client.values.value_format import BadValue, Memory, UnknownFields, join, pack_exact, split
 
 if TYPE_CHECKING:
+    from trilogue.client.lost_attributes.state_watch import CallWatch, StateWatch
     from trilogue.client.values.codec import ValueCodec
     from trilogue.client.values.collections.base import Codecs, DurableCollection
     from trilogue.client.values.shortcuts import Shortcut
-    from trilogue.client.values.state_watch import CallWatch, StateWatch
 
 STATE_BYTES_MAX: Final = 256 << 20
 MISSING_CHUNKS: Final = (
@@ -250,7 +250,7 @@ def check_state_class(kind: type, warn: Callable[[str], None] | None = None) -> 
         text = "use dict, a dataclass or a pydantic model, with a default for each field"
         raise UsageError(f"state={kind!r} cannot be kept ({str(error).splitlines()[0]}): {text}") from None
     if warn is not None and kind is not dict:
-        from trilogue.client.values.state_watch import mistakes_in_definition
+        from trilogue.client.lost_attributes.state_watch import mistakes_in_definition
 
         for text in mistakes_in_definition(kind, state, following, partial(StateCodec(kind).load, packed)):
             warn(text)
@@ -265,7 +265,7 @@ def _untyped() -> Codecs:
 
 @cache
 def _watch_of(kind: type) -> StateWatch:
-    from trilogue.client.values.state_watch import StateWatch
+    from trilogue.client.lost_attributes.state_watch import StateWatch
 
     return StateWatch(kind)
 

@@ -20,9 +20,9 @@ from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
+from trilogue.client.lost_attributes.assignments import changes_in
+from trilogue.client.lost_attributes.class_attributes import is_unstored, lost_text
 from trilogue.client.values.arrays import is_array
-from trilogue.client.values.assignments import changes_in
-from trilogue.client.values.class_attributes import is_unstored, lost_text
 from trilogue.client.values.classes import attributes_of
 from trilogue.client.values.codec import ValueCodec
 from trilogue.client.values.hints import is_record

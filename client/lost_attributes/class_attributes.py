@@ -16,8 +16,8 @@ from typing import Any, Final, get_origin
 
 import pydantic
 
+from trilogue.client.lost_attributes.assignments import changes_in, own_bases
 from trilogue.client.values.arrays import is_array
-from trilogue.client.values.assignments import changes_in, own_bases
 from trilogue.client.values.hints import Hint, is_record, members_of
 from trilogue.client.values.models import RecordSchema
 

@@ -6,8 +6,8 @@ import contextlib
 from collections.abc import Callable
 from typing import Any, Final
 
-from trilogue.client.values.class_attributes import SharedAttributes, declared_classes, mistakes_in
-from trilogue.client.values.instance_attributes import AttributeSnapshot
+from trilogue.client.lost_attributes.class_attributes import SharedAttributes, declared_classes, mistakes_in
+from trilogue.client.lost_attributes.instance_attributes import AttributeSnapshot
 
 SMALL_STATE_BYTES_MAX: Final = 4_096
 """A check costs about as much as a load. So larger states are checked in the first calls, and then only in some."""

@@ -1,105 +1,173 @@
-"""Reads the typed formats that pyarrow knows, in batches of bounded size: Parquet, Arrow IPC (Feather) and ORC."""
+"""Reads the typed formats that pyarrow knows, a few rows at a time: Parquet, Arrow IPC (Feather) and ORC."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import errno
+import mmap
+import shutil
+import tempfile
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from typing import Any, Final, NamedTuple
 
 import pyarrow as pa
-import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from trilogue.actors.protocol.errors import counted
-from trilogue.actors.protocol.limits import MIB
+from trilogue.actors.protocol.limits import KIB, MIB
+from trilogue.cluster.importing.arrow_values import ValueReader, as_column
 from trilogue.cluster.importing.findings import Unreadable
+from trilogue.cluster.importing.ipc_copy import CONTINUATION, FILE_MAGIC, copy_ipc
 from trilogue.cluster.importing.reading import Reading, Records
 from trilogue.cluster.importing.times import NO_ZONE, Microseconds
 
-BATCH_BYTES: Final = 8 * MIB
+BATCH_ROWS: Final = 16
+"""No metadata give the decoded size of the next rows, so a batch must be small even if each row has the largest body."""
 BATCH_ROWS_MAX: Final = 1024
-FLOAT32_EXACT_END: Final = 2**24
+DICTIONARY_BYTES_PER_ROW: Final = 4 * KIB
+VALIDATED_BYTES_MAX: Final = 16 * MIB
+"""Only smaller IPC columns are validated in full, because that brings all of a column into memory."""
 PARQUET: Final = "Parquet"
 ARROW: Final = "Arrow"
 ORC: Final = "ORC"
+_NANOSECONDS: Final = {"s": 10**9, "ms": 10**6, "us": 1000, "ns": 1}
 
 
 class _Table(NamedTuple):
-    names: list[str]
+    schema: pa.Schema
     rows: int  # 0 if the number is unknown
-    batches: Callable[[list[str]], Iterator[pa.RecordBatch]]  # Reads at least the given columns.
+    scalars: Callable[[list[str]], Iterable[tuple[pa.Scalar, ...]]]  # Yields the given columns of each row.
 
 
 def typed_format(start: bytes) -> str | None:
     """Return the format of a file that starts with these bytes, or None if it is none of the typed ones."""
     if start.startswith(b"ORC") and min(start) < ord("\t"):  # A CSV file may start with these letters.
         return ORC
-    return PARQUET if start.startswith(b"PAR1") else ARROW if start.startswith(b"ARROW1") else None
+    return PARQUET if start.startswith(b"PAR1") else ARROW if start.startswith((FILE_MAGIC, CONTINUATION)) else None
 
 
 def arrow_records(file: Any, kind: str, reading: Reading, expected_rows: int | None = None) -> Records:
-    """Yield the rows of a seekable file of this format. Raises `Unreadable`."""
+    """Yield the rows of a seekable file of this format. Raises `Unreadable`, or `OSError` if `TMPDIR` is full."""
     number = 0
     try:
-        table = {PARQUET: _parquet, ARROW: _arrow, ORC: _orc}[kind](file)
+        table = _arrow(file, reading) if kind == ARROW else _parquet(file) if kind == PARQUET else _orc(file)
         if expected_rows not in (None, table.rows):
             raise Unreadable(reading.at(), f"it has {counted(table.rows, 'row')}, but the manifest lists {expected_rows}")
-        if not (table.names or reading.is_alone):  # Ray Data writes such a file for an empty block.
+        if not (table.schema.names or reading.is_alone):  # Ray Data writes such a file for an empty block.
             return
         reading.fraction = lambda: number / table.rows if table.rows else 0
-        wanted = reading.wanted(tuple(table.names))
-        unread = dict.fromkeys(table.names)
-        for whole in table.batches(wanted):
-            for at in range(0, whole.num_rows, BATCH_ROWS_MAX):
-                columns = [_values(whole[name].slice(at, BATCH_ROWS_MAX), name, reading) for name in wanted]
-                for values in zip(*columns, strict=True):
-                    number += 1
-                    record = unread.copy()
-                    record.update(zip(wanted, values, strict=True))
-                    yield number, reading.completed(record)
+        wanted = reading.wanted(tuple(table.schema.names))
+        readers = [_reader(table.schema.field(name), reading) for name in wanted]
+        unread = dict.fromkeys(table.schema.names)
+        for number, scalars in enumerate(table.scalars(wanted), 1):
+            record = unread.copy()
+            try:
+                for name, read, scalar in zip(wanted, readers, scalars, strict=True):
+                    record[name] = read(scalar)
+            except ValueError as error:
+                raise Unreadable(reading.at(f"row {number}"), error) from None
+            yield number, reading.completed(record)
     except (pa.ArrowException, OSError) as error:
+        if getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT):
+            raise
         raise Unreadable(reading.at(), f"it is not readable as {kind}, and may be incomplete ({error})") from None
     except (ValueError, OverflowError) as error:
         raise Unreadable(reading.at(), error) from None
 
 
+def _reader(field: pa.Field, reading: Reading) -> Callable[[pa.Scalar], Any]:
+    read = ValueReader(field).read
+    is_encoded = pa.types.is_dictionary(field.type)
+    kind = field.type.value_type if is_encoded else field.type
+    if pa.types.is_map(kind):
+        return lambda scalar: as_column(read(scalar))
+    if not pa.types.is_timestamp(kind):
+        return read
+    unit_ns, has_zone = _NANOSECONDS[kind.unit], kind.tz is not None
+
+    def read_time(scalar: pa.Scalar) -> Microseconds | None:
+        if not has_zone:
+            reading.findings.note(NO_ZONE, 1)
+        if is_encoded and scalar.is_valid:
+            scalar = scalar.value
+        return Microseconds(scalar.value * unit_ns // 1000) if scalar.is_valid else None
+
+    return read_time
+
+
+def _rows(batch: pa.RecordBatch, wanted: list[str]) -> Iterator[tuple[pa.Scalar, ...]]:
+    return zip(*(batch[name] for name in wanted), strict=True)
+
+
 def _parquet(file: Any) -> _Table:
-    parquet = pq.ParquetFile(
-        file, buffer_size=MIB, pre_buffer=False, page_checksum_verification=True, coerce_int96_timestamp_unit="us"
-    )
+    def opened(metadata: pq.FileMetaData | None = None) -> pq.ParquetFile:
+        return pq.ParquetFile(
+            file,
+            metadata=metadata,
+            buffer_size=MIB,
+            pre_buffer=False,
+            page_checksum_verification=True,
+            coerce_int96_timestamp_unit="us",
+        )
 
-    def batches(wanted: list[str]) -> Iterator[pa.RecordBatch]:
-        for group in range(parquet.num_row_groups):
-            size = parquet.metadata.row_group(group)
-            batch_rows = min(BATCH_ROWS_MAX, 1 + BATCH_BYTES * size.num_rows // max(size.total_byte_size, 1))
-            yield from parquet.iter_batches(batch_rows, [group], wanted, use_threads=False)
+    def column(name: str) -> Iterator[pa.Scalar]:
+        own = opened(parquet.metadata)  # The batch size belongs to the reader.
+        for group in range(own.num_row_groups):
+            for batch in own.iter_batches(BATCH_ROWS, [group], [name], use_threads=False):
+                # pyarrow copies a categorical column's whole dictionary into each batch, so a large one needs fewer batches.
+                rows = _dictionary_bytes(array := batch[name]) // DICTIONARY_BYTES_PER_ROW
+                if rows > BATCH_ROWS:
+                    own.reader.set_batch_size(min(rows, BATCH_ROWS_MAX))
+                yield from array
 
-    return _Table(parquet.schema_arrow.names, parquet.metadata.num_rows, batches)
+    parquet = opened()
+    return _Table(parquet.schema_arrow, parquet.metadata.num_rows, lambda wanted: zip(*map(column, wanted), strict=True))
 
 
-def _arrow(file: Any) -> _Table:
-    reader = pa.ipc.open_file(file)
-    return _Table(reader.schema.names, 0, lambda _: map(reader.get_batch, range(reader.num_record_batches)))
+def _dictionary_bytes(array: pa.Array) -> int:
+    if isinstance(array, pa.DictionaryArray):
+        return int(array.dictionary.get_total_buffer_size())
+    if isinstance(array, pa.StructArray):
+        return sum(_dictionary_bytes(array.field(k)) for k in range(array.type.num_fields))
+    return _dictionary_bytes(array.values) if hasattr(array, "values") else 0
+
+
+def _arrow(file: Any, reading: Reading) -> _Table:
+    with tempfile.TemporaryFile() as copy:
+        if not copy_ipc(file, copy):
+            reading.findings.warn("an Arrow stream has no end marker, so its writer may not have finished")
+        copy.flush()
+        mapped = mmap.mmap(copy.fileno(), 0, access=mmap.ACCESS_READ)
+    if mapped[: len(FILE_MAGIC)] == FILE_MAGIC:
+        reader = pa.ipc.open_file(pa.py_buffer(mapped))
+        batches = map(reader.get_batch, range(reader.num_record_batches))
+    else:
+        batches = reader = pa.ipc.open_stream(pa.py_buffer(mapped))
+
+    def scalars(wanted: list[str]) -> Iterator[tuple[pa.Scalar, ...]]:
+        for batch in batches:
+            for name in wanted:
+                batch[name].validate(full=batch[name].get_total_buffer_size() <= VALIDATED_BYTES_MAX)
+            for number, row in enumerate(_rows(batch, wanted)):
+                if not number % BATCH_ROWS:
+                    mapped.madvise(mmap.MADV_DONTNEED)  # Otherwise the pages that were read stay resident.
+                yield row
+
+    return _Table(reader.schema, 0, scalars)
 
 
 def _orc(file: Any) -> _Table:
-    from pyarrow import orc
+    # `pyarrow.orc` reads only whole stripes. The scanner reads in threads that may outlive an error, so it gets no Python file.
+    from pyarrow import dataset
 
-    reader = orc.ORCFile(file)
-    return _Table(
-        reader.schema.names, reader.nrows, lambda wanted: (reader.read_stripe(k, wanted) for k in range(reader.nstripes))
-    )
+    with tempfile.NamedTemporaryFile() as copy:
+        file.seek(0)
+        shutil.copyfileobj(file, copy)
+        copy.flush()
+        part = dataset.OrcFileFormat().make_fragment(pa.OSFile(copy.name))
 
+    def scalars(wanted: list[str]) -> Iterator[tuple[pa.Scalar, ...]]:
+        batches = part.to_batches(columns=wanted, batch_size=BATCH_ROWS, batch_readahead=0, use_threads=False)
+        return chain.from_iterable(_rows(batch, wanted) for batch in batches)
 
-def _values(column: pa.Array, name: str, reading: Reading) -> list[Any]:
-    if pa.types.is_dictionary(column.type):
-        column = column.dictionary_decode()
-    if pa.types.is_map(column.type):
-        return [None if pairs is None else dict(pairs) for pairs in column.to_pylist()]
-    if pa.types.is_float32(column.type) and (pc.max(pc.abs(column)).as_py() or 0) >= FLOAT32_EXACT_END:
-        raise ValueError(f"the column {name!r} has 32-bit floats that have lost digits: write it as text or as integers")
-    if not pa.types.is_timestamp(column.type):
-        return [*column.to_pylist()]
-    if column.type.tz is None:
-        reading.findings.note(NO_ZONE, len(column))
-    times = column.cast(pa.timestamp("us", column.type.tz), safe=False).cast(pa.int64()).to_pylist()
-    return [None if time is None else Microseconds(time) for time in times]
+    return _Table(part.physical_schema, part.count_rows(), scalars)

@@ -13,23 +13,27 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from trilogue.actors.protocol.errors import ConflictingKey, Unavailable, UsageError
+from trilogue.actors.protocol.limits import MIB
 from trilogue.actors.protocol.messages import Ack
 from trilogue.client.client import Client
+from trilogue.cluster.importing.arrow_values import ValueReader
 from trilogue.cluster.importing.findings import short
 from trilogue.cluster.importing.requests import OUTAGE_S_MAX
 from trilogue.cluster.importing.values import body_of, is_null, name_of
 
 SLICE_ROWS: Final = 8_192
-"""The number of rows that are Python objects at one time."""
+SLICE_BYTES: Final = 32 * MIB
+"""The rows that are Python objects at one time are limited in number and in size."""
 SESSIONS_AT_ONCE: Final = 1_024
 
 
@@ -69,14 +73,9 @@ class _Row(NamedTuple):
 async def write_table(client: Client, table: pa.Table, fields: Fields) -> Written:
     """Send the rows through an open client. Raises `UsageError` for a bad row, `Unavailable`, and the errors of `post`."""
     table = fields.select(table)
-    if fields.order:
-        table = _sorted(table, fields.order, fields.key)
+    places = _sorted(table, fields.order, fields.key) if fields.order else range(table.num_rows)
     written = Written()
-    for start in range(0, table.num_rows, SLICE_ROWS):
-        sessions: defaultdict[str, list[_Row]] = defaultdict(list)
-        for record in table.slice(start, SLICE_ROWS).to_pylist():
-            row = _row_of(record, fields)
-            sessions[row.session].append(row)
+    for sessions in _slices(table, places, fields):
         try:
             await _Sending(client, written).send(sessions)
         except TimeoutError:
@@ -86,14 +85,49 @@ async def write_table(client: Client, table: pa.Table, fields: Fields) -> Writte
     return written
 
 
-def _sorted(table: pa.Table, order: str, key: str) -> pa.Table:
-    """Sort the rows. The key decides between equal values, so that every attempt has the same order."""
-    if table[order].null_count:
-        raise UsageError(f"the column {order!r} has nulls: give every row a value to order it by")
+def _slices(table: pa.Table, places: Iterable[int], fields: Fields) -> Iterator[dict[str, list[_Row]]]:
+    """Yield the rows at these places in portions, each grouped by session."""
+    sessions: defaultdict[str, list[_Row]] = defaultdict(list)
+    rows = size_bytes = 0
     try:
-        return table.sort_by([(order, "ascending"), (key, "ascending")])
+        columns = [(one.name, ValueReader(one), column) for one, column in zip(table.schema, table.columns, strict=True)]
+        for place in places:
+            row = _row_of({name: reader.read(column[place]) for name, reader, column in columns}, fields)
+            sessions[row.session].append(row)
+            rows += 1
+            size_bytes += sum(reader.size_bytes for _, reader, _ in columns)
+            if rows == SLICE_ROWS or size_bytes >= SLICE_BYTES:
+                yield sessions
+                sessions = defaultdict(list)
+                rows = size_bytes = 0
+    except UsageError:
+        raise
+    except ValueError as error:
+        raise UsageError(str(error)) from None
+    if sessions:
+        yield sessions
+
+
+def _sorted(table: pa.Table, order: str, key: str) -> Iterable[int]:
+    """Return the places of the rows in their order. The key decides between equal values, so that all attempts agree."""
+    try:
+        keys = pa.table({"order": _sortable(table[order]), "key": _sortable(table[key])})
+        if keys["order"].null_count:
+            raise UsageError(f"the column {order!r} has nulls: give every row a value to order it by")
+        return map(int, pc.sort_indices(keys, [("order", "ascending"), ("key", "ascending")]).to_numpy())
     except pa.ArrowException as error:
         raise UsageError(f"the rows cannot be sorted by {order!r} and {key!r} ({error}): use numbers, times or text") from None
+
+
+def _sortable(column: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Remove the encodings that pyarrow cannot sort."""
+    kind = column.type
+    if isinstance(kind, pa.BaseExtensionType):
+        return _sortable(pa.chunked_array([chunk.storage for chunk in column.chunks], kind.storage_type))
+    encoded = isinstance(kind, pa.DictionaryType | pa.RunEndEncodedType)
+    kind = kind.value_type if encoded else kind
+    is_view = kind in (pa.string_view(), pa.binary_view())
+    return pa.chunked_array([column.to_pylist()], pa.large_binary() if is_view else kind) if encoded or is_view else column
 
 
 def _row_of(record: Mapping[str, Any], fields: Fields) -> _Row:

@@ -6,25 +6,32 @@ import ast
 import json
 import re
 import warnings
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any, Final
 
+from trilogue.actors.protocol.errors import InvalidHeaders
 from trilogue.actors.protocol.format.headers import HEADERS_BYTES_MAX, pack_headers
 from trilogue.cluster.importing.findings import Findings, short
-from trilogue.cluster.importing.values import is_null, json_of
+from trilogue.cluster.importing.json_text import former_json_of, json_of
+from trilogue.cluster.importing.values import is_null
 
 LITERAL_CHARACTERS_MAX: Final = 8 * HEADERS_BYTES_MAX
 _DUCKDB_WORD: Final = r"'(?:[^'\\]|\\.)*'|[^\s'\"{}\[\](),=:][^'\"{}\[\](),=:]*"
 _DUCKDB_PAIR: Final = re.compile(rf"({_DUCKDB_WORD})(?:=|: )({_DUCKDB_WORD})(?:, |\}}\Z)", re.DOTALL)
 
 
-def packed_headers(value: Any, findings: Findings) -> bytes:
-    """Return the packed headers. A null value is no header. Raises `ValueError` or `InvalidHeaders`."""
+def packed_headers(value: Any, findings: Findings) -> tuple[bytes, bytes | None]:
+    """Return the packed headers, and their former form (``json_text``) if it differs. A null value is no header.
+
+    Raises `ValueError` or `InvalidHeaders`.
+    """
     if is_null(value):
-        return b""
+        return b"", None
     try:
-        pairs = [(_text(name), _text(one)) for name, one in _pairs(_parsed(value)) if not is_null(one)]
+        given = [(name, one) for name, one in _pairs(_parsed(value)) if not is_null(one)]
+        pairs = [(_text(name, json_of), _text(one, json_of)) for name, one in given]
+        former = [(_text(name, former_json_of), _text(one, former_json_of)) for name, one in given]
     except UnicodeDecodeError:
         raise ValueError("a header is binary, but must be text: encode it, or ignore all with --column headers=") from None
     except (ValueError, TypeError, RecursionError):
@@ -32,7 +39,11 @@ def packed_headers(value: Any, findings: Findings) -> bytes:
         raise ValueError(f"headers is {short(value)}: {fix}") from None
     if len(headers := dict(pairs)) < len(pairs):
         findings.warn("a header's name occurs twice in a row, and only its last value is kept", 1)
-    return pack_headers(headers)
+    packed = pack_headers(headers)
+    if former != pairs:
+        with suppress(InvalidHeaders):  # Earlier releases have refused such a row.
+            return packed, pack_headers(dict(former))
+    return packed, None
 
 
 def _parsed(value: Any) -> Any:
@@ -85,7 +96,9 @@ def _pair(item: Any) -> tuple[Any, Any]:
     return name, value
 
 
-def _text(value: Any) -> str:
+def _text(value: Any, to_json: Callable[[Any], str]) -> str:
     if value is None:
         raise ValueError
-    return value.decode() if isinstance(value, bytes) else value if isinstance(value, str) else json_of(value)
+    if isinstance(value, float):
+        return json.dumps(value)  # A header is text, so an infinity needs no quotes.
+    return value.decode() if isinstance(value, bytes) else value if isinstance(value, str) else to_json(value)

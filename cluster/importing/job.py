@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import sqlite3
 import time
@@ -150,7 +151,9 @@ class ImportJob:
                 self._sort(staging)
                 loader = run(self._load(new_client(), staging))
                 first_rows = staging.first_rows(PREVIEW_ROWS) if self._options.dry_run else []
-        except sqlite3.OperationalError as error:
+        except (sqlite3.OperationalError, OSError) as error:
+            if isinstance(error, OSError) and error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
             raise TrilogueError(
                 f"the temporary copy of the input failed ({error}): set TMPDIR to a directory with room"
             ) from None

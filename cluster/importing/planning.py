@@ -163,8 +163,11 @@ class Planner:
             return self._is_export or stored.edit == "erased"
         if stored.sender != expected.sender or expected.sent_at_us not in (None, stored.sent_at_us):
             return False
-        if not self._is_export and stored.headers != unpack_headers(expected.headers):
+        headers = (expected.headers, expected.former_headers or expected.headers)
+        if not self._is_export and stored.headers not in map(unpack_headers, headers):
             return False
+        if expected.former_body == stored.body:
+            return True
         if expected.body == (None if stored.edit == "erased" else stored.body):
             return True
         if not self._is_export:

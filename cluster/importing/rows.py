@@ -12,6 +12,7 @@ from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.cluster.importing.columns import ORDER, TEXT, Columns, Layout
 from trilogue.cluster.importing.findings import Findings, short
 from trilogue.cluster.importing.headers import packed_headers
+from trilogue.cluster.importing.json_text import former_json_of
 from trilogue.cluster.importing.times import TimeReader
 from trilogue.cluster.importing.values import body_of, is_null, name_of, number_of, seq_of, unescaped
 
@@ -32,6 +33,16 @@ class Row(NamedTuple):
     body: bytes | None  # None for an erased message
     headers: bytes = b""  # packed
     order: int | float | None = None
+    # What earlier releases stored (``json_text``), if that differs.
+    former_body: bytes | None = None
+    former_headers: bytes | None = None
+
+
+def _former_body(given: Any, body: bytes) -> bytes | None:
+    if isinstance(given, str | bytes):
+        return None
+    former = body_of(given, None, former_json_of)
+    return None if former == body else former
 
 
 class RowParser:
@@ -73,13 +84,16 @@ class RowParser:
         body = None if values.get("edit") == "erased" else self._body(values, layout, is_typed)
         if body is None and seq is None:
             raise ValueError('the body is null: write "" for an empty message, or add --default body=')
-        headers = b"" if body is None else packed_headers(values.get("headers"), self._findings)
+        headers, former_headers = packed_headers(None if body is None else values.get("headers"), self._findings)
         if (size_bytes := len(body or b"") + len(headers)) > self._body_bytes_max:
             what = "the body, with its headers," if headers else "the body"
             raise ValueError(f"{what} has {size_bytes:,} bytes, but may have {self._body_bytes_max:,} at most")
         is_written = values.get("sender_id") == f"{sender}/{SHARED_ID}"
         order = self._order(values.get(ORDER)) if self._columns.named.get(ORDER) else None
-        return Row(session, seq, sender, is_written, self._sent_at_us(values), body, headers, order)
+        former_body = None if body is None else _former_body(values.get("body"), body)
+        return Row(
+            session, seq, sender, is_written, self._sent_at_us(values), body, headers, order, former_body, former_headers
+        )
 
     def _name(self, values: Mapping[str, Any], field: str, is_typed: bool) -> str:
         value = values.get(field)

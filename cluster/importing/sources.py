@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import bz2
 import codecs
-import gzip
 import io
-import lzma
 import os
 import re
 import shutil
 import tempfile
-import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from itertools import chain
-from typing import Any, Final
+from typing import IO, Any, Final
 
 import pyarrow as pa
 from pyarrow import fs
@@ -27,6 +23,7 @@ from trilogue.cluster.export.manifest import Manifest, deletions_in, is_read
 from trilogue.cluster.export.target import ExportTarget
 from trilogue.cluster.importing.arrow_records import PARQUET, arrow_records, typed_format
 from trilogue.cluster.importing.columns import Columns
+from trilogue.cluster.importing.compression import decompressed
 from trilogue.cluster.importing.csv_records import TITLE_LINES_MAX, csv_records
 from trilogue.cluster.importing.dialects import DIALECTS
 from trilogue.cluster.importing.findings import Findings, Unreadable
@@ -36,22 +33,13 @@ from trilogue.cluster.importing.reading import FileRecords, Reading
 from trilogue.cluster.importing.text_lines import lines_of, pieces_of
 from trilogue.cluster.urls import has_unescaped_secret
 
-START_BYTES: Final = 64
 _UNSUPPORTED: Final = {
     b"PK\x03\x04": "a ZIP archive or a spreadsheet: unpack it, or save it as CSV",
     b"\xd0\xcf\x11\xe0": "a spreadsheet: save it as CSV",
     b"Obj\x01": "an Avro file: convert it to Parquet",
     b"SQLite format 3": "a database: write its messages to CSV or JSON",
-    b"PAR1": "a compressed Parquet file: decompress it first",
+    b"FEA1\0": "a Feather file of version 1: write it as version 2",
 }
-_DECOMPRESSORS: Final[dict[bytes, Callable[[Any], Any]]] = {
-    rb"\x1f\x8b": lambda file: gzip.GzipFile(fileobj=file),
-    rb"BZh[1-9](1AY&SY|\x17rE8P)": bz2.BZ2File,
-    rb"\xfd7zXZ": lzma.LZMAFile,
-    rb"\x28\xb5\x2f\xfd": lambda file: io.BufferedReader(pa.CompressedInputStream(file, "zstd")),
-    rb"\x04\x22\x4d\x18": lambda file: io.BufferedReader(pa.CompressedInputStream(file, "lz4")),
-}
-_DAMAGE: Final = (EOFError, OSError, zlib.error, lzma.LZMAError, pa.ArrowException)
 _JSON_NAME: Final = re.compile(r"\.(jsonl?|ndjson)(\.(gz|bz2|xz|zst|lz4))?$", re.IGNORECASE)
 
 
@@ -145,16 +133,20 @@ class Source:
 
     def _file(self, file: io.BufferedReader[Any], reading: Reading) -> Iterator[FileRecords]:
         """Yield the file's records, or nothing for an empty file of a folder."""
-        if (kind := typed_format(file.peek(START_BYTES)[:START_BYTES])) is not None:
-            with _seekable(file) as seekable:
+        if file.seekable():
+            at = file.tell()
+            size_bytes = max(file.seek(0, os.SEEK_END), 1)
+            file.seek(at)
+            reading.fraction = lambda: 1 if file.closed else file.tell() / size_bytes
+        start, stream = decompressed(file, reading.at())
+        if (kind := typed_format(start)) is not None:
+            with _seekable(stream) as seekable:
                 yield FileRecords(reading.at("row"), arrow_records(seekable, kind, reading))
             return
-        if file.seekable():
-            start = file.tell()
-            size_bytes = max(file.seek(0, os.SEEK_END), 1)
-            file.seek(start)
-            reading.fraction = lambda: 1 if file.closed else file.tell() / size_bytes
-        pieces = self._pieces(file, reading)
+        for magic, what in _UNSUPPORTED.items():
+            if start.startswith(magic):
+                raise Unreadable(reading.at(), f"it is {what}")
+        pieces = pieces_of(stream, self._encoding or detect_encoding(start), reading)
         top: list[str] = []
         for piece in pieces:
             top.append(piece)
@@ -169,20 +161,6 @@ class Source:
         else:
             records = csv_records(lines_of(chain(top, pieces), reading), reading, self._dialect)
             yield FileRecords(reading.at("line"), records, is_typed=False)
-
-    def _pieces(self, file: io.BufferedReader[Any], reading: Reading) -> Iterator[str]:
-        decompress = next((one for magic, one in _DECOMPRESSORS.items() if re.match(magic, file.peek(START_BYTES))), None)
-        try:
-            stream = decompress(file) if decompress else file
-            start = stream.peek(START_BYTES)
-            for magic, what in _UNSUPPORTED.items():
-                if start.startswith(magic):
-                    raise Unreadable(reading.at(), f"it is {what}")
-            yield from pieces_of(stream, self._encoding or detect_encoding(start), reading)
-        except _DAMAGE as error:
-            if decompress is None:
-                raise
-            raise Unreadable(reading.at(), f"its compressed data is incomplete or damaged ({error})") from None
 
 
 def _target(where: str) -> ExportTarget:
@@ -205,12 +183,13 @@ def _remote_kind(target: ExportTarget) -> fs.FileType:
 
 
 @contextmanager
-def _seekable(file: io.BufferedReader[Any]) -> Iterator[Any]:
-    """Yield the file, or a temporary copy if it is a pipe."""
+def _seekable(file: IO[bytes]) -> Iterator[Any]:
+    """Yield the file, or a temporary copy if it is a pipe or was compressed."""
     with ExitStack() as stack:
         if file.seekable():
             yield file
         else:
             copy = stack.enter_context(tempfile.TemporaryFile())
             shutil.copyfileobj(file, copy)
+            copy.seek(0)
             yield copy

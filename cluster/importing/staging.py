@@ -6,7 +6,7 @@ after a crash. Rules:
 1. A session's rows are sorted (``ordering``). Rows without seqs then get the seqs 1, 2, 3, …
 2. A missing seq between two rows gets a *filler*, which is imported as an erased message.
 3. A message's *fingerprint* is a hash of that message and all earlier ones in its session. Two inputs therefore have the same
-   fingerprint at a seq only if they have the same messages up to that seq.
+   fingerprint at a seq only if they have the same messages up to that seq. It hashes a value's former text (``json_text``).
 """
 
 from __future__ import annotations
@@ -34,7 +34,9 @@ FILLED: Final = "missing seqs between a session's rows became erased messages"
 _TABLES: Final = """
     PRAGMA journal_mode = OFF;
     PRAGMA cache_size = -32768;
-    CREATE TABLE rows (file, number, session TEXT, seq, sender TEXT, is_written, sent_at_us, place, body, headers);
+    CREATE TABLE rows (
+        file, number, session TEXT, seq, sender TEXT, is_written, sent_at_us, place, body, headers, former_body, former_headers
+    );
     CREATE TABLE messages (session TEXT, seq, fingerprint, row, PRIMARY KEY (session, seq)) WITHOUT ROWID;
     CREATE TABLE sessions (
         name TEXT PRIMARY KEY, first_seq, last_seq, has_seqs,
@@ -43,7 +45,7 @@ _TABLES: Final = """
     CREATE TABLE edits (session TEXT, seq, PRIMARY KEY (session, seq)) WITHOUT ROWID;
 """
 _MESSAGES: Final = """
-    SELECT m.seq, fingerprint, sender, is_written, sent_at_us, body, coalesce(headers, x'')
+    SELECT m.seq, fingerprint, sender, is_written, sent_at_us, body, coalesce(headers, x''), former_body, former_headers
     FROM messages m LEFT JOIN rows ON rows.rowid = m.row
 """
 
@@ -82,6 +84,8 @@ class StagedMessage(NamedTuple):
     sent_at_us: int | None
     body: bytes | None
     headers: bytes  # packed
+    former_body: bytes | None = None  # as in `Row`
+    former_headers: bytes | None = None
 
 
 def filler(seq: int) -> StagedMessage:
@@ -109,8 +113,10 @@ class Staging:
         file = len(self._labels)
         self._labels.append(label)
         values = ((file, number, *row) for number, row in rows)
-        columns = "file, number, session, seq, sender, is_written, sent_at_us, body, headers, place"
-        self._database.executemany(f"INSERT INTO rows ({columns}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", values)
+        columns = (
+            "file, number, session, seq, sender, is_written, sent_at_us, body, headers, place, former_body, former_headers"
+        )
+        self._database.executemany(f"INSERT INTO rows ({columns}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", values)
 
     def drop_fractions(self, field: str) -> None:
         """Change the ids such as 42.0 to 42, in the field "session" or "sender"."""
@@ -129,9 +135,8 @@ class Staging:
         self._findings.check()
         seq = "NULL" if ordering.drops_seqs else "seq"
         order = ", ".join(key + " DESC" * ordering.is_reversed for key in ("session", "seq", "place", "rowid"))
-        rows = database.execute(
-            f"SELECT session, rowid, file, number, {seq}, sender, sent_at_us, body, headers FROM rows ORDER BY {order}"
-        )
+        hashed = "sender, sent_at_us, coalesce(former_body, body), coalesce(former_headers, headers)"
+        rows = database.execute(f"SELECT session, rowid, file, number, {seq}, {hashed} FROM rows ORDER BY {order}")
         for session, own in groupby(rows, itemgetter(0)):
             database.executemany("INSERT INTO messages VALUES (?, ?, ?, ?)", self._numbered(session, own, on_message))
         has_seqs = f"(SELECT {seq} NOT NULL FROM rows WHERE rows.session = m.session LIMIT 1)"

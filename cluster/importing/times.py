@@ -13,6 +13,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import TIME_END_US
 from trilogue.cluster.importing.findings import Findings, short
+from trilogue.cluster.importing.json_text import NanosecondTime
 
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 NO_ZONE: Final = "times without a time zone were read as UTC"
@@ -49,6 +50,10 @@ _WEEKDAY: Final = re.compile(r"^(mon|tue|wed|thu|fri|sat|sun)[a-z]*|\bat\b|(?<=[
 
 class Microseconds(int):
     """A time since 1970 whose unit is known, because it comes from a typed column."""
+
+
+class Rounded(float):
+    """A 16-bit or 32-bit float that is too large to be an exact id or time."""
 
 
 class _Unclear(Exception):
@@ -88,6 +93,10 @@ class TimeReader:
     def _read(self, value: object, *, is_us: bool) -> int:
         if isinstance(value, Microseconds):
             return int(value)
+        if isinstance(value, Rounded):
+            raise _Unclear("it is a float that has lost digits, so write the column as text or as integers")
+        if isinstance(value, NanosecondTime):
+            value = value.coarse
         if isinstance(value, datetime):
             return self._of(value)
         if len(text := str(value).strip()) > TEXT_CHARACTERS_MAX:

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import ast
 import binascii
-import json
 import re
 from base64 import b64decode
+from collections.abc import Callable
 from contextlib import suppress
-from datetime import date, time
 from decimal import Decimal
 from typing import Any, Final
 from uuid import UUID
 
 from trilogue.actors.protocol.sequencing.placements import PLACED_SEQ_MAX
 from trilogue.cluster.importing.findings import short
-from trilogue.cluster.importing.times import NUMBER
+from trilogue.cluster.importing.json_text import json_of
+from trilogue.cluster.importing.times import NUMBER, Rounded
 
 FLOAT_EXACT_END: Final = 2**53
 """From here on, several whole numbers have the same float."""
@@ -35,7 +35,7 @@ def name_of(field: str, value: Any) -> str:
         return str(value)
     if is_null(value):
         raise ValueError(f"the {field} is null: give such rows a value with --default {field}=VALUE")
-    if isinstance(value, float) and abs(value) >= FLOAT_EXACT_END:
+    if isinstance(value, Rounded) or (isinstance(value, float) and abs(value) >= FLOAT_EXACT_END):
         raise ValueError(f"the {field} is {value!r}, a float that has lost digits: write the ids as text or as integers")
     if isinstance(value, float | Decimal) and value == int(value):
         return str(int(value))
@@ -73,7 +73,7 @@ def seq_of(value: object) -> int | None:
     return int(number)
 
 
-def body_of(body: Any, encoded: Any) -> bytes | None:
+def body_of(body: Any, encoded: Any, to_json: Callable[[Any], str] = json_of) -> bytes | None:
     """Return the bytes of the fields `body` and `body_base64`, or None if both are null."""
     if is_null(body):
         body = None
@@ -87,7 +87,7 @@ def body_of(body: Any, encoded: Any) -> bytes | None:
     if body is None or isinstance(body, bytes):
         return body
     try:
-        return (body if isinstance(body, str) else json_of(body)).encode()
+        return (body if isinstance(body, str) else to_json(body)).encode()
     except UnicodeEncodeError:
         raise ValueError("the body has a lone surrogate, so it is not valid text: use body_base64") from None
     except TypeError as error:
@@ -101,18 +101,3 @@ def unescaped(text: str) -> bytes | None:
     if "\\" in text and _DUCKDB_BLOB.fullmatch(text):
         return text.encode().decode("unicode_escape").encode("latin-1")
     return None
-
-
-def json_of(value: Any) -> str:
-    """Return a value as JSON, or as plain text if it is a single decimal, time or UUID. Raises `TypeError`."""
-    if isinstance(value, Decimal | date | time | UUID):
-        return _text_of(value)
-    return json.dumps(value, ensure_ascii=False, separators=(",", ":"), default=_text_of)
-
-
-def _text_of(value: object) -> str:
-    if isinstance(value, date | time):
-        return value.isoformat()
-    if isinstance(value, Decimal | UUID):
-        return str(value)
-    raise TypeError(f"it contains a value of the type {type(value).__name__}")

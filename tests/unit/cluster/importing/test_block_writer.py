@@ -56,6 +56,15 @@ async def test_values_of_other_types_are_converted(system: System):
     assert found == [("job", b'{"a":1}', {"x": "1"}), ("ann", b'{"a":2}', {"y": "2"})]
 
 
+@in_system
+async def test_encoded_columns_are_ordered_and_nested_values_become_json(system: System):
+    names = pa.DictionaryArray.from_arrays(pa.array([0, 1]), pa.array(["b", "a"], pa.string_view()))
+    body = pa.array([[("k", float("nan"))], [("k", 1.0)]], pa.map_(pa.string(), pa.float64()))
+    rows = pa.table({"session": pa.RunEndEncodedArray.from_arrays([2], ["s"]), "sender": names, "id": names, "body": body})
+    await write_table(system.client, rows, Fields("id", order="id"))
+    assert await system.bodies("s") == [b'{"k":1.0}', b'{"k":null}']
+
+
 @pytest.mark.parametrize(
     ("row", "cause"),
     [

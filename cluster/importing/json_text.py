@@ -1,0 +1,93 @@
+"""Writes the values of typed inputs as JSON.
+
+`former_json_of` returns the text that releases up to 0.3 stored. The fingerprints (``staging``) hash that text, so that an
+import by any release recognizes the imports of the others.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from datetime import date, datetime, time
+from decimal import Decimal
+from math import isfinite, isnan
+from typing import Any, Final
+from uuid import UUID
+
+
+class Map(dict[Any, Any]):
+    """An Arrow map, whose former text is a list of pairs."""
+
+
+class RepeatedKeys(list[tuple[Any, Any]]):
+    """The pairs of a map, whose former text is an object with the last value of each key."""
+
+
+@dataclass(frozen=True, slots=True)
+class NanosecondTime:
+    """A timestamp or a time of day that is finer than Python's microseconds."""
+
+    coarse: datetime | time
+    rest_ns: int
+
+    def __repr__(self) -> str:
+        whole, _, fraction = self.coarse.isoformat(timespec="microseconds").partition(".")
+        return f"{whole}.{fraction[:6]}{self.rest_ns:03}{fraction[6:]}"
+
+
+_TEXTUAL: Final = (Decimal, date, time, UUID, NanosecondTime)
+
+
+def json_of(value: Any) -> str:
+    """Return a value as JSON, or as plain text if it is a single decimal, time or UUID. Raises `TypeError`.
+
+    JSON has only finite numbers, so NaN becomes null, and an infinity becomes the string "Infinity" or "-Infinity".
+    """
+    return _text_of(value) if isinstance(value, _TEXTUAL) else _encode(_plain(value))
+
+
+def former_json_of(value: Any) -> str:
+    """Return the text that earlier releases stored for a value. It must never change. Raises `TypeError`."""
+    value = _former(value)
+    return _text_of(value) if isinstance(value, _TEXTUAL) else value if isinstance(value, str) else _encode(value)
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {_key(key): _plain(one) for key, one in value.items()}
+    if isinstance(value, list | tuple):
+        return [*map(_plain, value)]
+    if isinstance(value, float) and not isfinite(value):
+        return None if isnan(value) else _encode(value)
+    return value
+
+
+def _former(value: Any) -> Any:
+    if isinstance(value, Map):
+        value = [*value.items()]
+    elif isinstance(value, RepeatedKeys):
+        value = dict(value)
+    if isinstance(value, dict):
+        return {_key(key): _former(one) for key, one in value.items()}
+    if isinstance(value, list | tuple):
+        return [*map(_former, value)]
+    if isinstance(value, NanosecondTime) and isinstance(value.coarse, time):
+        return value.coarse
+    return str(value) if isinstance(value, Decimal) else value
+
+
+def _key(key: Any) -> Any:
+    return key if key is None or isinstance(key, str | int | float) else _text_of(key)
+
+
+def _text_of(value: object) -> str:
+    if isinstance(value, date | time):
+        return value.isoformat()
+    if isinstance(value, Decimal):
+        return f"{value:f}"  # `str` writes a zero with ten places as 0E-10.
+    if isinstance(value, UUID | NanosecondTime):
+        return str(value)
+    raise TypeError(f"it contains a value of the type {type(value).__name__}")
+
+
+_encode: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), default=_text_of).encode

@@ -109,8 +109,5 @@ nav:
       - Architecture: architecture.md
       - Design decisions: decisions.md
       - Contributing: contributing.md
-      - Tests: tests.md
-      - Simulations: simulations.md
-      - Planted bugs: planted-bugs.md
       - Reporting a vulnerability: reporting.md
       - Changelog: changelog.md

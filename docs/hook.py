@@ -37,9 +37,6 @@ PAGES_OUTSIDE_DOCS = {
     "CHANGELOG.md": "changelog.md",
     "CONTRIBUTING.md": "contributing.md",
     "SECURITY.md": "reporting.md",
-    "tests/README.md": "tests.md",
-    "tests/simulation/README.md": "simulations.md",
-    "tests/simulation/BUGS.md": "planted-bugs.md",
 }
 """Maps paths in the repository to paths in the site."""
 
@@ -76,6 +73,7 @@ def _with_site_links(markdown: str, file: File) -> str:
         uri = PAGES_OUTSIDE_DOCS.get(path, path.removeprefix("docs/"))
         return posixpath.relpath(uri, posixpath.dirname(file.src_uri) or ".")
 
+    markdown = re.sub(r"\[([^\]]+)\]\(tests/[^)]+\)", r"\1", markdown)  # The pages about tests are only in the repository.
     return re.sub(r"(?<=\]\()[\w./-]+(?=[#)])", translated, markdown)
 
 

@@ -60,9 +60,9 @@ def test_the_architecture_document_cites_the_right_file_for_each_name():
     assert [(name, path, definitions().get(name)) for name, path in pairs if path not in definitions().get(name, ())] == []
 
 
-def test_the_folder_map_lists_exactly_the_source_folders():
+def test_the_folder_map_lists_exactly_the_top_level_source_folders():
     listed = set(re.findall(r"^\| `([\w/]+)/` \|", ARCHITECTURE, re.MULTILINE))
-    assert listed == {str(path.parent.relative_to(ROOT)) for path in MODULES}
+    assert listed == {path.parent.name for path in ROOT.glob("*/py.typed")}
 
 
 def test_the_reference_lists_exactly_the_environment_variables_of_the_source():

@@ -14,6 +14,7 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, wait
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -88,7 +89,7 @@ class _Reloader:
     def __init__(self, target: str, project: Path, data: Path, say: Say) -> None:
         self._target = target
         self._say = say
-        self._new_worker = lambda: WorkerProcess(target, project, data)
+        self._new_worker = partial(WorkerProcess, target, project, data)
         self._watch = SourceWatch(str(project))
         self._changed: set[str] = set()  # The files whose current version the newest worker has not read.
         self._running: WorkerProcess | None = None

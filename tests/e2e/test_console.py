@@ -531,6 +531,18 @@ def test_actors_are_searched_by_prefix_or_pattern_in_pages(page, gateway, client
     expect(search).to_have_value(order_id)
 
 
+def test_the_list_of_actors_marks_a_paused_one(page, gateway, order, order_id):
+    order.note("hello")
+    visit_order(page, gateway, order_id)
+    button(page, "Pause").click()
+    expect(page.locator("#status")).to_have_text("paused")
+    visit(page, gateway, "actors", q=order_id)
+    expect(page.locator("tbody .badge")).to_have_text(["paused"])
+    visit_order(page, gateway, order_id)
+    button(page, "Resume").click()
+    expect(page.locator("#status")).to_have_text("idle")
+
+
 def test_a_session_is_found_read_and_followed(page, gateway, client, order_id):
     name = f"room-{order_id}"
     for k in range(1, 61):

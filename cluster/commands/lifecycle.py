@@ -162,7 +162,7 @@ def up(
     workers: AppWorkers = None,
 ) -> None:
     from trilogue.cluster.admin import gateway_launcher as gateway
-    from trilogue.cluster.admin import remembered_apps, up_down
+    from trilogue.cluster.admin import project_records, remembered_apps, up_down
 
     if spread is not None:
         warn_deprecated("--spread" if spread else "--no-spread", spread_advice(spread))
@@ -180,7 +180,7 @@ def up(
         min_copies=min_copies,
         keep_for=keep_for,
         keep_bytes=keep_bytes,
-        data=data,
+        data=data if data is not None or name else project_records.data_of_this_project(),
         listen=listen,
         allow_tmpfs=allow_tmpfs,
         name=name,

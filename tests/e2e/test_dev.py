@@ -167,6 +167,9 @@ def test_two_projects_without_options_have_their_own_data_ports_and_commands(scr
         second.finish()
         assert "nothing is running" in deposit(other).finish(1)
         assert int(deposit(scripts).finish()) == 2
+        stack.callback(lambda: other.command("down").finish())
+        other.command("up", "--app", "bank:app", "--timeout", DEADLINE_S).finish()
+        assert (int(deposit(scripts).finish()), int(deposit(other).finish())) == (3, 200)
         assert "is reloaded\n" not in first.output
 
 

@@ -5,7 +5,7 @@ items start with `id`, the message is a *request*. The sender chooses the id, an
 reply's value is shown after the arrow. All other messages are one-way. `Run`, `Skip`, `Alias` and `TrimmedRun` are records
 (``records``).
 
-Two adjacent versions of trilogue interoperate. A later version may add messages, or items at the end of a message, but sends
+Versions from `handshake.OLDEST` interoperate. A later version may add messages, or items at the end of a message, but sends
 these additions only on connections whose `version` is high enough. An unknown message or item is therefore an error and closes
 the connection. The only exceptions are the maps in WHERE, STATUS, WRITTEN and GATEWAY. They may gain keys at any time, and
 unknown keys are ignored.

@@ -17,6 +17,7 @@ import inspect
 import logging
 import os
 import threading
+import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from concurrent.futures import CancelledError, Future, InvalidStateError
@@ -31,6 +32,7 @@ from trilogue.actors.protocol.ids import check_key
 from trilogue.actors.protocol.limits import ABANDONED_OPENING_S, DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
 from trilogue.actors.protocol.retention_policy import RetentionPolicy
+from trilogue.actors.runtime.green_threads import are_threads_green, green_runner
 from trilogue.client import ownership, tracing
 from trilogue.client.calls.call_messages import ActorId
 from trilogue.client.calls.references import SyncActorRef
@@ -54,6 +56,8 @@ Result = TypeVar("Result")
 A = TypeVar("A")
 
 OWN_THREAD = "this call would deadlock: inside an event loop's callback use Client, not SyncClient"
+PATCHED_LATER = "gevent has patched this process since this client was opened: patch first, and then open a new client"
+CLOSING_LOOK_S = 0.01
 
 
 def new_loop() -> asyncio.AbstractEventLoop:
@@ -70,7 +74,7 @@ class SyncClient:
 
     It is thread-safe. `post` returns a `concurrent.futures.Future`, which can be cancelled until the client's thread has picked
     up the message. An interrupted call (Ctrl-C, `signal.alarm`) only stops waiting. An interrupted reader resumes with the next
-    message and misses none.
+    message and misses none. Under gevent, a call blocks only its own greenlet.
 
     After a fork, every call in the child raises `UsageError`, except `close`, which does nothing. The parent is unaffected.
     """
@@ -100,6 +104,7 @@ class SyncClient:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._pid: int | None = None  # The process that opened the client.
+        self._get_ident = threading.get_ident  # As it was when the client opened. gevent replaces it.
         self._closed = False  # Set when closing begins; new messages are then refused.
         self._opened: Future[None] = Future()
         self._ended: Future[None] = Future()  # Resolves when the client's thread exits, with any error from closing.
@@ -371,6 +376,7 @@ class SyncClient:
             raise UsageError("this client is open already: share it, or make another one")
         try:
             self._pid = ownership.pid
+            self._get_ident = threading.get_ident
             self._thread = threading.Thread(target=self._run, name="trilogue-client", daemon=True)
             self._thread.start()
             self._opened.result()
@@ -402,6 +408,8 @@ class SyncClient:
         with self._lock:
             self._closed = True
         self._stop()
+        while self._get_ident is not threading.get_ident and not self._ended.done():
+            time.sleep(CLOSING_LOOK_S)  # gevent would report a blocking wait for a real thread as a deadlock.
         error = self._ended.exception()
         thread.join()
         atexit.unregister(self._close_at_exit)
@@ -420,7 +428,7 @@ class SyncClient:
     def _run(self) -> None:
         error: BaseException | None = None
         try:
-            with asyncio.Runner(loop_factory=new_loop) as runner:
+            with green_runner() if are_threads_green() else asyncio.Runner(loop_factory=new_loop) as runner:
                 runner.run(self._live())
         except (Exception, asyncio.CancelledError) as raised:
             error = raised
@@ -470,6 +478,8 @@ class SyncClient:
             if self._closed:
                 raise ClientClosed(CLOSED)
             raise UsageError("this client is not open yet: use `with SyncClient(...) as client:`, or call open()")
+        if self._get_ident is not threading.get_ident and are_threads_green():
+            raise UsageError(PATCHED_LATER)
         return self._loop
 
     def _call(self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:

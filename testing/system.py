@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from trilogue.actors.protocol.errors import InvalidRange, UsageError
 from trilogue.actors.runtime.clocks import use_clock
+from trilogue.actors.runtime.green_threads import require_real_threads
 from trilogue.actors.runtime.loop_thread import LoopThread
 from trilogue.client import Client, SyncClient
 from trilogue.client.connection import discovery
@@ -72,6 +73,7 @@ class TestSystem:
         now: datetime | None = None,
         resources: Mapping[Callable[[], Any], Any] | None = None,
     ) -> None:
+        require_real_threads("TestSystem")
         check_count("partitions", partitions, 1, PARTITIONS_MAX)
         if timeout_s is not None and not (isinstance(timeout_s, int | float) and timeout_s > 0):
             raise InvalidRange(f"timeout_s={timeout_s!r}: pass a positive number of seconds, or None")

@@ -21,6 +21,7 @@ from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.wire_messages import GOODBYE
 from trilogue.actors.protocol.limits import MIB, Limits
+from trilogue.actors.runtime.forks import keep_from_children
 
 WRITE_BUFFER_BYTES_HIGH: Final = 4 * MIB
 TLS_PREAMBLE: Final = pack([GOODBYE, TLS_ONLY])
@@ -48,6 +49,7 @@ class ByteStream:
         transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES_HIGH)
         raw = transport.get_extra_info("socket")
         if raw is not None and raw.family in (socket.AF_INET, socket.AF_INET6):
+            keep_from_children(raw)
             raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             _enable_keepalive(raw, self._limits.dead_peer_ms)
         if not (name := transport.get_extra_info("peername")):

@@ -10,6 +10,7 @@ from trilogue.actors.net.connection import Connection, OnClosed, OnMessage
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import NotAuthorized, Unavailable, VersionMismatch
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
+from trilogue.actors.runtime.forks import dialling
 
 
 async def connect(
@@ -52,7 +53,8 @@ async def _connect(
         else:
             async with asyncio.timeout(limits.handshake_timeout_ms / 1000):
                 try:
-                    _, connection = await asyncio.get_running_loop().create_connection(new_connection, host, port)
+                    with dialling(host, port):
+                        _, connection = await asyncio.get_running_loop().create_connection(new_connection, host, port)
                 except BaseException:
                     for one in created:  # uvloop closes the socket of a cancelled attempt, but does not notify its protocol.
                         one.connection_lost(None)

@@ -31,6 +31,7 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.rights import Budget, requests_in
 from trilogue.actors.runtime.counters import Counts
 from trilogue.actors.runtime.event_log import read_own_logs
+from trilogue.actors.runtime.forks import keep_from_children
 from trilogue.actors.runtime.process import aligned_delay_s, spawn
 from trilogue.actors.runtime.tasks import Timer
 from trilogue.actors.status import ServerStatus, TlsMode
@@ -90,6 +91,8 @@ class Server:
             self._server = await asyncio.get_running_loop().create_server(
                 connection, host, port, backlog=self._limits.strangers_max
             )
+            for listener in self._server.sockets:
+                keep_from_children(listener, listens=True)
             _, port, *_ = self._server.sockets[0].getsockname()
         self.address = join_address(host, port)
 

@@ -9,6 +9,8 @@ from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from typing import Any, Final, TypeVar
 
+from trilogue.actors.runtime.forks import keep_loop_from_children
+
 T = TypeVar("T")
 END_S: Final = 2.0
 """How long closing a loop waits for code that ignores its cancellation or blocks the loop."""
@@ -18,6 +20,7 @@ class LoopThread:
     """Runs `loop` in a daemon thread, after calling `prepare` there."""
 
     def __init__(self, name: str, loop: asyncio.AbstractEventLoop, prepare: Callable[[], object]) -> None:
+        keep_loop_from_children(loop)
         self.loop = loop
         self._is_over = False
         self._thread = threading.Thread(target=self._run, args=(prepare,), name=name, daemon=True)

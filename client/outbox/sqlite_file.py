@@ -43,13 +43,13 @@ import contextlib
 import ctypes
 import logging
 import os
+import queue
 import random
 import sqlite3
 import threading
 import time
 from collections.abc import Callable
 from functools import partial
-from queue import SimpleQueue
 from typing import TypeVar
 
 import msgpack
@@ -58,6 +58,7 @@ from zlib_ng.zlib_ng import crc32
 from trilogue.actors.protocol.errors import NewerFormat, OutboxDiskFull, OutboxInUse, OutboxUnusable, TrilogueError, counted
 from trilogue.actors.protocol.limits import OUTBOX_LOCK_AGAIN_S, OUTBOX_LOCK_TRIES, Limits
 from trilogue.actors.protocol.timing.backoff import retry_after_s
+from trilogue.actors.runtime.green_threads import require_running_threads
 from trilogue.actors.runtime.locks import holder_of
 from trilogue.actors.runtime.sqlite import FileKind, OlderFormat, OtherFile, open_sqlite
 from trilogue.actors.runtime.tasks import Timer
@@ -405,7 +406,8 @@ class OutboxOnDisk:
         self._retrying = Timer(lambda: self.outbox.retry())
         self._scrubbing = Timer(self._scrub)
         self._has_remains = True  # Whether the WAL may hold deleted messages, including those of a previous process.
-        self._jobs: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
+        # The class is looked up here, because gevent may replace it after this module is imported.
+        self._jobs: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         self._file: OutboxFile | None = None  # Used only in the I/O thread.
         self._closing_commit: asyncio.Future[None] | None = None  # During `close`, resolves when the next commit finishes.
         self._refused_at_end = 0
@@ -414,6 +416,7 @@ class OutboxOnDisk:
 
     async def open(self, path: str) -> None:
         """Open the file and restore its contents. Raises `OutboxInUse` or `OutboxUnusable`."""
+        require_running_threads("an outbox file")
         threading.Thread(target=self._run, name="trilogue-outbox", daemon=True).start()
         try:
             self.outbox.restore(*await self._in_thread(lambda: self._open(path)))

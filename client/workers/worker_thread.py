@@ -15,6 +15,7 @@ from typing import Final
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.actors.protocol.errors import ClientClosed
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.runtime.green_threads import require_real_threads
 from trilogue.client.client import Client, parts_of
 from trilogue.client.handlers.group import Group
 from trilogue.client.sync import new_loop
@@ -35,6 +36,7 @@ class WorkerThread:
 
     def __init__(self, group: Group, client: Client, place: int = 0, places: int = 1) -> None:
         """Start the thread, which opens `client`."""
+        require_real_threads("a worker")
         self.ready: Future[None] = Future()
         self.ended: Future[None] = Future()
         self._loop = new_loop()

@@ -28,6 +28,7 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 from trilogue.actors.net.addresses import join_address
 from trilogue.actors.protocol.errors import InvalidSettings, LaunchError, ProtocolError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
+from trilogue.actors.runtime.forks import keep_from_children
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.gateway.https import Certificate, TlsLayer
 from trilogue.cluster.gateway.responses import problem
@@ -49,6 +50,7 @@ def bind(host: str, port: int) -> socket.socket:
     except OSError as error:
         why = str(error.strerror).partition(" (")[0]
         raise LaunchError(f"the gateway cannot listen at {join_address(host, port)}: {why}; name another port") from None
+    keep_from_children(listener, listens=True)
     # Connections inherit this. Unlike uvloop, asyncio does not set it for this socket, and a body would wait 40 ms for an ack.
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     if sys.platform == "linux":  # Disconnect a peer that accepts no bytes for `http_idle_ms`.

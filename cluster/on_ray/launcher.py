@@ -20,6 +20,7 @@ from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.deprecation import warn_deprecated
 from trilogue.actors.protocol.errors import InvalidSettings, LaunchError, SettingsDiffer, TrilogueError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.runtime.green_threads import require_real_threads
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.client import ownership
 from trilogue.client.connection.discovery import (
@@ -258,6 +259,7 @@ def launch(
         InvalidSettings: An argument is invalid.
         SettingsDiffer: The existing data or the running system has different settings.
         DataError: A directory or Redis server is unusable.
+        UsageError: gevent has patched this process.
         LaunchError: The platform is unsupported, or Ray or a partition does not start within `timeout_s`.
     """
     settings = settings_of(
@@ -283,6 +285,7 @@ def launch(
     )
     if spread is not None:
         warn_deprecated(f"launch(spread={spread})", spread_advice(spread))
+    require_real_threads("launch()")
     check_platform()
     if in_process and ray_address is not None:
         raise InvalidSettings("ray_address= applies to Ray, which in_process=True does not use: leave one of them out")

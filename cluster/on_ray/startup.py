@@ -162,6 +162,15 @@ def sized_for_cluster(settings: Settings) -> Settings:
     return replace(settings, partitions=partitions_for(machines, cores))
 
 
+def _advice_for(running: RunFile) -> str:
+    if running.started_by != "launch":
+        return f"use it as it is, or end it first (`{shell_command_line('down', '--data', running.data)}`)"
+    return (
+        "use it as it is, or end the program that launched it. If this is a web server with several workers or a reloader, "
+        'each of its processes calls launch(): see "In a web server" in docs/guide.md'
+    )
+
+
 def check_free(settings: Settings) -> None:
     """Raise if a running system uses the data, or if an address, a directory or a Redis server is unusable.
 
@@ -169,10 +178,7 @@ def check_free(settings: Settings) -> None:
     machines check their own directories when they start.
     """
     if (known := find_alive(settings.data)) is not None:
-        raise DirectoryInUse(
-            f"{settings.data} is in use by the running system at {known.addresses[0]}: use it as it is, or end it first "
-            f"(`{shell_command_line('down', '--data', settings.data)}` if `up` started it)"
-        )
+        raise DirectoryInUse(f"{settings.data} is in use by the running system at {known.addresses[0]}: {_advice_for(known)}")
     record, _ = open_data(settings)
     if record.unmigrated:
         from trilogue.cluster.on_ray.migration import migrate_data

@@ -15,6 +15,7 @@ from trilogue.actors.net import in_memory
 from trilogue.actors.net.addresses import split_address
 from trilogue.actors.protocol.errors import LaunchError
 from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.runtime.green_threads import require_real_threads
 from trilogue.client.connection import discovery
 from trilogue.client.connection.discovery import SUPERVISORS, DiscoveredSystem, OwnSystem, namespace_of, own_namespace, remember
 from trilogue.cluster import files
@@ -59,6 +60,7 @@ def find_home(known: LocatedSystem | None) -> WorkerHome:
 
     Raises `Unavailable` if no system responds, `NotAuthorized`, or `LaunchError`.
     """
+    require_real_threads("Ray")
     is_named = known is not None or discovery.own_systems or os.environ.get("TRILOGUE_ADDRESS")
     if is_connected() and not is_named and _has_supervisor():
         return WorkerHome(own_namespace())

@@ -157,6 +157,9 @@ class Listener(asyncio.AbstractServer):
         self._loop, self._make, self._name = loop, make, (host, port)
         loop.clock.listeners[port] = self
 
+    def fileno(self) -> int:
+        return -1
+
     def getsockname(self) -> tuple[str, int]:
         return self._name
 

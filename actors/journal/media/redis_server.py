@@ -30,6 +30,7 @@ from trilogue.actors.config import Credentials
 from trilogue.actors.journal.media.redis_address import RedisAddress, RedisClusterNode
 from trilogue.actors.net.tls import read_pem
 from trilogue.actors.protocol.errors import ServerUnusable
+from trilogue.actors.runtime.forks import keep_from_children
 
 Word = bytes | str | int
 Command = Sequence[Word]
@@ -94,6 +95,7 @@ class RedisConnection:
         try:
             if not self._open:
                 connection.connect()
+                keep_from_children(connection._sock)
                 self._open = True
             packed: list[bytes] = []
             for command in commands:

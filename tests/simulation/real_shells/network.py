@@ -136,6 +136,9 @@ class Listener:
         self.process, self.make, self._place = process, make, place
         self.sockets = (self,)
 
+    def fileno(self) -> int:
+        return -1
+
     def getsockname(self) -> tuple[str, int]:
         """Return the listening address."""
         return self._place

@@ -127,7 +127,8 @@ class World:
         gc.collect = gc.freeze = lambda *_: 0  # type: ignore[assignment]
         sys.stderr = _CapturedStderr(self)  # type: ignore[assignment]
         no_threads = SimpleNamespace(Thread=lambda **_: SimpleNamespace(start=lambda: None))
-        plant([(sqlite_file, "SimpleQueue", lambda: _Jobs(self)), (sqlite_file, "threading", no_threads)])
+        queues = SimpleNamespace(SimpleQueue=lambda: _Jobs(self))
+        plant([(sqlite_file, "queue", queues), (sqlite_file, "threading", no_threads)])
         plant([(subscriptions, "_numbers", itertools.count(1))])  # Higher numbers would change the sizes of wire messages.
 
 

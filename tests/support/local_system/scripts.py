@@ -29,6 +29,10 @@ class Scripts:
         """Start a `trilogue` command."""
         return self._start(["-m", "trilogue.cluster", *words], variables)
 
+    def python(self, *words):
+        """Start Python with these arguments."""
+        return self._start(words, {})
+
     def _start(self, words, variables):
         log = self.folder / f"output_{len(self._started)}.txt"
         with log.open("wb") as sink:

@@ -46,7 +46,7 @@ _source_copy = tempfile.TemporaryDirectory(prefix="trilogue-docs-")
 
 @event_priority(100)
 def on_config(config: MkDocsConfig) -> None:
-    """Give mkdocstrings the source as one package. Through `.typing/trilogue` it would scan the whole checkout."""
+    """Give mkdocstrings the source as one package."""
     package = Path(_source_copy.name) / "trilogue"
     for folder in ("actors", "client", "cluster", "testing"):
         shutil.copytree(ROOT / folder, package / folder, ignore=shutil.ignore_patterns("__pycache__"), dirs_exist_ok=True)

@@ -51,11 +51,6 @@ check_untyped_defs = True
 follow_imports = skip
 ignore_missing_imports = True
 """
-TOLERATED = re.compile(
-    r"^agents_0|^ray_data_0.*possibly unbound|^state_0.*DurableList\[Never\]|^testing.*Need type annotation"
-    r'|has no attribute "bind"|^examples_2.*"__init__" must be None'
-)
-"""Findings in the manual that remain to be fixed."""
 
 
 def examples() -> Iterator[tuple[str, str]]:
@@ -107,6 +102,5 @@ def pyright(folder: Path) -> list[str]:
 def test_a_type_checker_reports_each_mistake_and_nothing_in_the_manual(checker, programs):
     findings = checker(programs)
     wrong = {f"mistakes.py:{number}" for number, line in enumerate(MISTAKES.splitlines(), 1) if line.endswith("# wrong")}
-    findings = [one for one in findings if not TOLERATED.search(one)]
     assert [one for one in findings if one.partition(": ")[0] not in wrong] == []
     assert {one.partition(": ")[0] for one in findings} == wrong

@@ -20,6 +20,7 @@ from trilogue.client.values.collections.stored import EMPTY_LIST, SPLICE, Edit, 
 from trilogue.client.values.value_format import PRIMITIVES, join
 
 T = TypeVar("T")
+_NO_ITEMS: Any = ()  # From a plain `()`, pyright would infer `DurableList[Never]` for `default_factory=DurableList`.
 
 
 @final
@@ -34,7 +35,7 @@ class DurableList(DurableCollection, MutableSequence[T]):
     __slots__ = ("_appended", "_next_slot", "_slots", "_stored")
     _plain = list
 
-    def __init__(self, items: Iterable[T] = (), /) -> None:
+    def __init__(self, items: Iterable[T] = _NO_ITEMS, /) -> None:
         self._open(Flushed(EMPTY_LIST, (), EMPTY_LIST))
         self.extend(items)
 

@@ -11,7 +11,7 @@ import sys
 SELECTED = {
     "the source tree": ("tidy/test_layering.py", "tidy/test_selection.py::test_each_entry", "tidy/test_constraints.py"),
     "the protocol": ("unit/actors/protocol/",),
-    "the journal and the index": ("unit/actors/journal/test_journal_appending.py", "unit/actors/index/test_search.py"),
+    "stores": ("unit/actors/store/test_write_queue.py", "unit/actors/index/test_search.py"),
     "retention": ("unit/actors/test_retention_rules.py",),
     "the outbox": ("unit/client/outbox/test_outbox.py", "unit/client/outbox/test_durable.py"),
     "batches and headers": ("unit/client/direct/test_batches.py", "unit/client/test_headers.py"),

@@ -4,6 +4,8 @@
 
 Each is the same object as in `trilogue.client` or `trilogue.cluster`, which also have the less common names. `trilogue.testing`
 has the tools for tests. The names are imported on first use, so importing this package loads no other module of trilogue.
+
+PYTEST_DONT_REWRITE keeps pytest from warning if a program has imported this package first.
 """
 
 from importlib import import_module

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import sys
+from collections.abc import Iterator, Sequence
+from importlib.machinery import ModuleSpec, PathFinder
 from typing import TYPE_CHECKING
 
 import pytest
@@ -11,6 +13,16 @@ if TYPE_CHECKING:
     from trilogue.testing.system import TestSystem
 
 IN_MEMORY = "trilogue_in_memory"
+
+
+class _PlainImports:
+    """Finds trilogue's modules before pytest does, which would spend seconds on rewriting every module of a plugin's package."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: object = None) -> ModuleSpec | None:
+        return PathFinder.find_spec(name, path) if name.startswith("trilogue.") else None
+
+
+sys.meta_path.insert(0, _PlainImports())
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -47,3 +47,12 @@ def test_no_name_of_the_root_loads_ray():
 def test_the_reference_lists_exactly_the_names_of_the_root():
     table = "".join(re.findall(r"^\|.*", (ROOT / "docs/reference/client.md").read_text(), re.MULTILINE))
     assert set(re.findall(r"`(\w+)`", table)) == set(trilogue.__all__)
+
+
+@pytest.mark.parametrize("first", ["pass", "import trilogue"])
+def test_pytest_uses_the_cached_bytecode_of_trilogue_and_warns_of_nothing(tmp_path, first):
+    test = "import trilogue.client\ndef test_it(): assert type(trilogue.client.__loader__).__name__ == 'SourceFileLoader'"
+    (tmp_path / "test_loader.py").write_text(test)
+    program = f"{first}; import pytest; raise SystemExit(pytest.main(['-W', 'error::pytest.PytestAssertRewriteWarning']))"
+    done = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr

@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Mapping
+from functools import cached_property
 from typing import Any, Final
 
 import ray
@@ -23,6 +24,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.handlers.group import Group
 from trilogue.cluster.locate import wait_for
 from trilogue.cluster.machines import draining_nodes, free_resources
+from trilogue.cluster.on_ray.autoscaling import may_add_nodes
 from trilogue.cluster.on_ray.room import Resources, count_fitting, in_words, wanted_by, with_released
 from trilogue.cluster.on_ray.shipping import pack
 from trilogue.cluster.on_ray.worker_homes import WorkerHome
@@ -31,7 +33,6 @@ from trilogue.cluster.on_ray.workers import Blueprint, Origin, WorkerActor, acto
 logger = logging.getLogger("trilogue.cluster.on_ray.workers")  # Programs configure this logger by name.
 
 FIXED_OPTIONS: Final = {"name", "namespace", "max_concurrency", "max_task_retries", "get_if_exists"}
-AUTOSCALER_LABEL: Final = "ray.io/node-group"
 PLACEMENT_S_MAX: Final = 900.0
 """How long a worker may wait for a new node and for its runtime environment."""
 BUSY_S_MAX: Final = 60.0
@@ -57,9 +58,12 @@ class _Deploy:
         self._displaced: list[Origin | None] = []  # The old workers that were stopped for the worker that is starting.
         self._is_tried = False
         listed: Any = ray.nodes
-        nodes = [node for node in listed() if node["Alive"]]
-        self._totals: dict[str, Resources] = {node["NodeID"]: node["Resources"] for node in nodes}
-        self._may_grow = any(node["Labels"].get(AUTOSCALER_LABEL) for node in nodes)
+        self._nodes = [node for node in listed() if node["Alive"]]
+        self._totals: dict[str, Resources] = {node["NodeID"]: node["Resources"] for node in self._nodes}
+
+    @cached_property
+    def _may_grow(self) -> bool:
+        return may_add_nodes(self._nodes)
 
     def run(self) -> list[WorkerActor]:
         if (most := count_fitting(self._wanted, self._totals.values())) < self._count and not self._may_grow:

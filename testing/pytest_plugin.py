@@ -16,7 +16,7 @@ IN_MEMORY = "trilogue_in_memory"
 
 
 class _PlainImports:
-    """Finds trilogue's modules before pytest does, which would spend seconds on rewriting every module of a plugin's package."""
+    """Finds trilogue's modules before pytest does, which spends seconds on rewriting the whole package of a plugin."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: object = None) -> ModuleSpec | None:
         return PathFinder.find_spec(name, path) if name.startswith("trilogue.") else None

@@ -1,27 +1,24 @@
-"""`trilogue up --app`: remembers apps in DATA/apps.json, and starts their workers whenever `up` starts the system.
-
-Each app is deployed by a child process, which runs this module in the app's directory. So `up` never imports a user's code.
-"""
+"""`trilogue up --app`: remembers apps in DATA/apps.json, and has each `up` start those that have no workers."""
 
 from __future__ import annotations
 
 import json
 import os
-import subprocess
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from trilogue.actors.protocol.errors import DirectoryUnusable, LaunchError, TrilogueError, UsageError
+from trilogue.actors.protocol.errors import DirectoryUnusable, LaunchError, UsageError
 from trilogue.actors.text_files import read_text
-from trilogue.cluster.admin.handler_groups import check_module, load_group
-from trilogue.cluster.app import start_workers
+from trilogue.cluster import terminal
+from trilogue.cluster.admin.app_deployer import deploy_in_child
+from trilogue.cluster.admin.handler_groups import check_module
 from trilogue.cluster.files import RunFile, find_run_file, read_record, write_whole
-from trilogue.cluster.locate import LocatedSystem, locate
+from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.machines import living_nodes, on_each, others
 from trilogue.cluster.on_ray.startup import is_responding
 from trilogue.cluster.on_ray.worker_homes import join_system
+from trilogue.cluster.status import gather
 from trilogue.cluster.terminal import Progress, shell_command_line
 
 FILE: Final = "apps.json"
@@ -29,11 +26,12 @@ NONE: Final = "none"
 
 
 class RememberedApp(NamedTuple):
-    """An app's MODULE:APP, the directory in which that module is imported, and its number of workers."""
+    """An app's MODULE:APP, the directory in which that module is imported, its number of workers, and its name."""
 
     target: str
     directory: str
-    workers: int
+    workers: int  # 0 if `--workers` was omitted
+    group: str = ""  # empty until the app has started, and in the files of release 0.3.0
 
 
 def parse_apps(targets: Sequence[str] | None, workers: int | None) -> list[RememberedApp] | None:
@@ -44,7 +42,7 @@ def parse_apps(targets: Sequence[str] | None, workers: int | None) -> list[Remem
         return None
     if NONE in targets and len(targets) > 1:
         raise UsageError(f"--app {NONE} forgets all apps: give it alone")
-    apps = [RememberedApp(target, os.getcwd(), workers or 1) for target in dict.fromkeys(targets) if target != NONE]
+    apps = [RememberedApp(target, os.getcwd(), workers or 0) for target in dict.fromkeys(targets) if target != NONE]
     for app in apps:
         check_module(app.target)
     return apps
@@ -63,29 +61,58 @@ def _check_ray(run: RunFile) -> None:
         )
 
 
-def start_apps(run: RunFile, given: list[RememberedApp] | None, progress: Progress, *, was_running: bool) -> list[str]:
-    """Deploy the `given` apps and remember them instead of the earlier ones. Without any, start the remembered apps if the
-    system has just started. Return the apps that were started. Raises `LaunchError` after trying all of them."""
-    if given:
+def start_apps(
+    run: RunFile, given: list[RememberedApp] | None, progress: Progress, *, was_running: bool, timeout_s: float
+) -> list[str]:
+    """Deploy the `given` apps and remember them instead of the earlier ones. Without any, start the remembered apps that have
+    no worker. Return the apps that were started. Each has `timeout_s`.
+
+    Raises `LaunchError` after trying all of them. The earlier apps then stay remembered, beside those that have started.
+    """
+    try:
+        earlier = {app.target: app for app in _read(Path(run.data))}
+    except DirectoryUnusable:
+        if given is None:
+            raise
+        earlier = {}
+    if given is None:
+        served = _groups_with_workers(run) if earlier and was_running else set()
+        apps = [app for app in earlier.values() if app.group not in served]
+    else:
+        apps = [app._replace(workers=app.workers or earlier.get(app.target, app).workers or 1) for app in given]
+    if apps:
         _check_ray(run)
-    apps = given if given is not None else [] if was_running else _read(Path(run.data))
+    started: dict[str, RememberedApp] = {}
     problems = []
     for app in apps:
         progress(f"starting the workers of {app.target}")
-        if problem := _deploy_in_child(run.data, app):
-            problems.append(f"{app.target} does not start: {problem}")
+        try:
+            started[app.target] = app._replace(
+                group=deploy_in_child(run.data, app.target, app.directory, app.workers, timeout_s)
+            )
+        except LaunchError as error:
+            problems.append(f"{app.target} does not start: {error}")
+    replaces = given is not None and not problems
+    if started or replaces:
+        _remember(run, [*(started if replaces else earlier | started).values()])
     if problems:
         forget = shell_command_line("up", "--data", run.data, "--app", NONE)
         raise LaunchError(f"the system is up, but {'; '.join(problems)}" + ("" if given else f"; `{forget}` forgets the apps"))
-    if apps or given is not None:
-        _remember(run, apps)
-    return [app.target for app in apps]
+    return [*started]
+
+
+def _groups_with_workers(run: RunFile) -> set[str]:
+    actors = terminal.run(gather(LocatedSystem.of(run)))["actors"].values()
+    return {group for one in actors if one["role"] == "session" for group, workers in one.get("workers", {}).items() if workers}
 
 
 def _read(data: Path) -> list[RememberedApp]:
     try:
         apps = json.loads(read_text(data / FILE))["apps"]
-        return [RememberedApp(str(one["target"]), str(one["directory"]), int(one["workers"])) for one in apps]
+        return [
+            RememberedApp(str(one["target"]), str(one["directory"]), int(one["workers"]), str(one.get("group", "")))
+            for one in apps
+        ]
     except FileNotFoundError:
         return []
     except (OSError, ValueError, TypeError, KeyError):
@@ -99,27 +126,3 @@ def _remember(run: RunFile, apps: list[RememberedApp]) -> None:
     record = read_record(Path(run.data))
     if record is not None and record.places is not None and record.places.machines > 1 and join_system(LocatedSystem.of(run)):
         on_each(others(record, living_nodes()), write_whole, path, content)
-
-
-def _deploy_in_child(data: str, app: RememberedApp) -> str:
-    """Return why the app has not started, or an empty string if it has."""
-    command = [sys.executable, "-m", __name__, data, app.target, str(app.workers)]
-    try:
-        done = subprocess.run(command, cwd=app.directory, stdin=subprocess.DEVNULL, capture_output=True, check=False)
-    except OSError as error:
-        return f"{app.directory}: {error.strerror}"
-    last_line = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-    return (last_line or f"exit code {done.returncode}") if done.returncode else ""
-
-
-def _deploy(data: str, target: str, workers: str) -> None:
-    try:
-        system = locate(None, Path(data))
-        join_system(system)  # Connect before the user's module can start another Ray.
-        start_workers(load_group(target), system, int(workers), {})
-    except TrilogueError as error:
-        sys.exit(" ".join(str(error).split()))
-
-
-if __name__ == "__main__":
-    _deploy(*sys.argv[1:])

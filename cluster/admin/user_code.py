@@ -58,15 +58,20 @@ def importing_from_source(before_reading: Callable[[str], object] = lambda _: No
 
 
 def describe_failure(error: BaseException) -> str:
-    """Return the error as one line, after the innermost file and line of the user's code that led to it."""
-    frames = [(frame.f_globals.get("__name__", ""), frame.f_code.co_filename, line) for frame, line in _frames(error)]
+    """Return the error as one line, after its `place_of`."""
+    text = one_line(error) if str(error) else ""
+    place = place_of(error)
+    if isinstance(error, SyntaxError) and error.filename and os.path.isfile(error.filename):
+        place, text = f"{error.filename}, line {error.lineno or 1}", error.msg
+    return ": ".join(filter(None, (place, type(error).__name__, text)))
+
+
+def place_of(error: BaseException) -> str:
+    """Return the innermost file and line of the user's code that led to the error, or else of any code."""
+    frames = [(frame.f_globals.get("__package__", ""), frame.f_code.co_filename, line) for frame, line in _frames(error)]
     places = [(path, line) for module, path, line in frames if _is_users(str(module), path)]
     places = places or [(path, line) for _, path, line in frames if not path.startswith("<")]
-    text = one_line(error) if str(error) else ""
-    if isinstance(error, SyntaxError) and error.filename and os.path.isfile(error.filename):
-        places, text = [(error.filename, error.lineno or 1)], error.msg
-    where = "".join(f"{path}, line {line}: " for path, line in places[-1:])
-    return f"{where}{type(error).__name__}: {text}".removesuffix(": ")
+    return "".join(f"{path}, line {line}" for path, line in places[-1:])
 
 
 def _frames(error: BaseException) -> Iterator[tuple[FrameType, int]]:

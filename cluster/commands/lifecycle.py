@@ -98,9 +98,11 @@ Apps = Annotated[
     list[str] | None,
     option("MODULE:APP", "Run this App's workers, also after every restart; repeatable. `none` forgets the apps.", "--app"),
 ]
-AppWorkers = Annotated[int | None, option("N", "Number of workers of each --app. Default: 1.", min=1, max=WORKERS_MAX)]
+AppWorkers = Annotated[int | None, option("N", "Workers of each --app. Default: as before, or 1.", min=1, max=WORKERS_MAX)]
 AllowTmpfs = Annotated[bool, flag("Allow a data directory in RAM, which a power cut erases.", "--allow-tmpfs")]
-StartTimeout = Annotated[float, seconds_option("How long to wait for the start, such as 90 (seconds) or 5m.", least=1)]
+StartTimeout = Annotated[
+    float, seconds_option("Time limit of the start, and of each app's, such as 90 (seconds) or 5m.", least=1)
+]
 
 Keys = Annotated[
     list[Path] | None,
@@ -208,7 +210,7 @@ def up(
         result = up_down.up(settings, ray_address, timeout, progress)
         if http:
             result = result._replace(http=gateway.replace_gateway_actor(result.run, options))
-        started = remembered_apps.start_apps(result.run, apps, progress, was_running=result.was_running)
+        started = remembered_apps.start_apps(result.run, apps, progress, was_running=result.was_running, timeout_s=timeout)
     if result.warning:
         warn(result.warning, SettingsWarning)
     end_with(result.report | ({"apps": started} if started else {}), json, lambda _: _print_started(result, started))

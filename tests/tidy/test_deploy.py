@@ -76,7 +76,7 @@ def test_trilogue_commands_in_the_deployment_files_use_only_existing_options() -
     lines = re.findall(r"^(?:Exec\w+=\S+/|\s*entrypoint: .*?)trilogue ([^;\n]+)", TEXT, re.MULTILINE)
     for name, *arguments in map(shlex.split, lines):
         commands[name].make_context(name, arguments)  # This raises for an unknown option.
-    assert sorted(line.split()[0] for line in lines) == ["down", "up", "up"]
+    assert sorted(line.split()[0] for line in lines) == ["down", "up", "up", "up"]
 
 
 def test_each_store_pod_has_its_own_worker_group_disk_and_node() -> None:
@@ -118,3 +118,11 @@ def test_the_manual_deletes_redis_only_after_the_ray_cluster() -> None:
 def test_the_service_restarts_after_a_clean_exit_of_the_raylet():
     unit = (Path(__file__).parents[2] / "deploy/trilogue.service").read_text()
     assert [line for line in unit.splitlines() if line.startswith("Restart=")] == ["Restart=always"]
+
+
+def test_the_service_outlives_a_failure_of_up_only_if_the_system_runs():
+    lines = (ROOT / "deploy/trilogue.service").read_text().splitlines()
+    settings = dict(line.split("=", 1) for line in lines if "=" in line and not line.startswith("#"))
+    assert settings["ExecStart"] == f"-{settings['ExecReload']}"
+    assert settings["ExecStartPost"].startswith("/bin/sh -c 'pgrep")
+    assert settings["TimeoutStartSec"] == "infinity"

@@ -32,7 +32,7 @@ from trilogue.bench.output.report import BenchOutcome, figure, table_of, verdict
 from trilogue.bench.scenarios.loads import calls as counter
 from trilogue.cluster.terminal import write_lines
 
-# These are the loads of one machine. Pipelining runs last, because the stores go on indexing after it.
+# These are the loads of one machine. Pipelining runs last, because the stores continue indexing after it.
 SHAPES: Final = (
     Shape("sends", "waiting sends", "send", 64, 64),
     Shape("calls", "actor calls", "call", 64, 64),

@@ -153,7 +153,7 @@ class HandledSession:
     yields: bool = False  # True if the last call with several messages let the event loop run.
 
     # the call
-    is_called: bool = False  # True until the call's last report. A call goes on while its session is blocked.
+    is_called: bool = False  # True until the call's last report. A call continues while its session is blocked.
     # The last message and the last timer whose events have begun since the session became busy.
     begun_seq: int = 0
     begun_timer: Begun | None = None

@@ -155,7 +155,7 @@ class Journal:
         return Origin(b"", 0) if entry is None else Origin(*entry.value[: len(Origin._fields)])
 
     def is_void(self, subject: Subject) -> bool:
-        """Return whether this is a failed call that later attempts make anew."""
+        """Return whether this is a failed call that later attempts make again."""
         return isinstance(subject, int) and self.get(Kind.RETRIED, subject) is not None
 
     def in_order(self) -> list[Entry]:

@@ -38,7 +38,7 @@ from trilogue.actors.protocol.layout import DIVISION_SINCE, Layout, Layouts, gen
 from trilogue.actors.protocol.register.voter_set import FOUNDERS, VoterSet, founders_of
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 from trilogue.actors.protocol.replication.log_writer import LogWriter
-from trilogue.actors.protocol.replication.partition_record import Replica, births_of
+from trilogue.actors.protocol.replication.partition_record import Replica, births_of, decode_record, record_key
 from trilogue.actors.protocol.replication.partition_writer import PartitionWriter, RecoveredEffect
 from trilogue.actors.protocol.replication.writer_events import (
     FramesCommittedEffect,
@@ -366,6 +366,22 @@ class ReplicatedLog:
         views = await asyncio.gather(*requests, return_exceptions=True)
         if not all(isinstance(view, list) and StoreView(*view).epoch <= epoch for view in views):
             raise Unavailable(f"the stores do not confirm the writer of partition {self.partition}")
+
+    async def has_no_successor(self) -> bool:
+        """Return True if no newer writer had committed a frame when this method was called, and False if that is uncertain.
+
+        Unlike `confirm_epoch`, it also succeeds while a replica is lost or full, because it can ask the register instead.
+        """
+        try:
+            await first_response((self.confirm_epoch, self._confirm_record), self._limits.hedge_ms / 1000)
+        except (Unavailable, Refused):
+            return False
+        return True
+
+    async def _confirm_record(self) -> None:
+        found = await self._register.read(record_key(self.partition), timeout_ms=self._limits.member_lag_ms)
+        if not found.data or decode_record(found.data).writer != self.writer:
+            raise Unavailable(f"partition {self.partition} has another writer")
 
     async def where(self, known: dict[str, Any]) -> dict[str, Any]:
         """Build the WHERE response: the fields in `known`, plus each partition's writer as reported by the stores."""

@@ -5,12 +5,14 @@
    are slow, they accumulate only until the pace allows the next frame (``protocol.timing.slow_syncs``).
 2. Submissions queue while they wait for a frame or for a session lookup. If the queue exceeds `waiting_bytes_max`, the actor
    stops reading from clients until the queue has shrunk to half that limit.
+3. While a backup holds the partition (``backup_holds``), no frame is sent. The backup's connection is still read.
 """
 
 from __future__ import annotations
 
 import asyncio
 
+from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.format.records import pack_records
 from trilogue.actors.protocol.limits import Limits
@@ -34,6 +36,7 @@ class FrameCutter:
         self._cut = guarded(self._cut_now)
         self._cut_is_due = False
         self._pace_timer = Timer(self._cut)
+        self._held_by: set[Connection] = set()
 
     def cut_soon(self) -> None:
         """Send the waiting records in a frame: now if the log is idle, otherwise at the end of this event loop iteration."""
@@ -55,6 +58,16 @@ class FrameCutter:
         if self._sequencer.waiting_bytes:
             self.schedule_cut()
 
+    def hold(self, backup: Connection) -> None:
+        """Send no frame until `release` (rule 3)."""
+        self._held_by.add(backup)
+        backup.resume_reading()
+
+    def release(self, backup: Connection) -> None:
+        """End a hold, and send the frames that are due."""
+        self._held_by.discard(backup)
+        self.schedule_cut()
+
     def _is_paced_frame_due(self) -> bool:
         """Return whether the waiting records may join the frames in flight. If it is too early, set the timer."""
         if not self._sequencer.waiting_bytes:
@@ -72,7 +85,7 @@ class FrameCutter:
         log = self._log
         pacer = log.pacer
         while sequencer.is_frame_due(log.frames_under_way) or (pacer.pace_us and self._is_paced_frame_due()):
-            if not (index := log.next_index):
+            if self._held_by or not (index := log.next_index):
                 break
             records = sequencer.cut_frame(index)
             log.propose(pack_records(records), len(records))
@@ -83,7 +96,8 @@ class FrameCutter:
         if queued_bytes > self._limits.waiting_bytes_max and not self.is_paused:
             self.is_paused = True
             for connection in self._server.connections:
-                connection.pause_reading()
+                if connection not in self._held_by:
+                    connection.pause_reading()
         elif self.is_paused and queued_bytes <= self._limits.waiting_bytes_max // 2:
             self.is_paused = False
             for connection in self._server.connections:

@@ -29,6 +29,7 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
 )
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.runtime.process import spawn
+from trilogue.actors.session.backup_holds import BackupHolds
 from trilogue.actors.session.call_results import CallResults
 from trilogue.actors.session.class_names import ClassNames
 from trilogue.actors.session.contested_commits import ContestedCommits
@@ -66,6 +67,7 @@ class PartitionServices:
         self._worker_feed = WorkerFeed(partition, self._contested.joined)
         self._results = CallResults(partition, waiters)
         self._read_only_calls = ReadOnlyCalls(partition)
+        self._holds = BackupHolds(partition)
 
     def add_routes(self, router: MessageRouter) -> None:
         """Have the router pass the partition's messages to their services."""
@@ -105,6 +107,8 @@ class PartitionServices:
                 MessageType.CONTEST: self._contested.contest,
                 MessageType.BEGUN: self._contested.begun,
                 MessageType.QUERY: self._read_only_calls.query,
+                MessageType.HOLD: self._holds.hold,
+                MessageType.END_HOLD: self._holds.end_hold,
             },
         )
 
@@ -123,6 +127,7 @@ class PartitionServices:
         self._worker_feed.lost(connection)
         self._contested.lost(connection)
         self._read_only_calls.review()
+        self._holds.release(connection)
 
     def _extend_feed(self, upto: int, effects: list[Effect]) -> None:
         """Pass a commit to workers and pattern readers. Reorder its effects, so that its runs are delivered before its acks."""

@@ -329,6 +329,13 @@ class MessageType(IntEnum):
     # [{store: zone}]: the stores' zones, where known. Since version 10
     ZONES = 222
 
+    # ---------------------------------------------------------------- a backup to a SessionActor. Since version 10
+
+    # [id, partition, lease_ms] -> the last proposed frame: propose no more records until END_HOLD, or for this long (``cuts``)
+    HOLD = 240
+    # [id] -> [`HoldEnd` as an array, [address …]]: end this connection's hold. The addresses are as for HOLDERS
+    END_HOLD = 241
+
     # ---------------------------------------------------------------- a command to the Supervisor
 
     # [id, {setting: value}] -> {setting: [before, now]}: change these settings. The response lists those that changed
@@ -389,6 +396,8 @@ SINCE: Final = {
     MessageType.HEADS_AT: 9,
     MessageType.CONTEST: 10,
     MessageType.BEGUN: 10,
+    MessageType.HOLD: 10,
+    MessageType.END_HOLD: 10,
 }
 """Requests that older peers do not support, with the wire version that introduced each."""
 

@@ -1,0 +1,60 @@
+"""Holds back a partition's new frames while a backup reads the ends of all logs (``protocol.replication.cuts``).
+
+A hold ends when the backup says so, when its connection closes, or when its lease expires. Meanwhile, submissions wait in the
+sequencer, frames in flight are still committed, and reads are served.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import Any
+
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.net.server import respond_later
+from trilogue.actors.protocol.replication.cuts import HOLD_MS_MAX, HoldEnd
+from trilogue.actors.runtime.process import guarded
+from trilogue.actors.session.open_partition import OpenPartition
+from trilogue.actors.session.router import UnknownShape
+
+
+class BackupHolds:
+    """The holds on one partition. Each connection has at most one."""
+
+    def __init__(self, partition: OpenPartition) -> None:
+        self._partition = partition
+        self._leases: dict[Connection, asyncio.TimerHandle] = {}
+
+    def hold(self, connection: Connection, request: int, arguments: list[Any]) -> None:
+        """Serve HOLD. Repeating it does not extend the lease."""
+        partition = self._partition
+        match arguments:
+            case [int(number), int(lease_ms)] if lease_ms > 0:
+                partition.check_number(number)
+            case _:
+                raise UnknownShape
+        if connection not in self._leases:
+            expire = guarded(partial(self.release, connection))
+            self._leases[connection] = asyncio.get_running_loop().call_later(min(lease_ms, HOLD_MS_MAX) / 1000, expire)
+            partition.cutter.hold(connection)
+        connection.reply(request, partition.log.last_index)
+
+    def end_hold(self, connection: Connection, request: int, arguments: list[Any]) -> None:
+        """Serve END_HOLD. Frames flow again while the writer is being confirmed."""
+        if arguments:
+            raise UnknownShape
+        log = self._partition.log
+        committed, last_with_records = log.committed, self._partition.last_frame_with_records
+        self.release(connection)
+
+        async def report() -> list[Any]:
+            is_confirmed = await log.has_no_successor()
+            return [list(HoldEnd(committed, last_with_records, is_confirmed)), log.holders]
+
+        respond_later(connection, request, report)
+
+    def release(self, connection: Connection) -> None:
+        """End the connection's hold, if it has one."""
+        if (lease := self._leases.pop(connection, None)) is not None:
+            lease.cancel()
+            self._partition.cutter.release(connection)

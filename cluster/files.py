@@ -113,6 +113,7 @@ class ClusterRecord(NamedTuple):
         unmigrated: Each store's directory. It is set only while stores of an earlier release still need migration.
         divisions: The numbers of the `layouts`, once a division has begun. They may lag behind those in the register.
         is_adding_copies: Set from the request to grow from one copy until all messages and the register have their copies.
+        backed_up_ms: The Unix time of the state in the last complete backup, or 0 if there is none.
         later: Fields added by a later version, preserved for that version.
     """
 
@@ -145,6 +146,7 @@ class ClusterRecord(NamedTuple):
     keep_grace: GracePeriod | None = None
     divisions: tuple[int, ...] = ()
     is_adding_copies: bool = False
+    backed_up_ms: int = 0
     later: Mapping[str, Any] = MappingProxyType({})
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -193,7 +195,7 @@ class ClusterRecord(NamedTuple):
     def is_sound(self) -> bool:
         """Whether the fields are valid and consistent with each other."""
         numbers = (self.log_id, self.partitions, self.copies, self.stores, *self[6:11], self.changes, self.memory)
-        if not all(type(number) is int and number >= 0 for number in (*numbers, self.token_changes)):
+        if not all(type(number) is int and number >= 0 for number in (*numbers, self.token_changes, self.backed_up_ms)):
             return False
         if self.stores > STORES_MAX or max(self.partitions, self.spare_sessions) > PARTITIONS_MAX:
             return False
@@ -307,6 +309,8 @@ def fields_of(record: ClusterRecord) -> dict[str, Any]:
         del fields["divisions"]
     if not record.is_adding_copies:
         del fields["is_adding_copies"]
+    if not record.backed_up_ms:
+        del fields["backed_up_ms"]
     if rules := fields.pop("keep_rules"):
         kept = {"rules": [*map(list, rules)], "keep_s": record.keep_s, "keep_bytes": record.keep_bytes}
         if grace is not None:

@@ -213,6 +213,8 @@ def _summarize(system: LocatedSystem, actors: dict[str, AnyActorStatus], route: 
         status["division"] = division
     if supervisor and (balance := supervisor.get("balance")):
         status["balance"] = balance
+    if supervisor and "last_backup" in supervisor:
+        status["last_backup"] = supervisor["last_backup"]
     return status
 
 

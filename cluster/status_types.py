@@ -108,6 +108,13 @@ class DivisionStatus(TypedDict):
     problem: str
 
 
+class BackupStatus(TypedDict):
+    """The moment whose state the last complete backup has, by the Supervisor's clock."""
+
+    at: str  # in UTC, as in ISO 8601
+    age_s: float
+
+
 class SupervisorStatus(ServerStatus):
     """The status of a Supervisor."""
 
@@ -139,6 +146,7 @@ class SupervisorStatus(ServerStatus):
     generation: NotRequired[int]  # that of the logs that serve
     division: NotRequired[DivisionStatus | None]
     balance: NotRequired[BalanceStatus | None]
+    last_backup: NotRequired[BackupStatus | None]
     gateways: NotRequired[list[GatewayStatus]]
     failovers: int
 
@@ -261,6 +269,7 @@ class SystemStatus(RunFacts):
     partitions: list[PartitionSummary]
     division: NotRequired[DivisionStatus]  # only while partitions are being added
     balance: NotRequired[BalanceStatus]  # only while replicas or writers have to move
+    last_backup: NotRequired[BackupStatus | None]  # None if there is none; missing if no Supervisor reports it
     unserved: NotRequired[list[UnservedGroup]]  # only in `trilogue status`, if there are any
     stuck: NotRequired[list[StuckSessions]]  # likewise
     unexamined: NotRequired[list[str]]  # likewise: the groups whose sessions could not be read in time

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
@@ -36,6 +37,7 @@ class Cut(NamedTuple):
     ends: dict[int, int]
     holders: dict[int, list[str]]  # The addresses of the stores that had the whole log.
     doubt: str = ""  # Why an effect may be included without its cause, or "" if that is impossible.
+    read_at_s: float = 0.0  # By `time.monotonic`.
 
     @property
     def layout(self) -> Layout:
@@ -99,7 +101,7 @@ class _CutReader:
                 raise Unavailable(problem)
             doubt = f"the metadata quorum is lost, and {problem}, {_MAY_BE_TORN}" if len(ends) > 1 else ""
         holders = {log: addresses for log, (_, addresses) in reports.items()}
-        return Cut(record, status, {log: end.committed for log, end in ends.items()}, holders, doubt)
+        return Cut(record, status, {log: end.committed for log, end in ends.items()}, holders, doubt, time.monotonic())
 
 
 async def _without_holds(record: ClusterRecord, status: SystemStatus, writers: Mapping[int, Connection], old: list[int]) -> Cut:
@@ -108,7 +110,7 @@ async def _without_holds(record: ClusterRecord, status: SystemStatus, writers: M
     doubt = f"an earlier release serves {_named(old)}, {_MAY_BE_TORN}: make a new backup after the upgrade"
     ends = {log: end for log, (end, _) in reports.items()}
     holders = {log: addresses for log, (_, addresses) in reports.items()}
-    return Cut(record, status, ends, holders, doubt if len(ends) > 1 else "")
+    return Cut(record, status, ends, holders, doubt if len(ends) > 1 else "", time.monotonic())
 
 
 async def _of_each(logs: Iterable[int], ask: Callable[[int], Awaitable[Any]]) -> dict[int, Any]:

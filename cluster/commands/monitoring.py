@@ -24,7 +24,7 @@ from trilogue.cluster.health.problems import margins_in_words, register_in_words
 from trilogue.cluster.locate import locate
 from trilogue.cluster.status import gather, healthy
 from trilogue.cluster.status_types import GatewayStatus, PartitionSummary, RetentionStatus, StoreSummary, SystemStatus
-from trilogue.cluster.terminal import json_text, reporting_interruption, run, size, write_lines
+from trilogue.cluster.terminal import duration, json_text, reporting_interruption, run, size, write_lines
 
 app = Commands()
 
@@ -50,6 +50,7 @@ def _print_status(found: SystemStatus, named: Sequence[object]) -> None:
         ("quorum", register_in_words(found["register"], found["missing"], named)),
         *(("" if k else "retention", line) for k, line in enumerate(kept)),
         ("margins", f"stores that can be lost {margins_in_words(found['may_lose'])}"),
+        ("backup", _backup_in_words(found)),
         ("Ray", f"{ray['address']}, {ray['temp_dir'] or 'joined'}" if ray else None),
         ("logs", found["logs"]),
     )
@@ -81,6 +82,12 @@ def _print_status(found: SystemStatus, named: Sequence[object]) -> None:
     of_groups = (": ".join(filter(None, (one.found, one.advice))) for one in group_problems_in_words(found))
     for text in (*warnings_in_words(found), *of_groups):
         console().print("\n" + printable_text(text), style="yellow", soft_wrap=True)
+
+
+def _backup_in_words(found: SystemStatus) -> str:
+    if backup := found.get("last_backup"):
+        return f"{duration(backup['age_s'])} old, as of {backup['at'].replace('T', ' ').removesuffix('Z')} UTC"
+    return "none yet" if "last_backup" in found else ""
 
 
 def _retention_lines(retention: RetentionStatus) -> list[str]:

@@ -132,6 +132,11 @@ class Reconfigurer:
             return await self.change(lambda record: drained(record, machine, state.machines_of(state.stores), state.leaving))
         return await self.change(lambda record: undrained(record, machine))
 
+    async def note_backup(self, age_ms: int) -> None:
+        """Record that a complete backup has the state of `age_ms` ago. Raises the same errors as `change`."""
+        at_ms = max(1, wall_us() // 1000 - age_ms)
+        await self.change(lambda record: record._replace(backed_up_ms=at_ms))
+
     async def rotate_token(self, is_new: bool) -> None:
         """Add a second token or retire the older token, and wait for all actors to confirm. Raises the errors of `change`."""
         state = self._state

@@ -19,6 +19,7 @@ from trilogue.cluster.metrics.gateway_reports import GatewayList
 from trilogue.cluster.status_types import SupervisorStatus
 
 _MESSAGE_TYPES: Final = frozenset(one.value for one in MessageType)
+_FOR_THE_LEADER: Final = (MessageType.CHANGE, MessageType.DRAIN, MessageType.ROTATE, MessageType.BACKED_UP)
 
 
 @dataclass
@@ -52,14 +53,16 @@ class SupervisorRequests:
                 connection.reply(request, None)
             case [MessageType.LOGS, int(request), *arguments]:
                 respond_with_logs(connection, request, arguments)
-            case [MessageType.CHANGE | MessageType.DRAIN | MessageType.ROTATE, int(request), *items] if not leadership.leads:
-                respond_later(connection, request, lambda: leadership.forward(MessageType(message[0]), items))
+            case [int(message_type), int(request), *items] if message_type in _FOR_THE_LEADER and not leadership.leads:
+                respond_later(connection, request, lambda: leadership.forward(MessageType(message_type), items))
             case [MessageType.CHANGE, int(request), {**settings}]:
                 respond_later(connection, request, lambda: self._change(settings))
             case [MessageType.ROTATE, int(request), bool(is_new)]:
                 respond_later(connection, request, lambda: reconfigurer.rotate_token(is_new))
             case [MessageType.DRAIN, int(request), str(machine), bool(empty)]:
                 respond_later(connection, request, lambda: reconfigurer.drain(machine, empty))
+            case [MessageType.BACKED_UP, int(request), int(age_ms)] if age_ms >= 0:
+                respond_later(connection, request, lambda: reconfigurer.note_backup(age_ms))
             case [int(message_type), int(request), *_] if message_type in _MESSAGE_TYPES:
                 connection.refuse(request, Code.NOT_HERE, "the Supervisor keeps no messages: ask WHERE")
             case _:

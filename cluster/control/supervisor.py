@@ -17,6 +17,7 @@ from trilogue.actors.net.server import Server, listen_preferring
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.layout import DIVISION_SINCE
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
+from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.process import aligned_delay_s, guarded, settle_process, spawn
 from trilogue.cluster.control.assignment import AssignmentTickEvent
 from trilogue.cluster.control.balancer import Balancer
@@ -32,7 +33,7 @@ from trilogue.cluster.control.watcher import ActorWatcher
 from trilogue.cluster.files import SUPERVISOR, Desired, fields_of
 from trilogue.cluster.metrics.gateway_reports import GatewayList
 from trilogue.cluster.ray_auth import ray_has_token
-from trilogue.cluster.status_types import SupervisorStatus
+from trilogue.cluster.status_types import BackupStatus, SupervisorStatus
 
 logger = logging.getLogger(__name__)
 
@@ -157,9 +158,7 @@ class Supervisor:
                     "actor": one.owner or None,
                     "epoch": one.epoch,
                     "state": one.state,
-                    "since": time.strftime(
-                        "%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() - state.clock() + one.since_ms / 1000)
-                    ),
+                    "since": _utc(time.time() - state.clock() + one.since_ms / 1000),
                     "failovers": one.failovers,
                 }
                 for number, one in enumerate(serving)
@@ -167,7 +166,16 @@ class Supervisor:
             "generation": state.layouts.serving.generation,
             "division": self._divider.status(),
             "balance": self._balancer.status(self._reconfigurer.writers_left),
+            "last_backup": _backup_status(record.backed_up_ms),
             "spare_sessions": self._coordinator.assignment.spares(),
             "gateways": self._gateways.status(state.clock()),
             "failovers": sum(one.failovers for one in serving),
         }
+
+
+def _backup_status(at_ms: int) -> BackupStatus | None:
+    return {"at": _utc(at_ms / 1000), "age_s": max(0, wall_us() // 1000 - at_ms) / 1000} if at_ms else None
+
+
+def _utc(unix_s: float) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(unix_s))

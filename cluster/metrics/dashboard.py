@@ -193,6 +193,13 @@ ALERTS: Final = (
         "{actor} will be full within a day: add disk space, or `trilogue up --keep-bytes SIZE`",
     ),
     Alert(
+        "BackupOld",
+        "min by (system) (@backup_age_seconds) > 26 * 3600",
+        "5m",
+        "warning",
+        "the last backup is more than 26 hours old: check the job that runs `trilogue backup`",
+    ),
+    Alert(
         "RetentionBehind",
         "max by (system, partition) (@retention_behind_seconds) > 60",
         "5m",

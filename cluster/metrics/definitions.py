@@ -71,6 +71,10 @@ def _each_partition(value: Callable[[AssignmentStatus], int]) -> Callable[[Super
     return lambda s: {number: value(one) for number, one in s["partitions"].items()}
 
 
+def _backup_age_s(status: SupervisorStatus) -> float | None:
+    return backup["age_s"] if (backup := status.get("last_backup")) else None
+
+
 def _count_parked(is_wanted: Callable[[ParkedSession], bool]) -> Callable[[GroupStatus], int]:
     """Count some of the parked sessions. Those that the status has left out are assumed to be like the others."""
 
@@ -136,6 +140,7 @@ OF_THE_LEADER: Final[tuple[Metric[SupervisorStatus], ...]] = (
     Metric("failovers_total", "Changes of the partition's writer", _each_partition(lambda one: one["failovers"]), "partition"),
     Metric("spare_session_actors", "SessionActors without a partition", lambda s: len(s["spare_sessions"])),
     Metric("register_spare_votes", "Voters beyond a majority; negative without a quorum", lambda s: s["register"]["may_lose"]),
+    Metric("backup_age_seconds", "Age of the last complete backup; absent until there is one", _backup_age_s),
 )
 OF_GROUPS: Final[tuple[Metric[GroupStatus], ...]] = (
     Metric("handler_workers", "Workers of the group", lambda s: len(s["workers"])),

@@ -153,6 +153,7 @@ def running(system: LocalSystem, line: str) -> Iterator[str]:
 def test_every_metric_in_the_dashboard_and_alerts_is_exported_with_and_without_ray(system: LocalSystem, trilogue: Any) -> None:
     trilogue("metrics --grafana grafana")
     trilogue("send room-1 hello")
+    trilogue("backup --to backup-for-metrics")
     rules, board = system.root / "grafana/trilogue-alerts.yml", Path("grafana/trilogue-dashboard.json").read_text()
     names = set(re.findall(r"ray_trilogue_\w+", board + rules.read_text()))
     queries = [target["expr"] for panel in json.loads(board)["panels"] for target in panel.get("targets", ())]
@@ -185,6 +186,7 @@ def test_every_metric_in_the_dashboard_and_alerts_is_exported_with_and_without_r
         ("CopiesBelowTarget", "missing_copies", "0x195 1x5", "1x200"),
         ("RefillDoesNotEnd", "refilling_stores", "0x170 1x30", "1x200"),
         ("DiskFullInADay", "disk_free_bytes", "10000-1x200", "10000-10x200"),
+        ("BackupOld", "backup_age_seconds", "80000+60x200", "90000+60x200"),
         ("Clock", "clock_jump_seconds", "1x200", "-60x200"),
         ("SessionsParked", "handler_parked_sessions", "0x200", "1x200"),
         ("CallHung", "handler_hung_seconds", "600x200", "0x170 60+60x30"),

@@ -76,7 +76,7 @@ def test_trilogue_commands_in_the_deployment_files_use_only_existing_options() -
     lines = re.findall(r"^(?:Exec\w+=\S+/|\s*entrypoint: .*?)trilogue ([^;\n]+)", TEXT, re.MULTILINE)
     for name, *arguments in map(shlex.split, lines):
         commands[name].make_context(name, arguments)  # This raises for an unknown option.
-    assert sorted(line.split()[0] for line in lines) == ["down", "up", "up", "up"]
+    assert sorted(line.split()[0] for line in lines) == ["backup", "down", "up", "up", "up"]
 
 
 def test_each_store_pod_has_its_own_worker_group_disk_and_node() -> None:
@@ -126,3 +126,14 @@ def test_the_service_outlives_a_failure_of_up_only_if_the_system_runs():
     assert settings["ExecStart"] == f"-{settings['ExecReload']}"
     assert settings["ExecStartPost"].startswith("/bin/sh -c 'pgrep")
     assert settings["TimeoutStartSec"] == "infinity"
+
+
+def test_the_backup_service_uses_the_program_the_user_and_the_data_of_the_system():
+    def settings(name):
+        lines = (DEPLOY / name).read_text().splitlines()
+        return dict(line.split("=", 1) for line in lines if "=" in line and not line.startswith("#"))
+
+    system, backup = settings("trilogue.service"), settings("trilogue-backup.service")
+    assert backup["ExecStart"] == system["ExecReload"].replace(" up ", " backup ") + " --to ${BACKUP_TO}"
+    assert backup["User"] == system["User"]
+    assert settings("trilogue-backup.timer")["WantedBy"] == "timers.target"

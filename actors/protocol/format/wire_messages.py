@@ -344,6 +344,8 @@ class MessageType(IntEnum):
     DRAIN = 84
     # [id, new] -> None: create a second token or, if `new` is false, retire the older token
     ROTATE = 86
+    # [id, age_ms] -> None: a backup is complete, and has the state of that long ago. Since version 10
+    BACKED_UP = 242
 
     # ---------------------------------------------------------------- a gateway to each Supervisor
 
@@ -398,6 +400,7 @@ SINCE: Final = {
     MessageType.BEGUN: 10,
     MessageType.HOLD: 10,
     MessageType.END_HOLD: 10,
+    MessageType.BACKED_UP: 10,
 }
 """Requests that older peers do not support, with the wire version that introduced each."""
 

@@ -117,6 +117,7 @@ class SystemView:
             "name": record.label if record is not None else status["cluster"],
             "version": RELEASE,
             "copies": status["protects_against"],
+            **({"last_backup": status["last_backup"]} if "last_backup" in status else {}),
             "problems": problems_in_words(status),
             "partitions": status["partitions"],
             "stores": status["stores"],

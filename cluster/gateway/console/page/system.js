@@ -60,7 +60,12 @@ const partitions = system => card("Partitions", h("span.faint", system.copies),
 
 const sizeIfKnown = bytes => Number.isInteger(bytes) ? size(bytes) : "–"
 
-const stores = system => card("Stores", null,
+function lastBackup({ last_backup: backup }) {
+  if (backup === undefined) return null
+  return h("span.faint", backup === null ? "no backup yet" : `last backup ${duration(backup.age_s)} ago`)
+}
+
+const stores = system => card("Stores", lastBackup(system),
   table([...system.silent_stores.map(name => ({ name, state: "silent" })), ...system.stores], one => one.name, {
     "Store": one => one.name,
     "State": one => one.full ? badge("full") : stateBadge(one.state, "not open"),

@@ -1,0 +1,36 @@
+"""Tells a system that it has been backed up, for its status, its metrics and its console.
+
+The Supervisor stores the time in the `ClusterRecord`. It is told an age, so that only its own clock is involved.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Final
+
+from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
+from trilogue.cluster.admin.backup_cut import Cut
+from trilogue.cluster.changes import request_supervisor
+from trilogue.cluster.locate import LocatedSystem
+from trilogue.cluster.status import leading
+
+NOTE_WAIT_S: Final = 30.0
+_NOT_NOTED: Final = "the backup is complete, but `trilogue status` will not show it"
+
+
+async def note_backup(system: LocatedSystem, cut: Cut) -> str:
+    """Record that a complete backup reaches up to `cut`. Return "", or a warning if the system could not record that."""
+    supervisor = leading(cut.status["actors"])
+    if supervisor is None or supervisor.get("version", 0) < SINCE[MessageType.BACKED_UP]:
+        return f"{_NOT_NOTED}: the Supervisor runs an earlier release"
+    system = system._replace(addresses=[*dict.fromkeys([*cut.status["addresses"], *system.addresses])])
+    try:
+        async with asyncio.timeout(NOTE_WAIT_S):
+            await request_supervisor(system, MessageType.BACKED_UP, int((time.monotonic() - cut.read_at_s) * 1000))
+    except TimeoutError:
+        return f"{_NOT_NOTED}: no Supervisor has recorded it within {NOTE_WAIT_S:.0f} s"
+    except TrilogueError as error:
+        return f"{_NOT_NOTED}: {error}"
+    return ""

@@ -53,6 +53,7 @@ class StoreConfig:
 
     `data` is the system's data directory, which holds the token file and the logs. `system` is the system's name in logs and
     metrics. `tls` and `mutual` are passed to `Trust`. `layouts` has the `Layouts.numbers`, once a division has begun.
+    `restore_id` identifies the last restore from a backup, if there was one. The actor reports it in each handshake.
     """
 
     name: str
@@ -71,6 +72,7 @@ class StoreConfig:
     tls: str = ""
     mutual: bool = False
     layouts: tuple[int, ...] = ()
+    restore_id: str = ""
     __reduce__ = by_name
 
 
@@ -88,7 +90,7 @@ class SessionConfig:
     than `keep_bytes`. For both limits, 0 means no limit. Neither limit applies to sessions that match one of `keep_rules`
     (`RetentionRule`).
 
-    The fields from `data` to `mutual`, and `layouts`, are as in `StoreConfig`.
+    The fields from `data` to `mutual`, `layouts` and `restore_id` are as in `StoreConfig`.
     """
 
     name: str
@@ -111,6 +113,7 @@ class SessionConfig:
     mutual: bool = False
     keep_rules: tuple[tuple[str, int, int], ...] = ()  # plain tuples, which every release can unpickle
     layouts: tuple[int, ...] = ()
+    restore_id: str = ""
     __reduce__ = by_name
 
     def ensemble(self, partition: int) -> tuple[str, ...]:

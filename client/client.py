@@ -10,6 +10,7 @@ import asyncio
 import concurrent.futures
 import contextlib
 import logging
+import math
 import os
 import secrets
 from collections.abc import Iterable, Mapping
@@ -21,7 +22,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, TypeVar
 
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.errors import ClientClosed, GivenUp, TrilogueError, Unavailable, Unsent, UsageError
+from trilogue.actors.protocol.errors import ClientClosed, GivenUp, ProofOfLoss, TrilogueError, Unavailable, Unsent, UsageError
 from trilogue.actors.protocol.format.headers import Headers
 from trilogue.actors.protocol.ids import check_key, check_sender, check_session, check_writable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
@@ -35,6 +36,7 @@ from trilogue.client.calls.references import ActorRef
 from trilogue.client.connection.discovery import find
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import SEQ_MAX, START, Since, check_count
+from trilogue.client.connection.restores import RESTORED
 from trilogue.client.connection.routes import Routes
 from trilogue.client.connection.state import ClientState, ClientStateTracker, States
 from trilogue.client.direct.batches import BatchHeaders, bodies_of
@@ -69,6 +71,8 @@ class Client:
 
     After a fork, every call in the child raises `UsageError`, except `close`, which does nothing. Any call that the token does
     not permit raises `Forbidden`.
+
+    If the system is restored from a backup, the client closes itself, and all pending and later calls raise `ProofOfLoss`.
 
     Args:
         sender: The default sender name for `send` and `post`.
@@ -112,6 +116,7 @@ class Client:
         self._linger = Timer(self._pump)  # Fires when messages that were delayed for batching must be submitted.
         self._tracker = ClientStateTracker(lambda: self._outbox.messages, NOT_OPEN, limits)
         self._parts: ClientParts | None = None
+        self._ending: asyncio.Task[None] | None = None  # Closes the client after a restore.
         self._unsent = 0  # The number of messages that were still unacked at close, until `close` has reported them.
 
     # ------------------------------------------------------------------ sending
@@ -340,6 +345,8 @@ class Client:
     def trouble(self) -> str:
         """A one-line explanation of why messages cannot be sent now, or an empty string if there is no known error."""
         self._owner.check_process()
+        if self._ending is not None:
+            return RESTORED
         return self._parts.links.trouble if self._parts is not None else NOT_OPEN
 
     # ------------------------------------------------------------------ durable actors
@@ -635,6 +642,8 @@ class Client:
                         await self._flush()
             finally:
                 self._unsent = await self._end()
+        elif self._ending is not None and not self._ending.done():
+            await asyncio.shield(self._ending)
         left, self._unsent = self._unsent, 0
         if left and not self._outbox.durable:
             raise Unsent(left)
@@ -660,6 +669,8 @@ class Client:
         self._parts = ClientParts(links, self._outbox, self._file, sender, self._tasks, self._owner)
         self._parts.caller.stored = CommittedCalls(self._parts)
         await self._reach(routes)
+        routes.restores.check()
+        routes.restores.listeners.append(self._on_restored)
         links.begin()
 
     async def _reach(self, routes: Routes) -> None:
@@ -681,19 +692,35 @@ class Client:
                 text = f"the system that {routes.source} names did not answer within {self._connect_timeout_s:g} s: {error}"
                 raise Unavailable(f"{text}; see `trilogue status`, or pass outbox=FILE to have messages sent later") from None
 
-    async def _end(self) -> int:
-        """Stop all tasks and connections, and return the number of pending messages."""
+    def _on_restored(self) -> None:
+        """Close the client, because the system was restored (``connection.restores``)."""
+        owner = self._owner
+        if not owner.is_open:
+            return
+        logger.warning("a client has closed itself: %s", RESTORED)
+        owner.is_open = False
+        owner.is_shut = True
+        owner.end = ProofOfLoss(RESTORED)
+        self._outbox.shut(owner.end)
+
+        async def end() -> None:
+            self._unsent = await self._end(owner.end)
+
+        self._ending = self._loop.create_task(end(), name="trilogue-restored")
+
+    async def _end(self, cause: TrilogueError | None = None) -> int:
+        """Stop all tasks and connections, and return the number of pending messages. `cause` is as for `Outbox.fail_rest`."""
         self._due.stop()
         self._linger.stop()
         if self._parts is not None:
             await self._parts.close()
-        self._tracker.end(CLOSED)
+        self._tracker.end(str(self._owner.end))
         try:
             if self._file is not None:
                 await self._file.close()
         finally:
             left = self._outbox.messages - self._outbox.given_up
-            for waiter in self._outbox.fail_rest():
+            for waiter in self._outbox.fail_rest(cause):
                 if isinstance(waiter, asyncio.Future):
                     waiter.exception()  # Silence asyncio's warning: `close` raises this error, or the file keeps the message.
         return left
@@ -754,6 +781,24 @@ def parts_of(client: Client) -> ClientParts:
     client._owner.check_open()
     assert client._parts is not None
     return client._parts
+
+
+def is_restored(client: Client) -> bool:
+    """Return whether the client has closed itself because the system was restored."""
+    return client._ending is not None
+
+
+def successor_of(client: Client) -> Client:
+    """Return an unopened client with the same settings, whose `open` waits for the system without a time limit."""
+    successor = Client(
+        client._sender,
+        outbox=client._path,
+        limits=client._limits,
+        close_timeout_s=client._close_timeout_s,
+        connect_timeout_s=math.inf,
+    )
+    successor._find = client._find
+    return successor
 
 
 def _fresh_id() -> str:

@@ -14,7 +14,7 @@ import os
 import sys
 from threading import get_ident
 
-from trilogue.actors.protocol.errors import ClientClosed, UsageError
+from trilogue.actors.protocol.errors import ClientClosed, TrilogueError, UsageError
 
 NOT_OPEN = "this client is not open yet: use `async with Client(...) as client:`"
 CLOSED = "this client was closed: open a new one"
@@ -52,6 +52,7 @@ class ClientOwner:
     def __init__(self) -> None:
         self.is_open = False
         self.is_shut = False
+        self.end: TrilogueError = ClientClosed(CLOSED)  # Why the client is shut.
         self.pid: int | None = None
         self.thread = 0
 
@@ -67,7 +68,7 @@ class ClientOwner:
             return
         self.check_process()
         if self.is_shut:
-            raise ClientClosed(CLOSED)
+            raise type(self.end)(*self.end.args)
         if not self.is_open:
             raise UsageError(NOT_OPEN)
         self.check_loop()

@@ -5,7 +5,6 @@ from __future__ import annotations
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from trilogue.actors.protocol.errors import ClientClosed
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.calls.caller import Caller
 from trilogue.client.connection.links import Links
@@ -16,7 +15,7 @@ from trilogue.client.direct.read_positions import Positions
 from trilogue.client.direct.write_requests import Writes
 from trilogue.client.outbox.outbox import Outbox
 from trilogue.client.outbox.sqlite_file import OutboxOnDisk
-from trilogue.client.ownership import CLOSED, ClientOwner
+from trilogue.client.ownership import ClientOwner
 from trilogue.client.reading.bulk import BulkReader
 from trilogue.client.reading.subscriptions import SubscriptionManager
 
@@ -51,8 +50,9 @@ class ClientParts:
 
     async def close(self) -> None:
         """Stop all tasks and connections, and fail the calls that wait for them."""
-        self.subscriptions.close(ClientClosed(CLOSED))
-        await self.tasks.end(ClientClosed(CLOSED))
-        self.links.close(ClientClosed(CLOSED))
-        self.writes.close()
-        self.caller.close()
+        error = self.owner.end
+        self.subscriptions.close(error)
+        await self.tasks.end(error)
+        self.links.close(error)
+        self.writes.close(error)
+        self.caller.close(error)

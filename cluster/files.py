@@ -114,6 +114,7 @@ class ClusterRecord(NamedTuple):
         divisions: The numbers of the `layouts`, once a division has begun. They may lag behind those in the register.
         is_adding_copies: Set from the request to grow from one copy until all messages and the register have their copies.
         backed_up_ms: The Unix time of the state in the last complete backup, or 0 if there is none.
+        restore_id: A random id for the last restore from a backup, by which clients notice it. Empty if there was none.
         later: Fields added by a later version, preserved for that version.
     """
 
@@ -147,6 +148,7 @@ class ClusterRecord(NamedTuple):
     divisions: tuple[int, ...] = ()
     is_adding_copies: bool = False
     backed_up_ms: int = 0
+    restore_id: str = ""
     later: Mapping[str, Any] = MappingProxyType({})
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -165,6 +167,12 @@ class ClusterRecord(NamedTuple):
     @property
     def layouts(self) -> Layouts:
         return Layouts.of(self.divisions, self.partitions)
+
+    def started_at(self, places: Places) -> ClusterRecord:
+        """Return the record for a start at these places. Only a backup has been started before and yet has no places."""
+        is_backup = self.places is None and self.changes > 0
+        restore_id = secrets.token_hex(8) if is_backup else self.restore_id
+        return self._replace(places=places, changes=self.changes + 1, restore_id=restore_id)
 
     def with_layouts(self, layouts: Layouts) -> ClusterRecord:
         """Return the record with these layouts, unless it has later ones."""
@@ -201,7 +209,7 @@ class ClusterRecord(NamedTuple):
             return False
         founded = 0 < self.first_stores <= self.stores >= self.copies or self.first_stores == self.stores == 0
         texts = (*self.urls, *self.drained, *self.on, *self.gone, *self.unmigrated, self.tls, self.name, self.cluster)
-        named = all(type(text) is str for text in texts) and len(self.urls) <= self.stores
+        named = all(type(text) is str for text in (*texts, self.restore_id)) and len(self.urls) <= self.stores
         placed = self.places is None or set(self.places.hosts) <= set(store_names(self))
         counted = min(self.log_id, self.partitions, self.min_copies) > 0 and self.min_copies <= self.copies
         counted = counted and self.layouts.serving.partitions == self.partitions
@@ -311,6 +319,8 @@ def fields_of(record: ClusterRecord) -> dict[str, Any]:
         del fields["is_adding_copies"]
     if not record.backed_up_ms:
         del fields["backed_up_ms"]
+    if not record.restore_id:
+        del fields["restore_id"]
     if rules := fields.pop("keep_rules"):
         kept = {"rules": [*map(list, rules)], "keep_s": record.keep_s, "keep_bytes": record.keep_bytes}
         if grace is not None:

@@ -35,7 +35,7 @@ therefore passes positional arguments to ``super().__init__``.
     ├── Overloaded                a limit was reached: wait (`drain`), then retry
     ├── Unavailable               a temporary failure; after `send`, the message may have been stored
     │   └── CallTimeout           a call to a durable actor has not returned in time, and may still run
-    ├── ProofOfLoss               the system lost acked data: stop, and run `trilogue verify`
+    ├── ProofOfLoss               the system lost acked data, or was restored from a backup under a running client
     ├── HistoryTrimmed            the requested messages no longer exist; `first_available` is the next readable seq
     ├── SessionClosed             the session was closed and accepts no more messages
     ├── SessionParked             a handler has failed on this session, or the session was paused
@@ -251,7 +251,11 @@ class CallTimeout(Unavailable, TimeoutError):
 
 
 class ProofOfLoss(TrilogueError):
-    """The system has lost data that it had acked. Stop sending and run `trilogue verify`."""
+    """The system has lost data that it had acked, or was restored from a backup while the client was open.
+
+    After a restore, the client has closed itself: open a new one. An outbox file that is ahead of the backup raises this once
+    per session and sender: send the message again. In any other case, stop sending and run `trilogue verify`.
+    """
 
 
 class HistoryTrimmed(TrilogueError):

@@ -80,9 +80,10 @@ class SessionActor:
                 MessageType.BULK: self._declare_bulk,
             },
         )
+        info = {"role": "session", "name": config.name, "cluster": config.cluster_id, "pid": os.getpid()}
         self._server = Server(
             trust_of(config),
-            {"role": "session", "name": config.name, "cluster": config.cluster_id, "pid": os.getpid()},
+            {**info, "restore": config.restore_id},
             guarded(self._router.route),
             guarded(self._on_opened),
             guarded(self._on_closed),

@@ -18,7 +18,7 @@ from time import time_ns
 from typing import Any, Final, Protocol, cast
 
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.errors import CallTimeout, ClientClosed, ConflictingKey, Forbidden, NoResult, Unavailable
+from trilogue.actors.protocol.errors import CallTimeout, ConflictingKey, Forbidden, NoResult, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.headers import Content, HeadedBody
 from trilogue.actors.protocol.format.wire_messages import AWAIT_AGAIN_SINCE, SINCE, MessageType
 from trilogue.actors.protocol.layout import Layout
@@ -33,7 +33,6 @@ from trilogue.client.calls.repeats import original_body
 from trilogue.client.connection.links import Links, PartitionLink
 from trilogue.client.connection.queries import History
 from trilogue.client.outbox.outbox import Outbox, SenderQueue, check_size
-from trilogue.client.ownership import CLOSED
 
 DEFAULT_SENDER: Final = "caller"
 REMIND_S: Final = 5.0
@@ -258,14 +257,12 @@ class Caller:
             if wait.seq and not wait.done():
                 wait.set_exception(self._timeout(wait))
 
-    def close(self) -> None:
+    def close(self, error: TrilogueError) -> None:
         """Fail the waits for acked calls. The outbox fails the waits for calls that are not yet acked."""
         self._timer.stop()
         for wait in self._waits:
             if wait.seq and not wait.done():
-                wait.set_exception(
-                    ClientClosed(f"call {wait.seq} to {wait.session!r} is stored and may still run, but {CLOSED}")
-                )
+                wait.set_exception(type(error)(f"call {wait.seq} to {wait.session!r} is stored and may still run, but {error}"))
 
     # ------------------------------------------------------------------ called by the links (`ResultListener`)
 

@@ -420,6 +420,8 @@ class PartitionLink:
             if not connecting.done():
                 connecting.cancel()
                 await asyncio.gather(connecting, return_exceptions=True)
+            elif not connecting.cancelled():
+                connecting.exception()  # Mark it as retrieved, because a restore fails the attempt and also cancels this task.
 
     def _on_closed(self, connection: Connection, reason: str) -> None:
         if connection is self.connection:
@@ -448,7 +450,7 @@ class PartitionLink:
             if self._end is not None:
                 connection.close("the link has ended")
                 return
-            if self.connection is not None or not self._connecting:
+            if self.connection is not None or not self._connecting or not self._routes.admits(connection):
                 return
             self.connection = connection  # This message arrived before `connect` returned.
         now = self._heard_at = self._loop.time()
@@ -530,6 +532,7 @@ class PartitionLink:
                 self._route = Route(epoch, connection.peer)
                 self._routes.note(log, self._route)
             self.flow.takes_headers = connection.version >= HEADERS_SINCE
+            self.flow.was_restored = bool(self._routes.restores.restore_id)
             self._routes.dialer.answered()
             self._set_trouble("")
             self._readable.set()

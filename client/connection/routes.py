@@ -18,6 +18,7 @@
    rule 1 allows. So a look-up queries only one of them, unless no other address responds.
 7. Routes are kept by log number (``protocol.layout``). If responses have different layouts, the greater one wins. A DIVIDED
    message counts as a response.
+8. Once a connection shows that the system was restored, all connection attempts fail (``restores``).
 """
 
 from __future__ import annotations
@@ -43,6 +44,7 @@ from trilogue.actors.protocol.timing.backoff import ReconnectPacer
 from trilogue.actors.protocol.timing.response_time import ResponseTime
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.connection.discovery import DiscoveredSystem
+from trilogue.client.connection.restores import RestoreWatch
 
 
 class Divided(TrilogueError):
@@ -122,6 +124,7 @@ class Routes:
         self.on_divided: Callable[[Layout], None] = lambda _: None  # Called when a greater layout replaces a known one.
         self.writers: dict[int, Route] = {}  # By log.
         self.dialer = Dialer(limits)
+        self.restores = RestoreWatch()
         self._find = find
         self._limits = limits
         self._tasks = tasks
@@ -319,6 +322,19 @@ class Routes:
         return connection.heard if connection is not None else 0
 
     async def connect(self, address: str, *, on_message: OnMessage, on_closed: OnClosed) -> Connection:
+        """Connect to an actor (rule 8). `on_message` may run before this returns, so it must ask `admits` first."""
+        self.restores.check()
+        connection = await self._dial(address, on_message, on_closed)
+        if not self.admits(connection):
+            connection.close("the system was restored")
+            self.restores.check()
+        return connection
+
+    def admits(self, connection: Connection) -> bool:
+        """Return False if a new connection, or an earlier one, shows that the system was restored."""
+        return self.restores.admits(connection, self.cluster)
+
+    async def _dial(self, address: str, on_message: OnMessage, on_closed: OnClosed) -> Connection:
         """Connect through the `Dialer`. If the token is refused, reload the token, and retry if the new one differs."""
         trust = self.trust
         try:
@@ -331,8 +347,8 @@ class Routes:
         return await self.dialer.connect(address, self.trust, on_message=on_message, on_closed=on_closed)
 
     async def _connect(self, address: str) -> Connection:
-        def forget(*_: object) -> None:
-            if self._kept.get(address) is connection:
+        def forget(closed: Connection, _reason: str) -> None:
+            if self._kept.get(address) is closed:
                 del self._kept[address]
 
         connection = await self.connect(address, on_message=self._on_message, on_closed=forget)
@@ -341,6 +357,8 @@ class Routes:
 
     def _on_message(self, connection: Connection, message: list[Any]) -> None:
         """Record the route in an OPEN message, which a spare SessionActor broadcasts when it takes over a partition."""
+        if not self.admits(connection):
+            return
         match message:
             case [MessageType.OPEN, int(log), int(epoch), *_] if connection.peer_info.get("cluster") == self.cluster:
                 self.note(log, Route(epoch, connection.peer))

@@ -21,7 +21,6 @@ from typing import Any, NamedTuple
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import (
-    ClientClosed,
     ConflictingRetry,
     Forbidden,
     HistoryTrimmed,
@@ -39,7 +38,6 @@ from trilogue.actors.protocol.sequencing.sequencer import MESSAGE_OVERHEAD_BYTES
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.connection.queries import History
 from trilogue.client.connection.routes import Divided
-from trilogue.client.ownership import CLOSED
 
 UNKNOWN = "may be stored (repeat the call to find out)"
 OnOutcome = Callable[[Written | TrilogueError], object]
@@ -115,11 +113,11 @@ class Writes:
             self._due.add(log)
             self._loop.call_soon(self._send_due, log)
 
-    def close(self) -> None:
-        """Fail all pending calls. Call this after the tasks have stopped."""
+    def close(self, error: TrilogueError) -> None:
+        """Fail all pending calls with `error`. Call this after the tasks have stopped."""
         self._is_closed = True
         for done in self._callers:
-            self._resolve(done, ClientClosed(CLOSED))
+            self._resolve(done, type(error)(*error.args))
 
     def _resolve(self, done: asyncio.Future[Any], outcome: Written | TrilogueError) -> None:
         if not done.done():

@@ -340,6 +340,11 @@ class Outbox:
         self.conflicts.append(text)
         logger.warning("a message of a previous process was not stored: %s", text)
 
+    def log_loss(self, error: TrilogueError) -> None:
+        """Log that a restore has taken back messages which were acked to a previous process."""
+        self.conflicts.append(str(error))
+        logger.warning("%s", error)
+
     def refuse_unsaved(self, queues: Iterable[SenderQueue], error: TrilogueError) -> int:
         """Fail the unsaved messages of these queues, free their numbers, and return their count."""
         refused = 0
@@ -363,9 +368,11 @@ class Outbox:
             if not drainer.done():
                 drainer.set_exception(refusal)
 
-    def fail_rest(self) -> list[Waiter]:
-        """Fail all pending waiters because the client is closing, and return them."""
+    def fail_rest(self, cause: TrilogueError | None = None) -> list[Waiter]:
+        """Fail all pending waiters because the client is closing, and return them. `cause` is why it has closed itself."""
         error = self.left_behind(self.messages)
+        if cause is not None:
+            error = type(cause)(f"{cause}; {error}")
         waiters: list[Waiter] = []
         for queue in self.queues.values():
             for _, flush in queue.flushes or ():

@@ -24,7 +24,9 @@ Pure: events are method calls that receive `now`, and `PartitionFlow.take` retur
    the SessionActor to skip the message's number, so that later messages can follow. If the message turns out to be stored, it
    is acked instead. A message with headers is also given up if the SessionActor is too old to support headers. If the session
    name or the sender name is refused, the queue stops.
-7. If a SessionActor expects a number that is already settled, the system has lost messages, and the queue stops.
+7. If a SessionActor expects a number that is already settled, the system has lost messages, and the queue stops. If the
+   system was restored, the loss is reported once instead: the messages that have waiters fail, and the queue is renumbered. The
+   messages of a previous process have no waiter who could send them again, so they are stored.
 """
 
 from __future__ import annotations
@@ -43,6 +45,7 @@ from trilogue.actors.protocol.errors import (
     ProtocolError,
     TrilogueError,
     VersionMismatch,
+    counted,
 )
 from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, HeadedBody
 from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code, error_of, has_moved, is_final
@@ -86,6 +89,8 @@ class FlowOwner(Protocol):
 
     def log_refusal(self, queue: SenderQueue, n: int, error: TrilogueError) -> None: ...
 
+    def log_loss(self, error: TrilogueError) -> None: ...
+
     def wake_drainers(self) -> None: ...
 
 
@@ -97,6 +102,7 @@ class PartitionFlow:
         self.queues: dict[tuple[str, str], SenderQueue] = {}  # By (session, sender_id).
         self.is_open = False
         self.takes_headers = True  # False while the SessionActor is too old for headers.
+        self.was_restored = False  # True if the system has ever been restored from a backup.
         self.epoch = 0  # The highest epoch seen.
         self.waiting: deque[SenderQueue] = deque()
         self.in_flight_messages = 0
@@ -455,7 +461,9 @@ class PartitionFlow:
 
         Other runs that were already in flight get the same refusal. Those refusals are ignored.
         """
-        if expected_n < queue.first_n:
+        if expected_n < queue.first_n and self.was_restored:
+            self._continue_after_restore(queue, expected_n)
+        elif expected_n < queue.first_n:
             text = (
                 f"session {queue.session!r}: the system expects number {expected_n} of sender {queue.sender!r}, "
                 f"but it had acked all up to {queue.first_n - 1}: stop, and run `trilogue verify`"
@@ -465,6 +473,23 @@ class PartitionFlow:
             queue.back_to = expected_n
             self._rewind(queue, expected_n)
             self.ready(queue, first=True)
+
+    def _continue_after_restore(self, queue: SenderQueue, expected_n: int) -> None:
+        """Apply rule 7. Renumbering is safe at once, because the system refuses all of the queue's messages in flight."""
+        text = (
+            f"session {queue.session!r} lacks the last {counted(queue.first_n - expected_n, 'message')} that the system had "
+            f"acked to sender {queue.sender!r} of this outbox, as after a restore from a backup"
+        )
+        loss = ProofOfLoss(f"{text}: later messages follow under a new sender id")
+        self._outbox.log_loss(loss)
+        for _, flush in queue.flushes or ():
+            flush.error = flush.error or loss
+        refusal = ProofOfLoss(f"{text}: this message was not stored; send it again to continue without them")
+        for n, waiter in enumerate(queue.futures, queue.first_n):
+            if waiter is not None and not waiter.done():
+                queue.refusals.setdefault(n, refusal)
+        self._rewind(queue, queue.first_n)
+        self._outbox.rename(queue)
 
     def _hold(self, queue: SenderQueue, n: int, now: float) -> None:
         """After a transient refusal, hold `n` and all later messages until the next retry."""

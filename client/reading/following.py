@@ -23,14 +23,14 @@ from typing import Any, Protocol
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.pattern_pages import Filters, Gap, LogPosition
-from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, UsageError
+from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError, UsageError
 from trilogue.actors.protocol.format.marks import Mark
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.routes import Divided
-from trilogue.client.ownership import CLOSED, ClientOwner
+from trilogue.client.ownership import ClientOwner
 from trilogue.client.reading.bulk import BulkReader
 from trilogue.client.reading.cursors import NOW, START, Position, cursor_text, inherited, parse_cursor
 from trilogue.client.reading.pattern_source import MarkedSpan, MessagePage, PatternSource, open_sources, sources_in
@@ -237,7 +237,7 @@ class PatternSubscription:
             self._running.discard(task)
             self._changed.set()
             if task.cancelled():
-                self._fail(ClientClosed(CLOSED))
+                self._fail(self._owner.end)
             elif (error := task.exception()) is not None:
                 self._fail(error)
 

@@ -1,4 +1,7 @@
-"""Runs a worker in a thread of its own, with its own client and event loop."""
+"""Runs a worker in a thread of its own, with its own client and event loop.
+
+A restore from a backup ends the client, and with it the worker and all that it has cached. A new worker then takes its place.
+"""
 
 from __future__ import annotations
 
@@ -13,10 +16,11 @@ from functools import partial
 from typing import Final
 
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
-from trilogue.actors.protocol.errors import ClientClosed
+from trilogue.actors.protocol.errors import ClientClosed, ProofOfLoss
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.green_threads import require_real_threads
-from trilogue.client.client import Client, parts_of
+from trilogue.client.client import Client, is_restored, parts_of, successor_of
+from trilogue.client.connection.restores import RESTORED
 from trilogue.client.handlers.group import Group
 from trilogue.client.sync import new_loop
 from trilogue.client.workers.watchdog import Watchdog
@@ -40,6 +44,7 @@ class WorkerThread:
         self.ready: Future[None] = Future()
         self.ended: Future[None] = Future()
         self._loop = new_loop()
+        self._is_stopping = False
         self.cluster: str | None = None  # The system's id, once the worker is ready.
         slot = WorkerSlot(group.name, f"{socket.gethostname()}:{os.getpid()}", place, places)
         self._worker = HandlerWorker(group, client, slot)
@@ -48,7 +53,7 @@ class WorkerThread:
     def stop(self) -> None:
         """Ask the worker to stop after its pending commits, and return immediately."""
         with contextlib.suppress(RuntimeError):  # The loop is already closed.
-            self._loop.call_soon_threadsafe(self._worker.stop)
+            self._loop.call_soon_threadsafe(self._stop)
 
     def retire(self, timeout_s: float) -> None:
         """Stop the worker, and wait until it starts no more calls. Running calls finish in the background."""
@@ -56,7 +61,7 @@ class WorkerThread:
         self.ended.add_done_callback(lambda _: retired.set())
 
         def stop() -> None:
-            self._worker.stop()
+            self._stop()
             self._loop.call_later(DEFAULT_LIMITS.wait_look_ms / 1000, retired.set)
 
         with contextlib.suppress(RuntimeError):  # The loop is already closed.
@@ -71,8 +76,12 @@ class WorkerThread:
         """Wait until the worker has stopped, and raise its error if it failed."""
         _wait_for(self.ended)
 
+    def _stop(self) -> None:
+        self._is_stopping = True
+        self._worker.stop()
+
     def _run(self) -> None:
-        work = self._loop.create_task(self._work())
+        work = self._loop.create_task(self._work_through_restores())
         try:
             with contextlib.closing(self._loop):
                 while not work.done():
@@ -91,6 +100,19 @@ class WorkerThread:
                 self.ready.set_exception(ClientClosed("the worker was stopped before it had started"))
             self.ended.set_result(None)
 
+    async def _work_through_restores(self) -> None:
+        while True:
+            worker = self._worker
+            try:
+                await self._work()
+            except Exception:
+                if not is_restored(worker.client):
+                    raise
+            if self._is_stopping or not is_restored(worker.client):
+                return
+            logger.warning("%s: the system was restored from a backup, so the worker starts anew", worker.group.name)
+            self._worker = HandlerWorker(worker.group, successor_of(worker.client), worker.slot)
+
     async def _work(self) -> None:
         worker = self._worker
         notice = self._loop.call_later(OUTAGE_NOTICE_S, worker.note_outage, "it does not respond; see `trilogue status`")
@@ -103,8 +125,11 @@ class WorkerThread:
 
     def _on_ready(self, stack: contextlib.AsyncExitStack) -> None:
         stack.callback(Watchdog(self._worker).stop)
-        self.cluster = parts_of(self._worker.client).links.routes.cluster
-        self.ready.set_result(None)
+        routes = parts_of(self._worker.client).links.routes
+        routes.restores.listeners.append(partial(self._worker.stop, ProofOfLoss(RESTORED)))
+        self.cluster = routes.cluster
+        if not self.ready.done():
+            self.ready.set_result(None)
 
 
 def _wait_for(future: Future[None]) -> None:

@@ -42,6 +42,7 @@ def _shared_config(desired: Desired, name: str) -> dict[str, Any]:
         "log_id": record.log_id,
         "partitions": record.partitions,
         "layouts": record.divisions,
+        "restore_id": record.restore_id,
         "token": desired.token,
         "listen": join_address(desired.host, desired.places.ports.get(name, 0)),
         "data": desired.data,

@@ -58,6 +58,7 @@ class Supervisor:
         self._balancer = Balancer(state, leadership, self._coordinator)
         requests = SupervisorRequests(state, leadership, self._reconfigurer, self._divider, self._gateways, self.status)
         info = {"role": SUPERVISOR, "name": name, "cluster": desired.record.cluster, "pid": os.getpid()}
+        info["restore"] = desired.record.restore_id
         self._server = Server(state.trust, info, guarded(requests.on_message), lambda _: None, lambda *_: None, limits)
         self._listening = asyncio.Event()
         self._update_leadership()

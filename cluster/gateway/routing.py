@@ -8,6 +8,8 @@
    have their own rules (``actor_calls``).
 5. A request whose connection has closed no longer counts as a connection of its member. If it is queued or only reads, it
    ends. A write that has begun is completed.
+6. A restore from a backup ends the gateway's client. The gateway then ends its live reads, and replaces the client and all that
+   it has cached. Requests get a 503 meanwhile.
 """
 
 from __future__ import annotations
@@ -97,6 +99,7 @@ LIST_HEADERS: Final = frozenset((b"content-encoding", b"prefer"))
 """Headers that may be repeated. Their values are joined into one list."""
 POSITION_S: Final = 5e-6
 """The estimated time to check one read position."""
+RENEWAL_RETRY_S: Final = 1.0
 STOPPING_S: Final = 120
 """For this many seconds after a stop signal, the gateway keeps ending streams, because the server may still accept new ones."""
 
@@ -138,6 +141,7 @@ class Gateway:
         self._policy = TokenPolicy(_listed(audiences), _listed(issuers), leeway_s)
         self._open_in: asyncio.AbstractEventLoop | None = None
         self._opening: asyncio.Task[None] | None = None
+        self._renewing: asyncio.Task[None] | None = None
         self._counts = Counter[str]()
         self._gaps: set[int] = set()  # hashes of recent requests that were refused for skipping a Producer-Seq
         changes: dict[str, Route] = dict.fromkeys(("POST", "PUT", "DELETE"), self._change)
@@ -164,16 +168,27 @@ class Gateway:
         """
         limits = self._limits
         self._members, self._admission = Members(self._keys, limits, self._policy), Admission(limits)
-        self._client = await self._make_client(limits=replace(limits, request_timeout_ms=limits.http_answer_ms // 3)).open()
-        self._parts = parts_of(self._client)
+        client = await self._open_client()
+        self._work = HeavyWork(self._members.has_keys)
+        self._serve_with(client, url)
+
+    async def _open_client(self) -> Client:
+        limits = self._limits
+        client = await self._make_client(limits=replace(limits, request_timeout_ms=limits.http_answer_ms // 3)).open()
         try:
-            self._parts.links.routes.trust.need_all_rights("be a gateway")
+            parts_of(client).links.routes.trust.need_all_rights("be a gateway")
         except NotAuthorized:
-            await self._client.close()
+            await client.close()
             raise
+        return client
+
+    def _serve_with(self, client: Client, url: str) -> None:
+        """Build all that depends on the client."""
+        limits = self._limits
+        self._client, self._parts = client, parts_of(client)
+        self._parts.links.routes.restores.listeners.append(partial(self._on_restored, url))
         self._tasks = Tasks(lambda name, error: logger.error("%s has ended", name, exc_info=error))
         self._live = Live(self._client, self._parts.mutations, self._tasks, limits)
-        self._work = HeavyWork(self._members.has_keys)
         self._actors: ActorRoutes = ActorRoutes(self._client, self._tasks, self._work, limits, self._members.has_keys)
         self._console: ConsoleRoutes = ConsoleRoutes(
             self._client, self._tasks, self._work, self._actors, self._members.has_keys
@@ -182,6 +197,27 @@ class Gateway:
         self._reporter = Reporter(self._parts.links.routes, limits, partial(self._status, url))
         self._tasks.spawn(self._maintain(), "the gateway's maintenance")
         self._tasks.spawn(self._reporter.run(), "the gateway's reports")
+
+    def _on_restored(self, url: str) -> None:
+        if self._open_in is not None:
+            self._live.end_readers()
+            self._renewing = asyncio.create_task(self._renew_client(url))
+
+    async def _renew_client(self, url: str) -> None:
+        """Apply rule 6."""
+        await self._tasks.end(Unavailable("the system was restored from a backup"))
+        with contextlib.suppress(Unsent):
+            await self._client.close()
+        while True:
+            try:
+                client = await self._open_client()
+            except TrilogueError as error:
+                logger.warning("the gateway cannot connect to the restored system yet: %s", error)
+                await asyncio.sleep(RENEWAL_RETRY_S)
+            else:
+                self._live.end_readers()
+                self._serve_with(client, url)
+                return
 
     def end_streams(self) -> None:
         """End all requests that are waiting for messages, results or admission, because they would delay a shutdown."""
@@ -196,6 +232,10 @@ class Gateway:
             return
         self.end_streams()
         self._open_in = None
+        if self._renewing is not None:
+            self._renewing.cancel()
+            await asyncio.wait([self._renewing])
+            self._renewing = None
         client, reporter, work = self._client, self._reporter, self._work
         await self._tasks.end(ClientClosed("this gateway is shutting down"))
         await work.close()
@@ -489,6 +529,7 @@ class Gateway:
         request, session = call.request, call.request.name
         check_member_may(call.rights, Mutation(session))
         query, state = streams.read_query_of(request, self._limits), await self._parts.mutations.look(session)
+        query = streams.in_restore(query, streams.restore_number(self._parts.links.routes.restores.restore_id))
         if not state.exists:
             return streams.MISSING
         if request.method == "HEAD":
@@ -572,7 +613,8 @@ class Gateway:
             contextlib.suppress(TrilogueError, BadRequest),
         ):
             while (page.state.properties.life, page.state.properties.content_type) == (first.life, first.content_type):
-                events = await self._data_event(call, followed, page, query.view) + streams.control_event(page, cursor)
+                events = streams.with_restore(await self._data_event(call, followed, page, query.view), query.restore)
+                events += streams.control_event(page, cursor, query.restore)
                 await send({"type": "http.response.body", "body": events, "more_body": True})
                 budget.spend(call.rights, self._loop.time(), size_bytes=len(events))
                 page, events = StreamPage(page.state, page.upto), b""  # Free the messages while waiting.

@@ -26,6 +26,7 @@ from datetime import datetime, timedelta
 from functools import lru_cache
 from typing import Final, NamedTuple
 from urllib.parse import parse_qsl
+from zlib import crc32
 
 from trilogue.actors.protocol.errors import InvalidHeaders
 from trilogue.actors.protocol.format.headers import pack_headers
@@ -69,6 +70,8 @@ FIRST, NOW = -1, -2
 CURSOR_BEGIN_S = 1_728_432_000
 CURSOR_STEP_S = 20
 CURSOR_JUMP_MAX = 180
+CURSORS_PER_RESTORE = 10**10
+RESTORE_NUMBERS = 899_999  # With these, a cursor stays below 2**53.
 EVENTS_HEADERS: Final = (b"content-type", b"text/event-stream"), (b"cache-control", b"no-cache"), (b"x-accel-buffering", b"no")
 UP_TO_DATE: Final = b"stream-up-to-date", b"true"
 CLOSED: Final = b"stream-closed", b"true"
@@ -312,6 +315,8 @@ class StreamReadQuery(NamedTuple):
     cursor: int
     revision: int
     since: datetime | timedelta | None = None
+    resumed_restore: int | None = None  # The `restore_number` of the live read that this one resumes, if that is known.
+    restore: int = 0  # The system's `restore_number`.
 
 
 class StreamPage(NamedTuple):
@@ -339,8 +344,11 @@ def read_query_of(request: Request, limits: Limits) -> StreamReadQuery:
     if len(offsets) > 1 or (live and not offsets and "since" not in params):
         raise BadRequest(400, "give one offset: -1 for all messages, now for new ones")
     offset = params.get("offset", "-1")
+    cursor_number = int(cursor) if _NUMBER.fullmatch(cursor) else 0
+    resumed_restore = cursor_number // CURSORS_PER_RESTORE if cursor_number else None
     if live == "sse" and b"last-event-id" in request.headers:
-        offset = request.headers[b"last-event-id"].decode("latin-1")
+        event_offset, _, number = request.headers[b"last-event-id"].partition(b"-r")
+        offset, resumed_restore = event_offset.decode("latin-1"), _number("Last-Event-ID", number or b"0", RESTORE_NUMBERS)
     after = int(offset) if _OFFSET.fullmatch(offset) else {"-1": FIRST, "now": NOW}.get(offset)
     if after is None:
         raise BadRequest(400, "an offset must be -1, now, or the Stream-Next-Offset of an earlier response")
@@ -351,7 +359,21 @@ def read_query_of(request: Request, limits: Limits) -> StreamReadQuery:
         raise BadRequest(400, "since must not be combined with offset=now")
     # An offset overrides `since`, because a client that resumes at an offset still sends its original `since`.
     since = since if after == FIRST else None
-    return StreamReadQuery(after, live, view, limit, int(cursor) if _NUMBER.fullmatch(cursor) else 0, revision, since)
+    return StreamReadQuery(after, live, view, limit, cursor_number, revision, since, resumed_restore)
+
+
+def restore_number(restore_id: str | None) -> int:
+    """Return the number for a restore id in cursors, event ids and ETags. It is 0 if the system was never restored."""
+    return crc32(restore_id.encode()) % RESTORE_NUMBERS + 1 if restore_id else 0
+
+
+def in_restore(query: StreamReadQuery, restore: int) -> StreamReadQuery:
+    """Return the query for a system with this `restore_number`. Raises `BadRequest` if its offset predates the restore."""
+    if not restore or query.resumed_restore in (None, restore):
+        return query._replace(restore=restore)
+    if query.after > 0:
+        raise BadRequest(400, "the system was restored from a backup since this offset was read: begin again with offset=-1")
+    return query._replace(restore=restore, cursor=0)
 
 
 def cursor_of(query: StreamReadQuery, now_s: float, chance: float) -> int:
@@ -359,7 +381,7 @@ def cursor_of(query: StreamReadQuery, now_s: float, chance: float) -> int:
 
     `chance` is a random number in [0, 1).
     """
-    now = int(now_s - CURSOR_BEGIN_S) // CURSOR_STEP_S
+    now = int(now_s - CURSOR_BEGIN_S) // CURSOR_STEP_S + query.restore * CURSORS_PER_RESTORE
     return now if query.cursor < now else query.cursor + 1 + int(chance * CURSOR_JUMP_MAX)
 
 
@@ -450,7 +472,8 @@ def read(request: Request, query: StreamReadQuery, page: StreamPage, cursor: int
         headers.append((b"stream-cursor", b"%d" % cursor))
     if query.live and not page.messages:
         return HttpResponse(204, [*headers, NO_STORE])
-    tag = b'"%d:%d:%d:%d"' % (page.upto, len(page.messages), page.state.properties.revision, page.upto >= page.state.head)
+    version = page.upto, len(page.messages), page.state.properties.revision, page.upto >= page.state.head
+    tag = b'"%d:%d:%d:%d%b"' % (*version, _suffix_of(query.restore))
     headers += [NO_STORE] if query.after == NOW else [(b"etag", tag), (b"cache-control", b"private, no-cache")]
     if tag in request.headers.get(b"if-none-match", b""):
         return HttpResponse(304, headers)
@@ -483,10 +506,20 @@ def data_event(page: StreamPage, view: str) -> bytes:
     return b"event: data%b\nid:%b\n\n" % (fields, offset_of(page.upto))
 
 
-def control_event(page: StreamPage, cursor: int) -> bytes:
+def with_restore(event: bytes, restore: int) -> bytes:
+    """Add the `restore_number` to the id of a `data_event`."""
+    return b"%b%b\n\n" % (event.removesuffix(b"\n\n"), _suffix_of(restore)) if restore and event else event
+
+
+def _suffix_of(restore: int) -> bytes:
+    return b"-r%d" % restore if restore else b""
+
+
+def control_event(page: StreamPage, cursor: int, restore: int) -> bytes:
     """Encode the SSE control event that reports the reader's next offset."""
     more = b'"streamClosed":true' if page.is_end else b'"streamCursor":"%d"' % cursor
     if page.upto >= page.state.head:
         more += b',"upToDate":true'
     offset, revision = offset_of(page.upto), page.state.properties.revision
-    return b'id:%b\nevent: control\ndata:{"streamNextOffset":"%b",%b,"revision":%d}\n\n' % (offset, offset, more, revision)
+    event_id = offset + _suffix_of(restore)
+    return b'id:%b\nevent: control\ndata:{"streamNextOffset":"%b",%b,"revision":%d}\n\n' % (event_id, offset, more, revision)

@@ -72,7 +72,7 @@ def _desired(settings: Settings) -> Desired:
     record, token = open_data(settings, 1)
     host, first = listening(settings.listen, 1)
     before = record.places.ports if record.places is not None else {}
-    record = record._replace(places=Places(hosts_of(record), before), changes=record.changes + 1)
+    record = record.started_at(Places(hosts_of(record), before))
     record = record._replace(places=Places(hosts_of(record), choose_ports(files.actor_names(record), host, first, before)))
     files.write_record(settings.data, record)
     credentials = redis_credentials() if any(map(record.server_of, store_names(record))) else NOBODY

@@ -327,7 +327,7 @@ def _desired(settings: Settings, run_files: tuple[str, ...], started_by: str) ->
     _warn_of_shared_fates(record, settings.data, hosts, nodes)
     host, first = listening(settings.listen, len({here.host, *hosts.values()}), here.host)
     before = record.places.ports if record.places is not None else {}
-    record = record._replace(places=files.Places(hosts, before), changes=record.changes + 1)
+    record = record.started_at(files.Places(hosts, before))
     record = record._replace(places=files.Places(hosts, choose_ports(files.actor_names(record), host, first, before)))
     if record.tls:
         on_each(others(record, nodes), check_tls, record)

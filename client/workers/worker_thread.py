@@ -110,7 +110,7 @@ class WorkerThread:
                     raise
             if self._is_stopping or not is_restored(worker.client):
                 return
-            logger.warning("%s: the system was restored from a backup, so the worker starts anew", worker.group.name)
+            logger.warning("%s: the system was restored from a backup, so the worker starts again", worker.group.name)
             self._worker = HandlerWorker(worker.group, successor_of(worker.client), worker.slot)
 
     async def _work(self) -> None:

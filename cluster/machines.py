@@ -21,7 +21,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from trilogue.actors.config import by_name
 from trilogue.actors.net.tls import check_actors_files
@@ -35,6 +35,9 @@ from trilogue.actors.protocol.errors import (
 )
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.text_files import read_text
+from trilogue.cluster.backups.manifest import FOLDER, IS_BACKUP
+from trilogue.cluster.backups.places import Directory
+from trilogue.cluster.backups.restoring import restore_in_place
 from trilogue.cluster.config.placement import RayNode, homes_for, machine_name, own_directory
 from trilogue.cluster.files import (
     ClusterRecord,
@@ -47,6 +50,8 @@ from trilogue.cluster.files import (
     write_whole,
 )
 from trilogue.cluster.terminal import one_line
+
+RESTORE_WAIT_MS: Final = 24 * 3_600_000
 
 Result = TypeVar("Result")
 
@@ -182,13 +187,17 @@ def adopt(data: Path, nodes: Sequence[RayNode]) -> None:
             )
     own = system_in(str(data))
     if own is None or own.rank < newest.rank:
+        restore_in_place(data)  # A backup's files must not change before they are checked.
         keep(str(data), newest)
 
 
 def system_in(data: str) -> System | None:
     """Read the record and token from this machine's data directory, or return None if it holds no system."""
     record, token = read_record(Path(data)), Path(data) / "token"
-    return System(record, read_text(token).strip()) if record is not None and token.exists() else None
+    if record is None or not token.exists():
+        return None
+    later = {name: value for name, value in record.later.items() if name != IS_BACKUP}
+    return System(record._replace(later=later), read_text(token).strip())
 
 
 def keep(data: str, system: System) -> None:
@@ -230,6 +239,9 @@ def find_stores(record: ClusterRecord, data: Path, nodes: Sequence[RayNode]) -> 
     A store on a shared file system stays on its machine, or else goes to the one with the fewest stores.
     """
     results = stores_on(record, data, nodes)
+    if record.places is None and record.changes and not (data / FOLDER).exists():  # The backup is on another machine.
+        holders = [node for node in nodes if FOLDER in results.get(node.host, ())]
+        on_each(holders[:1], restore_backup_in, str(data), timeout_ms=RESTORE_WAIT_MS)
     before = record.places.hosts if record.places is not None else {}
     shared_with = functools.cache(lambda directory: sharing(directory, nodes))
     usable = {node.host for node in homes_for(record, nodes)}
@@ -259,6 +271,12 @@ def sharing(directory: Path, nodes: Iterable[RayNode]) -> set[str]:
 def stores_on(record: ClusterRecord, data: Path, nodes: Iterable[RayNode]) -> dict[str, list[str]]:
     """Return {machine: stores whose directories it has} for each machine that responds. Blocks."""
     return on_each(nodes, stores_in, {name: own_directory(record, name, data) for name in store_names(record)}, record.cluster)
+
+
+def restore_backup_in(data: str) -> None:
+    """Turn a backup in this machine's data directory into live data."""
+    with Directory(Path(data)).lock():
+        restore_in_place(Path(data))
 
 
 def stores_in(directories: Mapping[str, str], cluster: str) -> list[str]:

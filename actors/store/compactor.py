@@ -41,6 +41,7 @@ from trilogue.actors.protocol.timing.log_clock import expiry_cutoff_us
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.store.contents import StoreContents
 from trilogue.actors.store.frame_positions import FramePositions, MovedFrames
+from trilogue.actors.store.rewrites import Rewrites
 
 logger = logging.getLogger(__name__)
 
@@ -88,6 +89,7 @@ class Compactor:
         self._postponed: dict[int, int] = {}  # Reclaimable bytes of segments whose compaction failed; retried after a restart.
         self._counting: dict[int, Iterator[None]] = {}  # The count in progress for each partition.
         self.dropped: set[int] = set()
+        self.rewrites = Rewrites()
         self._jobs_done = 0
         self._noted: tuple[int, int] | None = None  # (jobs done, newest index segment) when the counts were last saved
         self._job: Generator[None] | None = None
@@ -107,6 +109,18 @@ class Compactor:
         """Return the segments that still contain erased bodies, according to the indexes. Thread-safe."""
         counts = [*self._gone_bytes.copy().items(), *self._postponed.copy().items()]
         return self._erasing | {segment for segment, gone in counts if gone & HAS_ERASED}
+
+    def hasten_erasures(self, partition: int, upto: int, segments: list[int] | None, deadline: float) -> list[int] | None:
+        """Stop collecting erasures (rule 4) in these segments, or in all. Return those of them that still have erased bodies,
+        or None if the partition's erasures up to frame `upto` are not counted by the deadline."""
+        while self._job is None and monotonic() < deadline and self._count_step():
+            pass
+        counted_upto, _ = self._counted.get(partition, (0, None))
+        if counted_upto < upto or partition in self._counting:
+            return None
+        left = [segment for segment in self.to_erase() if segments is None or segment in segments]
+        self._erasing = self._erasing.union(left)
+        return left
 
     def work(self, deadline: float) -> bool:
         """Work until the deadline, and return True if more work remains."""
@@ -347,13 +361,15 @@ class Compactor:
 
     def _compact(self, segment: int) -> Generator[None]:
         gone_bytes = self._gone_bytes.pop(segment, 0) | (self._postponed.pop(segment, 0) & HAS_ERASED)
+        if gone_bytes & HAS_ERASED:
+            self._erasing = self._erasing | {segment}
         yield from self._rewrite(segment, gone_bytes)
         self._erasing = self._erasing - {segment}
 
     def _rewrite(self, segment: int, gone_bytes: int) -> Generator[None]:
         journal = self._journal
         erases = bool(gone_bytes & HAS_ERASED)
-        compaction = journal.compaction(segment, self._left_of(erases), self._is_record_at)
+        compaction = journal.compaction(segment, self.rewrites.watching(self._left_of(erases)), self._is_record_at)
         moves = compaction.moves
         try:
             yield from compaction.write()
@@ -392,6 +408,7 @@ class Compactor:
         self._sizes.pop(segment, None)
         journal.freed_bytes += compaction.freed_bytes
         self.segments_compacted += 1
+        self.rewrites.took_place(segment)
         self._compacted(segment)
         done = "erased messages are gone from it" if erases else f"{compaction.freed_bytes} bytes were freed"
         logger.info("segment %d of the journal is compacted: %s", segment, done)

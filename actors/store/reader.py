@@ -79,6 +79,8 @@ READS = (
     MessageType.ORIGIN,
     MessageType.DELETED,
     MessageType.HEADS_AT,
+    MessageType.ERASE_NOW,
+    MessageType.REWRITTEN,
 )
 SLICE_S = 0.002
 """The maximum duration of one step of background work. A read that arrives during the step waits for it to end."""
@@ -233,7 +235,24 @@ class StoreReader:
                 return lambda: self._ask(
                     partition, upto, lambda index, _: [index.head_at(one, at) for one in _within_time_slice(sessions)]
                 )
+            case MessageType.ERASE_NOW, [int(partition), int(upto), None | list() as segments]:
+                return lambda: [self._erase_now(partition, upto, segments), self._journal.full]
+            case MessageType.REWRITTEN, [int(partition), str(state)]:
+                return lambda: self.compactor.rewrites.since(partition, state)
         raise ProtocolError(f"a read {message_type} of unknown shape")
+
+    def _erase_now(self, partition: int, upto: int, segments: list[int] | None) -> list[int] | None:
+        """Build the first item of the ERASE_NOW response."""
+        if not upto:
+            return []
+        try:
+            self._ask(partition, upto, lambda *_: None)
+        except Unavailable:
+            return None
+        left = self.compactor.hasten_erasures(partition, upto, segments, monotonic() + STATES_SLICE_S)
+        if left != []:
+            self._awaited.add(partition)  # This wakes an idle store.
+        return left
 
     def keep_warm(self, partition: int, warm: bool) -> None:
         """Record whether this store is the first that the partition's next writer would query (rule 4)."""

@@ -34,6 +34,7 @@ from trilogue.actors.protocol.register.proposal import VersionConflict
 from trilogue.actors.protocol.register.voter_set import ERA, FOUNDERS, VoterSet, founders_of, is_first, rescued
 from trilogue.actors.protocol.register.votes import NO_BALLOT, vote_from_prepare
 from trilogue.actors.protocol.replication.partition_record import (
+    VACANT,
     PartitionRecord,
     Replica,
     decision_key,
@@ -43,7 +44,7 @@ from trilogue.actors.protocol.replication.partition_record import (
 )
 from trilogue.actors.replication.register_client import RegisterClient
 from trilogue.actors.status import StoreStatus
-from trilogue.cluster.admin.rescue_plan import VACANT, Recovery, SurvivingLog, least_ensemble, recover
+from trilogue.cluster.admin.rescue_plan import Recovery, SurvivingLog, least_ensemble, recover
 from trilogue.cluster.locate import LocatedSystem, connection_to
 from trilogue.cluster.status import gather, leading
 from trilogue.cluster.status_types import SystemStatus

@@ -18,13 +18,10 @@ with its replicas. Rules:
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from trilogue.actors.protocol.format.wire_messages import FenceResponse, TailEntry
-from trilogue.actors.protocol.replication.partition_record import Range, Replica
-
-VACANT: Final = "nobody-"
-"""Prefix of the store id of a vacancy: a placeholder `Replica` that a real store must replace."""
+from trilogue.actors.protocol.replication.partition_record import VACANT, Range, Replica
 
 
 class SurvivingLog(NamedTuple):

@@ -1,4 +1,4 @@
-"""`trilogue export`, `backup`, `verify` and `rescue`."""
+"""`trilogue export`, `backup`, `restore`, `verify` and `rescue`."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from trilogue.actors.protocol.errors import Unavailable, UsageError, counted
+from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.commands.declaring import Commands
 from trilogue.cluster.commands.options import Address, Data, Json, flag, named_by, named_path, option, warn_deprecated
 from trilogue.cluster.commands.output import PROBLEMS_SHOWN, console, end_with, print_lines, progress_bars, steps_with_bar
@@ -42,8 +43,7 @@ def export(
     state = f"the files in {shown_url(to)} are intact: repeat the command to add the rest"
     with reporting_interruption("exporting", state), steps_with_bar() as (progress, on_fraction):
         report = run(exporting.export(locate(address, data), to, chosen, progress, on_fraction=on_fraction))
-    for warning in report["warnings"]:
-        print_lines(f"warning: {warning}", stderr=True)
+    _print_warnings(report)
     end_with(report, json, _print_exported, report["ok"])
 
 
@@ -62,32 +62,63 @@ def _print_exported(report: dict[str, Any]) -> None:
     )
 
 
-def _backup_path(text: str) -> Path:
-    if "://" in text:
-        raise typer.BadParameter(
-            f"{shown_url(text)} is a URL, and a backup needs a directory: back up to a disk, then copy that"
-        )
-    return named_path(text)
+def _named_place(text: str) -> str:
+    named_path(text)
+    return text
 
 
-@app.command(help="Back up all data into an empty directory while the system runs. `trilogue up --data COPY` restores it.")
+@app.command(
+    help="""Back up all data while the system runs. Later runs to the same place add only what is new.
+
+    `trilogue restore` restores the backup.
+    """
+)
 def backup(
-    to: Annotated[Path, option("DIR", "An empty or new directory for the backup.", "--to", parser=_backup_path)],
+    to: Annotated[
+        str, option("DIR_OR_URL", "The backup's own place: a directory, s3://… or gs://….", "--to", parser=_named_place)
+    ],
     address: Address = None,
     data: Data = None,
     json: Json = False,
 ) -> None:
-    from trilogue.cluster.admin.backup import write_backup
+    from trilogue.cluster.admin.backup.writing import open_place, write_backup
 
-    with reporting_interruption("copying", f"the backup in {to} is incomplete: remove it"), progress_bars() as bars:
-        report = run(write_backup(locate(address, data), to.absolute(), bars))
+    state = f"any earlier backup in {shown_url(to)} is intact: repeat the command"
+    with reporting_interruption("copying", state), progress_bars() as bars:
+        report = run(write_backup(locate(address, data), open_place(to), bars))
+    _print_warnings(report)
     end_with(report, json, _print_backed_up)
 
 
+def _print_warnings(report: dict[str, Any]) -> None:
+    print_lines(*(f"warning: {warning}" for warning in report["warnings"]), stderr=True)
+
+
 def _print_backed_up(report: dict[str, Any]) -> None:
-    frames = sum(report["partitions"].values())
-    print_lines(f"{counted(frames, 'frame')} ({size(report['bytes'])}) are in {report['to']}")
-    print_lines(f"to restore, copy that directory to a machine, then `{shell_command_line('up', '--data', 'COPY')}`")
+    frames = counted(sum(report["partitions"].values()), "frame")
+    print_lines(f"{frames} ({size(report['bytes_in_all'])}) are in {report['to']}; this run wrote {size(report['bytes'])}")
+    print_lines(f"to restore, run `{shell_command_line('restore', report['to'], '--data', 'DIR')}`")
+
+
+@app.command(help="Check a backup, and restore it into a new data directory. `trilogue up` then starts the system.")
+def restore(
+    source: Annotated[str, typer.Argument(metavar="FROM", help="The backup: a directory or a URL.", parser=_named_place)],
+    data: Annotated[Path, option("DIR", "An empty or new directory for the data.", "--data", parser=named_path)],
+    json: Json = False,
+) -> None:
+    from trilogue.cluster.admin.backup.restore import restore_backup
+    from trilogue.cluster.admin.backup.writing import open_place
+
+    with reporting_interruption("restoring", "the backup is intact: repeat the command"), progress_bars() as bars:
+        report = restore_backup(open_place(source), absolute_data_path(data), bars)
+    _print_warnings(report)
+    end_with(report, json, _print_restored)
+
+
+def _print_restored(report: dict[str, Any]) -> None:
+    made = f" of {report['made_at']}" if report["made_at"] else ""
+    print_lines(f"the backup{made} ({size(report['bytes'])}) is restored in {report['data']}")
+    print_lines(f"stop the original system if it still runs, then run `{shell_command_line('up', '--data', report['data'])}`")
 
 
 @app.command(
@@ -103,6 +134,7 @@ def verify(
     export: Annotated[str | None, option("DIR_OR_URL", "Compare an export with the stores instead.", "--export")] = None,
     repair: Annotated[bool, typer.Option("--repair", hidden=True)] = False,
     accept_loss: Annotated[bool, typer.Option("--accept-loss", hidden=True)] = False,
+    backup: Annotated[str | None, option("DIR_OR_URL", "Check a backup instead.", "--backup", parser=_named_place)] = None,
 ) -> None:
     from trilogue.cluster.admin.verify.stopped_system import verify_up_or_down
 
@@ -110,6 +142,15 @@ def verify(
         raise UsageError("--accept-loss needs --repair")
     if repair and export is not None:
         raise UsageError("--export compares an export, and --repair changes stores: pass only one of them")
+    if backup is not None:
+        from trilogue.cluster.admin.backup.restore import verify_place
+        from trilogue.cluster.admin.backup.writing import open_place
+
+        if repair or (address, data, export) != (None, None, None):
+            raise UsageError("--backup checks a backup by itself: leave out --address, --data, --export and --repair")
+        with reporting_interruption("reading the backup", "nothing was changed"), progress_bars() as bars:
+            report = verify_place(open_place(backup), bars)
+        end_with(report, json, _print_verified, report["ok"])
     if export is not None:
         from trilogue.cluster.admin.verify.export_comparison import compare
 
@@ -138,7 +179,10 @@ def _print_verified(report: dict[str, Any]) -> None:
     )
     _print_problems(report)
     print_lines("verified: nothing damaged, lost, duplicated or out of order" if report["ok"] else "NOT OK: see above")
-    if report.get("offline") and not report["ok"]:
+    if "backup" in report:
+        whole = f"this is a whole backup of {report['backup']}"
+        print_lines(whole if report["ok"] else "copy the backup again, or use another one")
+    elif report.get("offline") and not report["ok"]:
         print_lines(f"`{shell_command_line('up', '--data', report['data'])}` backfills each store from the others")
 
 

@@ -11,7 +11,7 @@ SECTIONS: Final = {
     "Durable actors": ("call", "result", "state", "timeline", "classes", "handlers"),
     "Messages": ("send", "send-batch", "tail", "sessions"),
     "Monitor and measure": ("status", "top", "logs", "metrics", "doctor", "bench"),
-    "Copy, check and recover data": ("export", "import", "backup", "verify", "rescue"),
+    "Copy, check and recover data": ("export", "import", "backup", "restore", "verify", "rescue"),
     "Delete data": ("trim", "erase", "delete", "forget"),
     "Machines and access": ("nodes", "drain", "certs", "tokens"),
 }

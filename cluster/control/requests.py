@@ -1,14 +1,19 @@
 """Responds to the requests that clients, commands, gateways and the other Supervisor send to a Supervisor."""
 
+import asyncio
+import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Final
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import respond_later, respond_with_logs
-from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.replication.store_queries import where
+from trilogue.actors.text_files import read_text
+from trilogue.cluster.backups.manifest import APPS
 from trilogue.cluster.config.settings import changed
 from trilogue.cluster.control.divider import Divider
 from trilogue.cluster.control.leadership import Leadership
@@ -51,6 +56,8 @@ class SupervisorRequests:
             case [MessageType.GATEWAY, int(request), {**report}]:
                 self.gateways.add(report, state.clock())
                 connection.reply(request, None)
+            case [MessageType.APPS, int(request)]:
+                respond_later(connection, request, lambda: asyncio.to_thread(_apps_in, Path(state.desired.data)))
             case [MessageType.LOGS, int(request), *arguments]:
                 respond_with_logs(connection, request, arguments)
             case [int(message_type), int(request), *items] if message_type in _FOR_THE_LEADER and not leadership.leads:
@@ -81,3 +88,11 @@ class SupervisorRequests:
         actors = self.state.addresses
         known = {"cluster": record.cluster, **state.layouts.serving.fields, "actors": actors, "addresses": [*actors.values()]}
         return await where([*state.connections(state.stores).values()], state.limits, known)
+
+
+def _apps_in(data: Path) -> str:
+    """Return the text of the remembered apps, or "". Raises `Unavailable` if this machine has no copy of the data directory."""
+    try:
+        return read_text(data / APPS) if APPS in os.listdir(data) else ""
+    except OSError as error:
+        raise Unavailable(f"cannot read {data / APPS}: {error.strerror}") from None

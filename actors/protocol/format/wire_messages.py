@@ -336,6 +336,15 @@ class MessageType(IntEnum):
     # [id] -> [`HoldEnd` as an array, [address …]]: end this connection's hold. The addresses are as for HOLDERS
     END_HOLD = 241
 
+    # ---------------------------------------------------------------- a backup to a store. Since version 10
+
+    # [id, partition, upto, [segment …] or None] -> [[segment …] or None, is_full]: remove erased bodies from these segments
+    # now, or from all. The response lists those that still have some, or is None until the erasures up to `upto` are located
+    ERASE_NOW = 243
+    # [id, partition, state] -> [state, [[first, last] …] or None]: the frames that compaction may have changed since the
+    # response with that state. None stands for all frames (``store.rewrites``)
+    REWRITTEN = 244
+
     # ---------------------------------------------------------------- a command to the Supervisor
 
     # [id, {setting: value}] -> {setting: [before, now]}: change these settings. The response lists those that changed
@@ -346,6 +355,8 @@ class MessageType(IntEnum):
     ROTATE = 86
     # [id, age_ms] -> None: a backup is complete, and has the state of that long ago. Since version 10
     BACKED_UP = 242
+    # [id] -> the text of the data directory's apps.json, or "" if there is none. Since version 10
+    APPS = 245
 
     # ---------------------------------------------------------------- a gateway to each Supervisor
 
@@ -401,6 +412,9 @@ SINCE: Final = {
     MessageType.HOLD: 10,
     MessageType.END_HOLD: 10,
     MessageType.BACKED_UP: 10,
+    MessageType.ERASE_NOW: 10,
+    MessageType.REWRITTEN: 10,
+    MessageType.APPS: 10,
 }
 """Requests that older peers do not support, with the wire version that introduced each."""
 

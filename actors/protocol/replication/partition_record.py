@@ -10,13 +10,15 @@
 from __future__ import annotations
 
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.layout import Layouts, generation_of
 
+VACANT: Final = "nobody-"
+"""Prefix of the store id of a vacancy: a placeholder `Replica` that a real store must replace."""
 Identity = tuple[str, int]
 """A store's UUID and incarnation."""
 

@@ -1,0 +1,75 @@
+"""A backup's place in an object store, accessed through the same file systems as an export."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+
+import pyarrow as pa
+from pyarrow import fs
+
+from trilogue.actors.protocol.errors import DirectoryUnusable
+from trilogue.cluster.backups.manifest import FOLDER
+from trilogue.cluster.backups.places import BLOCK_BYTES, Directory, Place
+from trilogue.cluster.export.target import ExportTarget
+from trilogue.cluster.urls import without_secrets
+
+_ATOMIC_WRITES = "s3", "gcs", "abfs"
+"""The file systems on which a file appears only once it is whole."""
+
+
+def place_at(url: str) -> Place:
+    """Return the place that a URL names. Raises `UsageError`."""
+    target = ExportTarget.open(url)
+    return Directory(Path(target.root)) if target.is_local else RemotePlace(target, url)
+
+
+class RemotePlace:
+    """A `Place` without locks."""
+
+    def __init__(self, target: ExportTarget, url: str) -> None:
+        self.name = target.name
+        self._target = target
+        self._system = target.system
+        self._root = target.root
+        self._url = url
+
+    def files(self) -> dict[str, int]:
+        found: dict[str, int] = {}
+        with self._reporting("list"):
+            for folder in (self._root, f"{self._root}/{FOLDER}"):
+                for info in self._system.get_file_info(fs.FileSelector(folder, allow_not_found=True)):
+                    found[info.path.removeprefix(self._root).lstrip("/")] = info.size or 0
+        found.pop(FOLDER, None)
+        return found
+
+    def blocks(self, path: str) -> Iterator[bytes]:
+        with self._reporting(f"read {path} in", FileNotFoundError), self._target.open_input(path) as file:
+            while block := file.read(BLOCK_BYTES):
+                yield block
+
+    def write(self, path: str, content: bytes) -> None:
+        with self._reporting(f"write {path} to"):
+            if self._system.type_name in _ATOMIC_WRITES:  # There, a rename would copy the file.
+                opened = self._system.open_output_stream(f"{self._root}/{path}", compression=None)
+            else:
+                opened = self._target.writing(path)
+            with opened as stream:
+                stream.write(content)
+
+    def remove(self, path: str) -> None:
+        with self._reporting(f"remove {path} from"), contextlib.suppress(FileNotFoundError):
+            self._system.delete_file(f"{self._root}/{path}")
+
+    def lock(self) -> contextlib.AbstractContextManager[bool]:
+        return contextlib.nullcontext(False)
+
+    @contextlib.contextmanager
+    def _reporting(self, action: str, *expected: type[Exception]) -> Iterator[None]:
+        try:
+            yield
+        except expected:
+            raise
+        except (OSError, pa.lib.ArrowException) as error:
+            raise DirectoryUnusable(f"cannot {action} {self.name}: {without_secrets(str(error), self._url)}") from None

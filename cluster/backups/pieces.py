@@ -1,0 +1,60 @@
+"""Reads a backup's files, and checks them against the manifest. Each error names the file."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from trilogue.actors.protocol.errors import Corrupt, ProtocolError
+from trilogue.actors.protocol.format.compacted_frame import encode_at_location, header_of, is_compacted
+from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES, decode_header
+from trilogue.cluster.backups.manifest import ChainEnd, Manifest, Piece, checksum
+from trilogue.cluster.backups.places import Place, read_file
+
+
+def follow(end: ChainEnd, frame: bytes, upto: ChainEnd) -> tuple[ChainEnd, bytes]:
+    """Check that a store's frame continues the log after `end`. Return the new end, and the bytes that a piece holds.
+
+    Those bytes do not depend on where the store keeps the frame. Raises `Corrupt` or `ProtocolError`.
+    """
+    header = header_of(frame, ANY_FRAME_BYTES)
+    if (header.index, header.prev_crc) != (end.frame + 1, end.crc):
+        raise Corrupt(f"frame {end.frame + 1} breaks the CRC chain")
+    stored = encode_at_location(frame, 0, 0) if is_compacted(frame) else frame
+    return ChainEnd(header.index, header.header_crc, header.epoch), stored
+
+
+def read_piece(place: Place, piece: Piece) -> list[bytes]:
+    """Return a piece's frames. Raises `Corrupt`."""
+    content = read_file(place, piece.path)
+    if problem := _size_problem(piece, None if content is None else len(content)):
+        raise Corrupt(f"{piece.path} {problem}")
+    if content is None or checksum(content) != piece.sha256:
+        raise Corrupt(f"{piece.path} is damaged: its checksum is wrong")
+    frames: list[bytes] = []
+    at = 0
+    try:
+        while at < len(content):
+            size = decode_header(content, at, ANY_FRAME_BYTES).frame_bytes
+            frames.append(content[at : at + size])
+            at += size
+    except ProtocolError as error:
+        raise Corrupt(f"{piece.path} is damaged: {error}") from None
+    return frames
+
+
+def evident_problems(place: Place, manifest: Manifest, files: dict[str, int]) -> Iterator[tuple[str, str]]:
+    """Yield (path, problem) for each missing or damaged file that can be found without reading the pieces."""
+    for path, checksums in manifest.copies.items():
+        if (content := read_file(place, path)) is None:
+            yield path, "is missing"
+        elif checksum(content) not in checksums:
+            yield path, "is damaged: its checksum is wrong"
+    for piece in manifest.pieces:
+        if problem := _size_problem(piece, files.get(piece.path)):
+            yield piece.path, problem
+
+
+def _size_problem(piece: Piece, size: int | None) -> str:
+    if size is None:
+        return "is missing"
+    return "" if size == piece.size else f"is damaged: it has {size:,} bytes instead of {piece.size:,}"

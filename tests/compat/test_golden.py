@@ -33,6 +33,7 @@ from trilogue.client import (
     CallFailed,
     ConflictingKey,
     ConflictingRetry,
+    Corrupt,
     DurableDict,
     DurableList,
     Forbidden,
@@ -44,6 +45,8 @@ from trilogue.client import (
     new_token,
 )
 from trilogue.cluster import DeadLetter
+from trilogue.cluster.admin.backup.restore import restore_backup
+from trilogue.cluster.admin.backup.writing import open_place
 from trilogue.cluster.admin.verify.stopped_system import verify_down
 
 WITH_BACKUP = golden.releases_with("backup")
@@ -81,6 +84,17 @@ def test_backup_is_intact_and_has_every_session(release, tmp_path):
     report = verify_down(tmp_path / "backup", SimpleNamespace(advance=lambda *_: None))
     assert report["problems"] == []
     assert report["counts"]["sessions"] >= len(files.sessions)
+
+
+@pytest.mark.parametrize("release", WITH_BACKUP)
+def test_the_restore_command_takes_the_backup_unless_it_is_cut_short(release, tmp_path):
+    files, bars = golden.unpack(release, tmp_path, ("backup",)), SimpleNamespace(advance=lambda *_: None)
+    restore_backup(open_place(str(files.backup)), tmp_path / "restored", bars)
+    assert verify_down(tmp_path / "restored", bars)["counts"] == verify_down(files.backup, bars)["counts"]
+    journal = next(files.backup.glob("store-1/*.trl"))
+    journal.write_bytes(journal.read_bytes().rstrip(b"\0")[:-1000])
+    with pytest.raises(Corrupt, match=journal.name):
+        restore_backup(open_place(str(files.backup)), tmp_path / "cut", bars)
 
 
 @pytest.mark.long

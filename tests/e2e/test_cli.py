@@ -277,7 +277,7 @@ def test_the_json_option_makes_each_command_print_one_object(running: Shell, tmp
     wrong.write_text("wrong")
     refused = {
         "up": ("--partitions", "3"), "drain": (machine,),
-        "backup": ("--to", str(tmp_path / "copy")), "rescue": ("--lost", "store-1"),
+        "backup": ("--to", str(tmp_path)), "rescue": ("--lost", "store-1"),
     }  # fmt: skip
     for command, arguments in refused.items():
         assert running(command, *arguments, *data, "--json", code=1).stdout == "", command
@@ -370,9 +370,9 @@ def test_a_new_system_can_be_started_from_the_backup_of_a_running_system(running
     """Messages sent during the backup may be missing. All earlier ones are present, and seqs continue after them."""
     running.fill("kept", 3)
     copy = ("--data", str(tmp_path / "copy"))
-    assert "`trilogue up --data COPY`" in running("backup", "--to", copy[1]).stdout
+    assert "`trilogue restore " in running("backup", "--to", copy[1]).stdout
     running("send", "kept", "later")
-    assert "is not empty" in running("backup", "--to", copy[1], code=1).stderr
+    assert "is not empty" in running("backup", "--to", str(running.data), code=1).stderr
     assert json.loads(running("verify", *copy, "--json").stdout)["ok"]
     running("up", *copy, "--allow-tmpfs")
     try:

@@ -68,6 +68,14 @@ def kill(system: Any) -> Callable[[str], int]:
     return kill_now
 
 
+@pytest.fixture
+def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    """Yield a bucket on loopback."""
+    from s3_server import serve_bucket
+
+    yield from serve_bucket(monkeypatch)
+
+
 def pid_of(system: Any, name: str) -> int:
     """Return the process id that the actor reports."""
     return int(system.status()["actors"][name]["pid"])

@@ -1,0 +1,360 @@
+"""`trilogue backup` and `restore`, against a system in this process: repeated runs, damage, interruptions and wrong places."""
+
+import json
+import os
+import random
+import shutil
+from contextlib import contextmanager
+from types import SimpleNamespace
+
+import pytest
+
+from local_system.waiting import eventually
+from s3_server import PREFIX
+from trilogue.client import Corrupt, DirectoryUnusable, HistoryTrimmed, SyncClient
+from trilogue.cluster import launch
+from trilogue.cluster.admin.backup import writing
+from trilogue.cluster.backups import restoring
+from trilogue.cluster.backups.places import Directory
+from trilogue.cluster.commands import cli
+from trilogue.cluster.locate import locate
+from trilogue.cluster.terminal import run
+
+NO_BARS = SimpleNamespace(advance=lambda *_: None)
+DEADLINE_S = 120
+
+
+class Killed(BaseException):
+    pass
+
+
+@contextmanager
+def started(data, **settings):
+    with (
+        launch(data=data, in_process=True, allow_tmpfs=True, **settings) as system,
+        SyncClient(sender="ann", address=system.address, token=system.token) as client,
+    ):
+        yield client
+
+
+@pytest.fixture
+def trilogue(capsys, monkeypatch, tmp_path):
+    """Run a command. Return its JSON report, or its whole output if it is expected to fail."""
+    monkeypatch.chdir(tmp_path)
+
+    def command(*words, fails=False):
+        capsys.readouterr()
+        code = cli.run([*map(str, words), *([] if fails else ["--json"])])
+        out, err = capsys.readouterr()
+        assert bool(code) == fails, out + err
+        return out + err if fails else json.loads(out)
+
+    return command
+
+
+@pytest.fixture
+def back_up(trilogue):
+    return lambda to="backup", data="data", **more: trilogue("backup", "--data", data, "--to", to, **more)
+
+
+def fill(client, session, count, size=10_000):
+    bodies = [random.randbytes(size) for _ in range(count)]
+    for body in bodies:
+        client.drain()
+        client.post(session, body)
+    client.flush()
+    return bodies
+
+
+def bodies_of(client, session, after=0):
+    found = []
+    while page := client.history(session, after=after + len(found), limit=1000):
+        found += [message.body for message in page]
+    return found
+
+
+def restored(trilogue, source, session="room", after=0):
+    shutil.rmtree("restored", ignore_errors=True)
+    trilogue("restore", source, "--data", "restored")
+    with started("restored") as client:
+        return bodies_of(client, session, after)
+
+
+def contents(folder):
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def test_a_repeated_backup_writes_only_what_is_new_also_after_a_restart(trilogue, back_up):
+    with started("data", partitions=2) as client:
+        sent = fill(client, "room", 1000)
+        first = back_up()
+        sent += fill(client, "room", 10)
+        assert back_up()["bytes"] < first["bytes"] / 50
+    with started("data") as client:
+        sent += fill(client, "room", 10)
+        assert back_up()["bytes"] < first["bytes"] / 50
+    assert trilogue("verify", "--data", "backup")["counts"]["messages"] == len(sent)
+    assert restored(trilogue, "backup") == sent
+
+
+def test_erased_and_deleted_text_leaves_with_the_next_backup(trilogue, back_up, tmp_path):
+    """The sizes include those at which an erasure leaves the frame's size unchanged."""
+    texts = [(b"secret %d " % size).ljust(size, b"x") for size in (56, 64, 72)]
+    with started("data") as client:
+        for text in texts:
+            client.send("room", text)
+        client.send("gone", b"deleted text")
+        kept = fill(client, "other", 1000)
+        first = back_up()
+        for seq, text in enumerate([*texts, b"deleted text"], 1):
+            assert any(text in content for content in contents(tmp_path / "backup").values())
+            client.erase("room", seq) if text in texts else client.delete("gone")
+            report = back_up()
+            assert not any(text in content for content in contents(tmp_path / "backup").values())
+            assert (report["warnings"], report["bytes"] < first["bytes"] / 4) == ([], True)
+    assert trilogue("verify", "--backup", "backup")["ok"]
+    assert restored(trilogue, "backup", "other") == kept
+
+
+@pytest.mark.long
+def test_a_backup_shrinks_when_the_stores_free_trimmed_messages(trilogue, back_up):
+    with started("data") as client:
+        sent = fill(client, "room", 700, 100_000)  # This closes a journal file.
+        first = back_up()
+        client.trim("room", before=691)
+        eventually(lambda: back_up()["bytes_in_all"] < first["bytes_in_all"] / 5, DEADLINE_S, "the backup shrinks")
+    assert restored(trilogue, "backup", after=690) == sent[690:]
+    with started("restored") as client, pytest.raises(HistoryTrimmed):
+        client.history("room", after=0)
+
+
+def test_a_round_that_reads_a_compacted_frame_is_followed_by_another_for_all_partitions(trilogue, back_up):
+    """A message arrives in each partition whenever a piece is written."""
+    sessions = [f"room {number}" for number in range(8)]
+    with started("data", partitions=2) as client:
+        client.erase("old", client.send("old", b"erased").seq)
+
+        def send_more(*_):
+            for session in sessions:
+                client.send(session, b"during the backup")
+
+        run(writing.write_backup(locate(None, "data"), writing.open_place("backup"), SimpleNamespace(advance=send_more)))
+    trilogue("restore", "backup", "--data", "restored")
+    with started("restored") as client:
+        assert all(client.heads(sessions).values())
+
+
+@pytest.mark.long
+def test_many_runs_leave_few_files(trilogue, back_up, tmp_path):
+    sent = []
+    with started("data") as client:
+        for _ in range(40):
+            sent += fill(client, "room", 1, 100)
+            back_up()
+    assert len([*tmp_path.glob("backup/store-1/*")]) <= 10
+    assert restored(trilogue, "backup") == sent
+
+
+def test_a_backup_continues_across_a_division_and_a_new_token(trilogue, back_up, tmp_path):
+    with started("data", partitions=1) as client:
+        sent = fill(client, "room", 100)
+        first = back_up()
+    with started("data", partitions=3) as client:
+        sent += fill(client, "room", 1)
+    (tmp_path / "data" / "token").unlink()
+    with started("data"):
+        report = back_up()
+    assert (len(report["partitions"]), report["bytes_in_all"] < 1.2 * first["bytes_in_all"]) == (3, True)
+    assert restored(trilogue, "backup") == sent
+    assert (tmp_path / "restored" / "token").read_text() == (tmp_path / "data" / "token").read_text()
+
+
+def test_a_backup_has_the_remembered_apps_of_its_time(trilogue, back_up, tmp_path):
+    with started("data"):
+        (tmp_path / "data" / "apps.json").write_text('{"apps": []}')
+        back_up()
+        trilogue("restore", "backup", "--data", "with")
+        (tmp_path / "data" / "apps.json").unlink()
+        back_up()
+        trilogue("restore", "backup", "--data", "without")
+    assert [str(path.parent.name) for path in tmp_path.glob("*/apps.json")] == ["with"]
+
+
+def flip(path):
+    content = bytearray(path.read_bytes())
+    content[len(content) // 2] ^= 1
+    path.write_bytes(content)
+
+
+@pytest.mark.parametrize("harm", [os.unlink, flip, lambda path: os.truncate(path, 9)], ids=["removed", "changed", "cut"])
+def test_verify_restore_and_a_start_name_any_missing_or_damaged_file(trilogue, back_up, tmp_path, harm):
+    with started("data") as client:
+        (tmp_path / "data" / "apps.json").write_text('{"apps": []}')
+        fill(client, "room", 300)
+        back_up()
+    paths = [path.relative_to(tmp_path / "backup") for path in contents(tmp_path / "backup") if "ignore" not in path.name]
+    assert len(paths) >= 7
+    for path in paths:
+        copy = shutil.copytree("backup", tmp_path / "copy")
+        harm(copy / path)
+        before = contents(copy)
+        name = "manifest-" if "manifest" in path.name else path.name
+        assert name in trilogue("verify", "--data", copy, fails=True)
+        assert name in trilogue("restore", copy, "--data", "restored", fails=True)
+        with pytest.raises((Corrupt, DirectoryUnusable), match=name), started(copy):
+            pass
+        assert contents(copy) == before
+        shutil.rmtree(copy)
+
+
+def test_the_next_backup_replaces_a_missing_piece(trilogue, back_up, tmp_path):
+    with started("data") as client:
+        sent = fill(client, "room", 300)
+        back_up()
+        min(tmp_path.glob("backup/store-1/journal-*")).unlink()
+        back_up()
+    assert restored(trilogue, "backup") == sent
+
+
+class Watched(Directory):
+    """A directory that calls `before` ahead of each change."""
+
+    def __init__(self, path, before, *, has_locks=True):
+        super().__init__(path)
+        self.before, self.has_locks = before, has_locks
+
+    def write(self, path, content):
+        self.before()
+        super().write(path, content)
+
+    def remove(self, path):
+        self.before()
+        super().remove(path)
+
+    @contextmanager
+    def lock(self):
+        yield self.has_locks
+
+
+def test_a_run_that_is_killed_at_any_step_leaves_a_whole_backup(trilogue, back_up, tmp_path):
+    """A copy of the directory before each change is what a kill at that moment would leave."""
+    copies = []
+    with started("data") as client:
+        client.send("erased", b"text")
+        old = fill(client, "room", 3)
+        back_up()
+        client.erase("erased", 1)
+        new = old + fill(client, "room", 3)
+        place = Watched(tmp_path / "backup", lambda: copies.append(shutil.copytree("backup", f"copy-{len(copies)}")))
+        run(writing.write_backup(locate(None, "data"), place, NO_BARS))
+        for copy in copies:
+            again = shutil.copytree(copy, f"{copy}-again")
+            back_up(again)
+            assert trilogue("verify", "--data", again)["ok"]
+            assert len([*tmp_path.glob(f"{again}/store-1/[cm]*")]) == 1
+    found = []
+    for copy in copies:
+        with started(copy) as client:
+            found.append(bodies_of(client, "room"))
+    assert found == [old] * found.count(old) + [new] * found.count(new)
+    assert (found[0], found[-1]) == (old, new)
+
+
+@pytest.mark.long
+def test_a_run_that_another_overtakes_at_any_step_does_no_harm_without_locks(trilogue, tmp_path):
+    def write(before=lambda: None):
+        client.erase("erased", client.send("erased", b"text").seq)  # Each run replaces a piece.
+        return run(writing.write_backup(locate(None, "data"), Watched(tmp_path / "backup", before, has_locks=False), NO_BARS))
+
+    with started("data") as client:
+        sent = fill(client, "room", 3)
+        write()
+        for step in range(5):
+            steps = iter(range(100))
+            write(lambda: next(steps) == step and write())  # noqa: B023
+            assert next(steps) > step
+            assert trilogue("verify", "--backup", "backup")["ok"]
+    assert restored(trilogue, "backup") == sent
+
+
+def test_a_place_with_anything_else_is_refused_and_left_unchanged(trilogue, back_up, tmp_path):
+    with started("other"):
+        back_up("of-other", "other")
+    with started("data") as client:
+        fill(client, "room", 1)
+        for name in ("older", "started", "mixed"):
+            back_up(name)
+        fill(client, "room", 1)
+        back_up("newer")
+    with started("started"):
+        pass
+    (tmp_path / "mixed" / "notes.txt").write_text("mine")
+    (tmp_path / "foreign").mkdir()
+    (tmp_path / "foreign" / "token").write_text("mine")
+    refusals = {"of-other": "another system", "started": "not empty", "mixed": "notes.txt", "foreign": "not empty"}
+    with started("older") as client:
+        for count in (0, 5):  # The system is behind the backup, and then ahead of it with other messages.
+            for _ in range(count):
+                client.send("room", b"other")
+            for name, reason in (refusals | {"newer": "lacks"}).items():
+                before = contents(tmp_path / name)
+                assert reason in back_up(name, "older", fails=True)
+                assert contents(tmp_path / name) == before
+        with Directory(tmp_path / "busy").lock():
+            assert "in use" in back_up("busy", "older", fails=True)
+
+
+def test_a_system_that_was_restored_from_a_backup_continues_it(trilogue, back_up):
+    with started("data") as client:
+        sent = fill(client, "room", 3)
+        back_up()
+    trilogue("restore", "backup", "--data", "second")
+    with started("second") as client:
+        sent += fill(client, "room", 3)
+        back_up(data="second")
+    assert restored(trilogue, "backup") == sent
+
+
+def test_restore_refuses_wrong_directories(trilogue, back_up):
+    with started("data"):
+        back_up()
+    assert "not empty" in trilogue("restore", "backup", "--data", "data", fails=True)
+    assert "the backup itself" in trilogue("restore", "backup", "--data", "backup", fails=True)
+    assert "no backup" in trilogue("restore", "typo", "--data", "new", fails=True)
+    assert "not a backup" in trilogue("restore", "data", "--data", "new", fails=True)
+
+
+def test_an_interrupted_restore_does_not_start_and_can_be_repeated(trilogue, back_up, monkeypatch):
+    def die(*_, **__):
+        raise Killed
+
+    with started("data") as client:
+        sent = fill(client, "room", 3)
+        back_up()
+    with monkeypatch.context() as patch:
+        patch.setattr(restoring, "write_whole", die)
+        with pytest.raises(Killed):
+            trilogue("restore", "backup", "--data", "new")
+    with pytest.raises(DirectoryUnusable, match="interrupted"), started("new"):
+        pass
+    trilogue("restore", "backup", "--data", "new")
+    with started("new") as client:
+        assert bodies_of(client, "room") == sent
+
+
+def test_a_backup_in_s3_survives_a_failed_run_and_never_shows_the_credentials(trilogue, back_up, s3):
+    url = s3.url.replace("fake:fake", "fake:topsecret")
+    with started("data") as client:
+        old = fill(client, "room", 300)
+        first = back_up(url)
+        new = old + fill(client, "room", 3)
+        s3.denies = lambda method, key, _: method == "DELETE" or (method != "GET" and "manifest" in key and method != "HEAD")
+        assert "topsecret" not in back_up(url, fails=True)
+        s3.denies = lambda method, key, _: not key.startswith(PREFIX) and method != "GET"
+        trilogue("restore", url, "--data", "before")
+        second = back_up(url)
+    assert second["bytes"] < first["bytes"] / 20
+    assert "topsecret" not in json.dumps([first, trilogue("verify", "--backup", url)])
+    assert restored(trilogue, url) == new
+    with started("before") as client:
+        assert bodies_of(client, "room") == old

@@ -82,6 +82,7 @@ nav:
       - Command line: command-line.md
   - Operating:
       - Operations: operations.md
+      - Backups: backups.md
       - Upgrading: upgrading.md
       - Sizing: sizing.md
       - Exports: exports.md

@@ -3,6 +3,8 @@
 entries     the packed location of one record
 recent      the in-memory index of the newest frames
 disk_index  the on-disk (SQLite) index of all older frames
+folds       the on-disk index of folds, and the removal of the entries that they cover
+session_folds, fold_search   look up a partition's folds, and build new ones
 filters     in-memory Bloom filters that show which of the newer on-disk segments cannot contain a session
 partition   one partition's index, combining the in-memory and on-disk parts
 manager     manages a store's indexes: flushes them to disk and discards invalid ones

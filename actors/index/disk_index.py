@@ -30,6 +30,8 @@
     properties (segment, session, revision) -> the session's properties, as msgpack
     edits     (segment, session, revision) -> seq, and the edit's location (`EditEntry`)
     counted   one row: the compactor's counts of reclaimable bytes (``manager``)
+
+The module ``folds`` has two further tables.
 """
 
 from __future__ import annotations
@@ -47,9 +49,22 @@ from typing import Any, Final, NamedTuple
 import msgpack
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.index.entries import ENTRY_BYTES, POSITION_BITS, EditEntry, IndexPart, RecordLocation, sender_crc, seq_at
+from trilogue.actors.index.entries import (
+    ENTRY_BYTES,
+    POSITION_BITS,
+    EditEntry,
+    FoldEntry,
+    IndexPart,
+    RecordLocation,
+    sender_crc,
+    seq_at,
+)
 from trilogue.actors.index.filters import Filter, SegmentFilter, candidate_segments
+from trilogue.actors.index.folds import FORMAT_WITH_FOLDS, DiskFolds
 from trilogue.actors.index.recent import Recent, RecentSession
+from trilogue.actors.index.rows import DiskIndexDamaged as DiskIndexDamaged
+from trilogue.actors.index.rows import Job as Job
+from trilogue.actors.index.rows import crc_of, transaction
 from trilogue.actors.protocol.errors import NewerFormat
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey
 from trilogue.actors.protocol.format.records import NO_PROPERTIES, Properties
@@ -104,6 +119,7 @@ _KIND: Final = FileKind(
     ),
     _SCHEMA,
     from_previous=("ALTER TABLE segments ADD COLUMN expiries BLOB NOT NULL DEFAULT x'90'",),
+    extended_format=FORMAT_WITH_FOLDS,
 )
 _SEGMENTS_WITH: Final = (
     "SELECT id FROM segments WHERE partition = ?1 AND upto <= ?3 AND EXISTS"
@@ -189,14 +205,6 @@ _INSERTS: Final = {
 }
 
 
-Job = Iterator[None]
-"""A long task, written as a generator so that the thread can do other work at each `yield`."""
-
-
-class DiskIndexDamaged(Exception):
-    """The on-disk index contradicts itself or the journal, and must be discarded. The journal itself may be intact."""
-
-
 class Segment(NamedTuple):
     """A row of the table `segments`."""
 
@@ -237,6 +245,7 @@ class DiskIndex:
     def __init__(self, path: Path | None, database: sqlite3.Connection) -> None:
         self.path = path
         self.database = database
+        self.folds = DiskFolds(database)
         self.segments: list[Segment] = []  # The live segments, oldest first.
         # Bloom filters of session names, oldest first. A partition's filters cover its newest segments, without gaps.
         self.filters: list[Filter] = []
@@ -257,14 +266,15 @@ class DiskIndex:
 
     @classmethod
     def _opened(cls, path: Path | None, mark: str) -> DiskIndex:
-        disk_index = cls(path, open_sqlite(path, _KIND, ("INSERT INTO identity VALUES (?)", (mark,))))
+        database = open_sqlite(path, _KIND, ("INSERT INTO identity VALUES (?)", (mark,)))
         try:
+            disk_index = cls(path, database)
             if path is not None:
                 os.chmod(path, 0o600)
             disk_index._load(mark)
             return disk_index
         except BaseException:
-            disk_index.database.close()
+            database.close()
             raise
 
     def _load(self, mark: str) -> None:
@@ -583,6 +593,8 @@ class DiskIndexWriter:
         yield from self._insert("properties", properties)
         edits = ((name, *entry) for name, entries in sorted(recent.edits.items()) for entry in entries)
         yield from self._insert("edits", ((segment.id, *row, crc_of(*row)) for row in edits))
+        folds = [(name, entry) for name, entries in sorted(recent.folds.items()) for entry in entries]
+        yield from self._disk_index.folds.write(partition, folds)
         before = self._disk_index.newest(partition)
         made = Filter.empty(partition, before.upto if before is not None else 0, segment.upto, len(names))
         for first in range(0, len(names), SORTED_AT_ONCE):
@@ -646,8 +658,16 @@ class DiskIndexWriter:
     def forget(self, partition: int) -> None:
         """Remove all segments of the partition."""
         gone = [segment for segment in self._disk_index.segments if segment.partition == partition]
-        self._database.execute("DELETE FROM segments WHERE partition = ?", (partition,))
+        with transaction(self._database):
+            self._database.execute("DELETE FROM segments WHERE partition = ?", (partition,))
+            self._disk_index.folds.forget(partition)
         self._take_out(gone)
+
+    def purge(self, partition: int, session: str, fold: FoldEntry) -> None:
+        """Delete the entries that a pending fold covers."""
+        segments = [segment.id for segment in self._disk_index.segments if segment.partition == partition]
+        self._disk_index.folds.purge(partition, session, fold, segments)
+        self._has_swept = True
 
     def note_counted(self, values: bytes) -> None:
         """Save the compactor's encoded counts of reclaimable bytes, replacing the previous counts."""
@@ -657,7 +677,7 @@ class DiskIndexWriter:
 
     def _insert(self, table: str, rows: Iterator[tuple[Any, ...]]) -> Job:
         while some := list(islice(rows, SLICE_ROWS)):
-            with _transaction(self._database):
+            with transaction(self._database):
                 self._database.executemany(_INSERTS[table], some)
             yield
 
@@ -689,7 +709,7 @@ class DiskIndexWriter:
         return min(ends, default=None)
 
     def _register(self, segment: Segment, replaced: list[Segment]) -> None:
-        with _transaction(self._database):
+        with transaction(self._database):
             if replaced:
                 self._database.execute(f"DELETE FROM segments WHERE id IN ({_list(one.id for one in replaced)})")
             self._database.execute("INSERT INTO segments VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", segment.row)
@@ -700,18 +720,6 @@ class DiskIndexWriter:
     def _take_out(self, gone: list[Segment]) -> None:
         self._garbage.update(segment.id for segment in gone)
         self._disk_index.use([segment for segment in self._disk_index.segments if segment not in gone])
-
-
-@contextlib.contextmanager
-def _transaction(database: sqlite3.Connection) -> Iterator[None]:
-    database.execute("BEGIN")
-    try:
-        yield
-    except BaseException:
-        if database.in_transaction:
-            database.execute("ROLLBACK")
-        raise
-    database.execute("COMMIT")
 
 
 def _sorted(names: Iterable[str]) -> Generator[None, None, list[str]]:
@@ -767,11 +775,6 @@ def _sender_rows(segment: int, session: str, entry: RecentSession) -> Iterator[t
 def _key_rows(segment: int, session: str, entry: RecentSession) -> Iterator[tuple[Any, ...]]:
     for key, (seq, stored_at_us, digest, _) in sorted((entry.keys or {}).items()):
         yield (segment, session, key, seq, stored_at_us, digest, crc_of(session, key, seq, stored_at_us, digest))
-
-
-def crc_of(*values: Any) -> int:
-    """Return the CRC of a row with these values."""
-    return crc32(repr(values).encode())
 
 
 def part_crc(session: str, first_seq: int, at: int, last_seq: int, entries: bytes) -> int:

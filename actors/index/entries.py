@@ -10,12 +10,13 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.protocol.format.compacted_frame import NO_SENDER
+from trilogue.actors.protocol.format.compacted_frame import A_FOLD, NO_SENDER
+from trilogue.actors.protocol.format.folds import SenderRange
 
 _ENTRY: Final = struct.Struct("<QQQIIII")
 ENTRY_BYTES: Final = _ENTRY.size
@@ -50,6 +51,28 @@ class RecordLocation(NamedTuple):
     def at(self) -> int:
         """The record's location in the log as a single integer, which increases from record to record."""
         return self.frame_index << POSITION_BITS | self.offset
+
+
+ReadRecord = Callable[[str, RecordLocation], bytes]
+"""Reads the bytes of one record of a session."""
+
+
+class FoldEntry(NamedTuple):
+    """What a fold covers, and the location of its record. `senders` is filled only while the entry is in memory."""
+
+    after_frame: int
+    upto_frame: int
+    before: int
+    frame_index: int
+    offset: int
+    size: int
+    crc: int
+    senders: Sequence[SenderRange] = ()
+
+    @property
+    def place(self) -> RecordLocation:
+        """The location of the fold's record."""
+        return RecordLocation(self.before, self.upto_frame, self.frame_index, self.offset, self.size, self.crc, A_FOLD, 0)
 
 
 class EditEntry(NamedTuple):

@@ -26,6 +26,7 @@ from time import monotonic
 import msgpack
 
 from trilogue.actors.index.disk_index import FILE, DiskIndex, DiskIndexDamaged, DiskIndexWriter, Job, remove
+from trilogue.actors.index.entries import FoldEntry
 from trilogue.actors.index.partition import PartitionIndex, ReadFrame
 from trilogue.actors.protocol.format.watermarks import Watermarks
 from trilogue.actors.protocol.limits import Limits
@@ -89,6 +90,8 @@ class IndexManager:
                 logger.warning("the index of partition %d does not match the journal: it is rebuilt", partition)
                 self._segments.forget(partition)
                 self._tidying = None
+            elif newest is None:
+                self.disk_index.folds.forget(partition)  # An interrupted flush may have left some.
             index = self.indexes[partition] = PartitionIndex(partition, self.disk_index)
         return index
 
@@ -169,6 +172,7 @@ class IndexManager:
         """
         size = self._recent_bytes()
         is_due = size > 0 and self._clock() >= self._wrote_at + IDLE_FLUSH_S
+        is_due = is_due or any(index.recent.folds for index in self.indexes.values())  # They free space only once flushed.
         return (is_due or size >= self._limits.index_resting_bytes_max) and self._may_write()
 
     def _may_write(self) -> bool:
@@ -219,8 +223,8 @@ class IndexManager:
 
     # ------------------------------------------------------------------ the compactor's counts
 
-    def note_counted(self, counted: Mapping[int, tuple[int, Watermarks]], gone_bytes: Mapping[int, int]) -> None:
-        """Save the compactor's counts, unless the disk is full.
+    def note_counted(self, counted: Mapping[int, tuple[int, Watermarks]], gone_bytes: Mapping[int, int]) -> bool:
+        """Save the compactor's counts, and return True. Return False if the disk is full.
 
         `gone_bytes` maps each journal segment to its reclaimable bytes. `counted` maps each partition to the point up to which
         its trims are included in those bytes, as (frame index, watermarks).
@@ -229,6 +233,15 @@ class IndexManager:
         values: bytes = msgpack.packb([rows, list(gone_bytes.items())])
         with contextlib.suppress(sqlite3.OperationalError):
             self._segments.note_counted(values)
+            return True
+        return False
+
+    def purge(self, partition: int, session: str, fold: FoldEntry) -> bool:
+        """Delete the entries that a pending fold covers, and return True. Return False if the disk is full."""
+        with contextlib.suppress(sqlite3.OperationalError):
+            self._segments.purge(partition, session, fold)
+            return True
+        return False
 
     def counted(self) -> tuple[dict[int, tuple[int, Watermarks]], dict[int, int]]:
         """Return the compactor's counts saved by `note_counted`, omitting those that no longer match the journal (rule 5)."""

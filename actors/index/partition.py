@@ -12,6 +12,7 @@ Not thread-safe. Rules:
    session's first available seq instead (see `runs` and `records`).
 6. No iterator is kept between calls, because the on-disk index may change.
 7. Messages are returned with their *effective* edit applied: an erasure if there is one, otherwise the newest edit.
+8. A session's entries in the frames that a fold covers may be missing, wholly or in part. Their numbers come from the fold.
 """
 
 from __future__ import annotations
@@ -28,7 +29,10 @@ import msgpack
 
 from trilogue.actors.index.disk_index import DiskIndex, DiskIndexDamaged
 from trilogue.actors.index.entries import POSITION_BITS, EditEntry, IndexPart, RecordLocation
+from trilogue.actors.index.entries import ReadRecord as ReadRecord
 from trilogue.actors.index.recent import Recent, RecentSession, TrimOrEdit
+from trilogue.actors.index.session_folds import SessionFolds
+from trilogue.actors.protocol.format.folds import SenderRange
 from trilogue.actors.protocol.format.records import (
     BODIES,
     EDIT,
@@ -37,6 +41,7 @@ from trilogue.actors.protocol.format.records import (
     GONE,
     KEYED,
     KIND,
+    OMITTED,
     RUN,
     RUN_FIELDS,
     SENT_AT_US,
@@ -79,9 +84,6 @@ _RUN_SHAPES = (RUN, 8), (KEYED, 9), (RUN, 9), (KEYED, 10)  # (record kind, array
 ReadFrame = Callable[[int], bytes]
 """Reads and verifies the frame with the given index."""
 
-ReadRecord = Callable[[str, RecordLocation], bytes]
-"""Reads the bytes of one record of a session."""
-
 MayContinue = Callable[[int], bool]
 """Returns True if a response of the given size may grow further."""
 
@@ -95,6 +97,13 @@ class PartitionIndex:
         newest = disk_index.newest(partition)
         self.recent = Recent(newest.upto, newest.last_stored_at_us, newest.watermarks, newest.jumps) if newest else Recent(0, 0)
         self.leaving: Recent | None = None  # The entries that are being flushed to disk.
+        self.folds = SessionFolds(partition, disk_index.folds, lambda: filter(None, (self.leaving, self.recent)))
+
+    @property
+    def has_folds(self) -> bool:
+        """Whether any session has a fold."""
+        is_leaving = self.leaving is not None and self.leaving.folds
+        return bool(self.partition in self._disk_index.folds.partitions or self.recent.folds or is_leaving)
 
     @property
     def upto(self) -> int:
@@ -121,9 +130,7 @@ class PartitionIndex:
         """Start a flush: move `recent` to `leaving`, start a new `recent`, and return `leaving`."""
         assert self.leaving is None
         self.leaving = self.recent
-        self.recent = Recent(self.leaving.upto, self.leaving.last_stored_at_us, self.leaving.watermarks, self.leaving.jumps)
-        self.recent.changes = self.leaving.changes  # Keep unread changes for the compactor.
-        self.leaving.changes = []
+        self.recent = self.leaving.successor()
         return self.leaving
 
     def left(self) -> None:
@@ -163,20 +170,30 @@ class PartitionIndex:
         last_n = disk_index.senders(segments, session, senders_max + 1)
         for entry in memory:
             last_n.update((sender_id, entry.last_n(sender_id)) for sender_id in entry.senders)
+        if self.has_folds:
+            folded = self.folds.senders(session, senders_max + 1)
+            last_n.update((sender_id, max(n, last_n.get(sender_id, 0))) for sender_id, n in folded.items())
         whole = len(last_n) <= senders_max
         if not whole:
             last_n = {sender_id: n for sender_id in asked if (n := self._last_n(segments, memory, session, sender_id))}
         last_seq = disk_index.last_seq(segments, session)
         for entry in memory:
-            if entry.part.first_seq != last_seq + 1:
+            if (first_seq := entry.part.first_seq) != last_seq + 1 and first_seq > self.trimmed(session):
                 raise DiskIndexDamaged(f"session {session!r} has a hole after seq {last_seq}")
             last_seq = entry.last_seq
         state = [last_seq, last_n, whole, *self._keys(segments, memory, session, keys)]
         properties = self._properties(segments, session)
         return [*state, properties] if properties.revision else state
 
+    def properties(self, session: str) -> Properties:
+        """Return the session's current properties."""
+        return self._properties(self._disk_index.segments_with(self.partition, session), session)
+
     def _properties(self, segments: list[int], session: str) -> Properties:
         found = self.recent.properties.get(session) or (self.leaving.properties.get(session) if self.leaving else None)
+        revised = self._disk_index.filled("properties", self.partition)
+        if not found and revised and self.has_folds and self.folds.newest(session) is not None:
+            segments = revised  # The segment with the properties may have lost the session's entries.
         return found or self._disk_index.properties(self.partition, segments, session)
 
     def _keys(
@@ -200,10 +217,21 @@ class PartitionIndex:
         return {key: [known.seq, known.stored_at_us, known.digest] for key, known in found.items()}, whole
 
     def _last_n(self, segments: list[int], memory: list[RecentSession], session: str, sender_id: str) -> int:
+        folded = self.folds.last_n(session, sender_id)
         for entry in reversed(memory):
             if sender_id in entry.senders:
-                return entry.last_n(sender_id)
-        return self._disk_index.last_n(segments, session, sender_id)
+                return max(folded, entry.last_n(sender_id))
+        return max(folded, self._disk_index.last_n(segments, session, sender_id))
+
+    def has_keys(self, session: str) -> bool:
+        """Return whether the index has an idempotency key of the session, which may have expired."""
+        found, _ = self._disk_index.keys(self._disk_index.segments_with(self.partition, session), session, 1)
+        return bool(found) or any(entry.keys for entry in self._in_memory(session))
+
+    def unfolded_senders(self, session: str, count: int) -> set[str]:
+        """Return the senders that have index entries in the session: all of them, or at least `count`."""
+        flushed = self._disk_index.senders(self._disk_index.segments_with(self.partition, session), session, count)
+        return {*flushed}.union(*(entry.senders for entry in self._in_memory(session)))
 
     # ------------------------------------------------------------------ all sessions
 
@@ -266,7 +294,7 @@ class PartitionIndex:
 
     def exists(self, session: str, last_seq: int) -> bool:
         """Return whether the session was created or got a message since its last deletion."""
-        return self._properties(self._disk_index.segments_with(self.partition, session), session).exists_at(last_seq)
+        return self.properties(session).exists_at(last_seq)
 
     def run_locator(self, session: str) -> Callable[[int], Iterator[RecordLocation]]:
         """Return a function that takes a seq, and yields the locations of the session's runs from that seq on.
@@ -332,11 +360,11 @@ class PartitionIndex:
             for location in self._locations_from(session, after + 1):
                 if location.first_seq <= after and not inside:
                     continue
-                if location.first_seq > last:
+                if location.first_seq > last and not after < min(last, trimmed - 1):
                     break
                 if found and not may_continue(size):
                     return [b"".join(found), None]
-                if max(location.first_seq, after + 1) < trimmed or location.frame_index <= floor:
+                if after + 1 < trimmed or location.frame_index <= floor:
                     return [b"".join(found), [session, self.first_available(session)]]
                 record = read(session, location)
                 if record.startswith(gone):  # The bodies are gone: lost, or removed by a trim that is not indexed yet.
@@ -357,7 +385,10 @@ class PartitionIndex:
         return [b"".join(found), None]
 
     def _locations_from(self, session: str, seq: int, segments: list[int] | None = None) -> Iterator[RecordLocation]:
-        """Yield the locations of the session's runs, starting with the run that has `seq`. A gap raises `DiskIndexDamaged`."""
+        """Yield the locations of the session's runs, starting with the run that has `seq`.
+
+        A gap raises `DiskIndexDamaged`, unless it is trimmed.
+        """
         for part in self._parts_from(session, seq, segments):
             if part.last_seq < seq:
                 continue
@@ -365,10 +396,16 @@ class PartitionIndex:
                 location = part.place(k)
                 if not location.messages or location.first_seq + location.messages <= seq:
                     continue
-                if location.first_seq > seq:
+                if location.first_seq > seq and location.first_seq > self.trimmed(session):
                     raise DiskIndexDamaged(f"session {session!r} has a hole at seq {seq}")
                 yield location
                 seq = location.first_seq + location.messages
+
+    def entries_from(self, session: str, seq: int) -> Iterator[RecordLocation]:
+        """Yield the locations of the session's numbered records, including skips, from a few before the seq `seq` on."""
+        for part in self._parts_from(session, seq - 1, None):
+            if part.last_seq >= seq - 1:
+                yield from map(part.place, range(part.from_seq(seq - 1), len(part)))
 
     def _parts_from(self, session: str, seq: int, segments: list[int] | None) -> Iterator[IndexPart]:
         memory = self._in_memory(session)
@@ -497,7 +534,7 @@ class PartitionIndex:
         """Return the session's last deleted seq, or 0 if it was never deleted."""
         if not self.trimmed(session):
             return 0
-        return self._properties(self._disk_index.segments_with(self.partition, session), session).after
+        return self.properties(session).after
 
     def erased_or_deleted(self, item: list[Any]) -> list[int]:
         """Like `erased`, but include the messages that were deleted with their session."""
@@ -538,7 +575,8 @@ class PartitionIndex:
                     found += _records_without_bodies(frame_index, session, sender_id, map(entry.part.place, own))
         for session, sender_id, locations in self._disk_index.written_in(self.partition, frame_index):
             found += _records_without_bodies(frame_index, session, sender_id, locations)
-        return [record for _, record in sorted(found)]
+        omitted = [[OMITTED, [], self.upto, 0]] if self.has_folds else []  # The entries of folded records are missing.
+        return [*omitted, *(record for _, record in sorted(found))]
 
     # ------------------------------------------------------------------ trimmed messages
 
@@ -627,15 +665,17 @@ class PartitionIndex:
         """Return (name, first untrimmed seq) for up to `count` trimmed sessions on disk whose names sort after `after`."""
         return self._disk_index.trimmed_sessions(self.partition, after, count)
 
-    def gone_records(self, session: str, first: int, before: int, count: int) -> tuple[list[tuple[int, int]], int]:
+    def gone_records(
+        self, session: str, first: int, before: int, count: int, floor: int | None = None
+    ) -> tuple[list[tuple[int, int]], int]:
         """Find up to `count` of the session's records that were removed by trimming the seqs from `first` to `before - 1`.
 
         Return a list of their (frame index, uncompacted size), and the seq at which the next call should start. That seq is 0
-        if no records remain.
+        if no records remain. Records in the frames up to `floor`, by default the session's watermark, are left out.
         """
         found: list[tuple[int, int]] = []
         locations = list(islice(self._locations_from(session, first), count))
-        floor = self.watermarks.floor_of(session)
+        floor = self.watermarks.floor_of(session) if floor is None else floor
         for location in locations:
             first = location.first_seq + location.messages
             if first > before:
@@ -653,13 +693,17 @@ class PartitionIndex:
 
         The records are used to check that a retry matches the stored message. Only bodies are compared, so headers are omitted.
         """
+        found: list[Numbered] = []
+        if first_n <= (folded_n := self.folds.last_n(session, sender_id)):
+            found += self.folds.originals(session, SenderRange(sender_id, first_n, last_n), read)
+            if (first_n := folded_n + 1) > last_n:
+                return found
         segments = self._disk_index.segments_with(self.partition, session)
         locations = chain(
             self._disk_index.numbers(segments, session, sender_id, first_n, last_n),
             *(entry.numbers(sender_id, first_n, last_n) for entry in self._in_memory(session)),
         )
         deleted_upto = self.deleted_upto(session)
-        found: list[Numbered] = []
         for location in locations:
             record = unpack_record(msgpack.unpackb(read(session, location), raw=False))
             if isinstance(record, Unnumbered):

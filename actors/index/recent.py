@@ -2,7 +2,7 @@
 
 1. Frames are indexed in order, each exactly once. Some may already be compacted (``protocol.format.compacted_frame``).
 2. A session's seqs have no gaps (G3). The module ``partition`` checks that there is also no gap between the on-disk index and
-   this one.
+   this one. The exception is a log from which folding has removed records: all seqs before a gap then count as trimmed.
 3. `size_bytes` grows with each frame, up to `limits.index_recent_bytes_max`.
 """
 
@@ -17,8 +17,9 @@ from typing import Any, NamedTuple
 import msgpack
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.index.entries import ENTRY_BYTES, EditEntry, IndexPart, RecordLocation, pack_entry, sender_crc
+from trilogue.actors.index.entries import ENTRY_BYTES, EditEntry, FoldEntry, IndexPart, RecordLocation, pack_entry, sender_crc
 from trilogue.actors.protocol.format.compacted_frame import is_compacted, payload_of_records, records_at
+from trilogue.actors.protocol.format.folds import FoldedNumbers
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of
 from trilogue.actors.protocol.format.records import (
     BODIES,
@@ -28,8 +29,10 @@ from trilogue.actors.protocol.format.records import (
     RUN_FIELDS,
     ClockJumps,
     Expiry,
+    Fold,
     Inherited,
     LowWatermark,
+    Omitted,
     Properties,
     Record,
     Revised,
@@ -41,7 +44,8 @@ from trilogue.actors.protocol.format.records import (
     keys_of,
     unpack_record,
 )
-from trilogue.actors.protocol.format.watermarks import NO_WATERMARKS, Watermarks
+from trilogue.actors.protocol.format.spans import last_index_of
+from trilogue.actors.protocol.format.watermarks import NO_WATERMARKS, Rules, Watermarks
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.timing.log_clock import Times
@@ -128,15 +132,19 @@ class Recent:
         "_sorted_names",
         "changes",
         "edits",
+        "folds",
         "frame_crc",
         "jumps",
         "last_stored_at_us",
+        "newest_expiry",
+        "omitting",
         "properties",
         "sessions",
         "size_bytes",
         "trims",
         "upto",
         "watermarks",
+        "whole_from",
     )
 
     def __init__(self, after: int, last_stored_at_us: int, watermarks: Watermarks = NO_WATERMARKS, jumps: Times = ()) -> None:
@@ -149,12 +157,26 @@ class Recent:
         self.trims: dict[str, int] = {}  # session -> the seq below which its messages are trimmed
         self.properties: dict[str, Properties] = {}
         self.edits: dict[str, list[EditEntry]] = {}  # Each list is sorted.
+        self.folds: dict[str, list[FoldEntry]] = {}
+        self.whole_from = 0  # The numbers of records that folding has removed are known only once this frame is indexed.
+        self.omitting = range(0)  # Includes the frames with removed records that the compactor has not examined yet.
+        self.newest_expiry: tuple[int, Rules] = 0, ()  # The frame and the rules of the last EXPIRY, if it is known.
         self.watermarks = watermarks
         self.changes: list[TrimOrEdit] = []  # Trims and edits that the compactor has not consumed yet.
         self._last_trim = 0, "", 0  # (frame index, session, before) of the newest TRIM record
         self.size_bytes = 0
         self._sender_crcs: dict[str, tuple[str, int]] = {}  # sender_id -> (shared copy of the string, CRC)
         self._sorted_names: list[str] = []  # Updated only when sessions are listed, to keep indexing fast.
+
+    def successor(self) -> Recent:
+        """Return an empty index of the following frames. It takes over what the compactor has not consumed yet."""
+        following = Recent(self.upto, self.last_stored_at_us, self.watermarks, self.jumps)
+        following.whole_from = self.whole_from
+        following.omitting = self.omitting
+        following.newest_expiry = self.newest_expiry
+        following.changes = self.changes
+        self.changes = []
+        return following
 
     def names_between(self, low: str, high: str) -> Iterator[str]:
         """Yield the session names from `low` up to, but excluding, `high`, in order."""
@@ -213,10 +235,13 @@ class Recent:
                 self.last_stored_at_us = stored_at_us
             entry = sessions.get(session)
             if entry is None:
-                entry = sessions[session] = RecentSession(0 if self._is_first else first_seq - 1)
+                last_seq = 0 if self._is_first else first_seq - 1
+                if self.whole_from >= frame_index:  # Look for a gap.
+                    last_seq = last_seq_before(session)
+                entry = sessions[session] = RecentSession(last_seq)
                 size += SESSION_BYTES + 2 * len(session)
             if first_seq != entry.last_seq + 1:
-                violated("session {!r} has a gap at seq {}", session, first_seq)
+                entry = self._after_gap(session, first_seq, entry.last_seq)
             if messages:
                 entry.last_seq += messages
                 entry.last_stored_at_us = stored_at_us
@@ -233,9 +258,29 @@ class Recent:
             size += RECORD_BYTES
             if item[KIND] != RUN or compacted:
                 size += self._take_keys_and_erasures(entry, record or Run(*item), item, first_seq, compacted=compacted)
-        self.upto = frame_index
+        self.upto = last_index_of(frame, frame_index)
         self.frame_crc = int.from_bytes(frame[at - 4 : at], "little")
         self.size_bytes += size
+
+    def _after_gap(self, session: str, first_seq: int, last_seq: int) -> RecentSession:
+        """Begin a session anew after removed records (rule 2). The fold that covers them also covers its earlier entries."""
+        if first_seq <= last_seq or not self.whole_from:
+            violated("session {!r} has a gap at seq {}", session, first_seq)
+        self.size_bytes += self._raise_trim(session, first_seq)
+        entry = self.sessions[session] = RecentSession(first_seq - 1)
+        return entry
+
+    def _raise_trim(self, session: str, before: int) -> int:
+        """Note that the session's seqs below `before` are trimmed. Return the memory added, in bytes."""
+        is_new = session not in self.trims
+        self.trims[session] = max(before, self.trims.get(session, 0))
+        return TRIM_BYTES + 2 * len(session) if is_new else 0
+
+    def _take_fold(self, fold: Fold, where: tuple[int, int, int]) -> int:
+        senders = FoldedNumbers.of(fold).senders
+        entry = FoldEntry(fold.after_frame, fold.upto_frame, fold.before, self.upto + 1, *where, senders)
+        self.folds.setdefault(fold.session, []).append(entry)
+        return self._raise_trim(fold.session, fold.before) + EDIT_BYTES + TRIM_BYTES * len(senders)
 
     def _take_keys_and_erasures(
         self, entry: RecentSession, record: Record, item: list[Any], first_seq: int, *, compacted: bool
@@ -271,6 +316,12 @@ class Recent:
             self.changes.append(TrimOrEdit(frame_index, record.session, record.seq, 0))
             entry = EditEntry(record.seq, int(record.body is None), record.revision, frame_index, *where)
             return self._take_edit(record.session, entry)
+        if isinstance(record, Fold):
+            return self._take_fold(record, where)
+        if isinstance(record, Omitted):
+            self.whole_from = max(self.whole_from, record.known_upto, frame_index)
+            self.omitting = range(self.omitting.start or frame_index, frame_index + 1)
+            return 0
         if isinstance(record, Inherited | Sealed):
             return 0
         if isinstance(record, ClockJumps):
@@ -281,6 +332,7 @@ class Recent:
             return 0
         if isinstance(record, Expiry):
             self.watermarks = self.watermarks.raised(record.rules)
+            self.newest_expiry = frame_index, record.rules
             return 0
         session, before = record.session, record.before
         self._last_trim = frame_index, session, before
@@ -288,9 +340,7 @@ class Recent:
         if first >= before:
             return 0
         self.changes.append(TrimOrEdit(frame_index, session, first, before))
-        is_new = session not in self.trims
-        self.trims[session] = before
-        return TRIM_BYTES + 2 * len(session) if is_new else 0
+        return self._raise_trim(session, before)
 
 
 def _keyed(record: Record, item: list[Any]) -> Iterator[tuple[int, str, bytes]]:

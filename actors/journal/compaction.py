@@ -8,13 +8,17 @@
    such a gap, it also drops each frame that the store has since replaced. The caller must ensure that nothing dropped is still
    needed.
 4. The last segment is never compacted, because it is still growing.
+5. Emptied frames merge into a span (``protocol.format.spans``) if no control record and no other frame of their log lies
+   between them. So a replay passes through the same states, apart from those within the span.
 """
 
 from __future__ import annotations
 
 import contextlib
 from array import array
+from collections import defaultdict
 from collections.abc import Callable, Iterator
+from itertools import groupby
 from typing import Final
 
 from trilogue.actors.journal.control_records import (
@@ -41,6 +45,7 @@ from trilogue.actors.protocol.format.frames import (
     Header,
     decode_header,
 )
+from trilogue.actors.protocol.format.spans import Link, Span
 from trilogue.actors.protocol.invariants import require
 
 STEP_BYTES: Final = 256 * 1024
@@ -56,6 +61,9 @@ The result is empty if the frame's log was dropped."""
 
 IsHeld = Callable[[int, int, Position], bool]
 """(partition, index, position) -> True if the store still uses the frame at this position, and has not replaced it."""
+
+AsSpan = Callable[[int, int, Position, bytes], Span | None]
+"""(partition, index, position, compacted frame) -> the frame as a span, or None if it must not be merged."""
 
 Record = tuple[int, Header, bytes]
 """A record's offset, header and bytes."""
@@ -88,13 +96,34 @@ class Moves:
         indexes, old_offsets, offsets, sizes = self._rows[partition]
         return zip(indexes, old_offsets, offsets, sizes, strict=True)
 
+    def written(self, partition: int) -> Iterator[tuple[int, int, int]]:
+        """Yield (index, offset, size) for each frame or span of the partition in the new segment."""
+        indexes, _, offsets, sizes = self._rows[partition]
+        for (offset, size), merged in groupby(range(len(indexes)), lambda row: (offsets[row], sizes[row])):
+            yield max(map(indexes.__getitem__, merged)), offset, size
+
+
+class _Merging:
+    """Consecutive emptied frames of one log that are not written yet. `frame` is the first one."""
+
+    def __init__(self, span: Span, frame: bytes, *, is_fill: bool) -> None:
+        self.span = span
+        self.frame = frame
+        self.is_fill = is_fill
+        self.indexes: array[int] = array("Q")
+        self.old_offsets: array[int] = array("Q")
+
 
 class Compaction:
     """The compaction of one segment. Run `write` to its end, then commit with `take_place` or abort with `give_up`."""
 
-    def __init__(self, medium: Medium, number: int, identity: Identity, left_of: LeftOf, is_held: IsHeld) -> None:
+    def __init__(
+        self, medium: Medium, number: int, identity: Identity, left_of: LeftOf, is_held: IsHeld, as_span: AsSpan
+    ) -> None:
         self.number = number
         self.moves = Moves()
+        self.spans: defaultdict[int, list[Link]] = defaultdict(list)
+        """The new spans of each partition. `moves` gives each of their frames the span's location."""
         self.freed_bytes = 0
         self.gaps = 0
         """The number of GAP records written in place of unreadable data. `moves` lists every frame that was kept."""
@@ -103,7 +132,10 @@ class Compaction:
         self._identity = identity
         self._left_of = left_of
         self._is_held = is_held
+        self._as_span = as_span
+        self._merging: dict[int, _Merging] = {}
         self._draft: Draft | None = None
+        self._at = 0  # The size of the new segment so far.
 
     def write(self) -> Iterator[None]:
         """Write the new segment next to the old one, in small steps.
@@ -116,23 +148,24 @@ class Compaction:
         head = own or HeadRecord(SEGMENT_FORMAT, self._identity.store, 1, 0, 0)
         should_end = head.end if head.original_bytes else following.previous_bytes if following is not None else 0
         first = self._encoded(head, 0)  # Reserves space for the final HEAD record, which has the same size.
-        draft.write(first)
-        at = old_end = len(first)
+        self._write(first)
+        old_end = self._at
         since = 0
         for found in self._records(len(first) if own is not None else 0, should_end):
+            since += RECORD_COST_BYTES
             if found is not None:
                 offset, header, data = found
-                copy = self._copied(offset, header, data, at) or self._in_place_of_dropped(at)
+                self._copy(offset, header, data)
                 old_end = offset + len(data)
+                since += len(data)
             else:
-                copy = self._encoded(Gap(), at)
+                self._write_control(Gap())
                 self.gaps += 1
-            draft.write(copy)
-            at += len(copy)
-            since += len(copy) + RECORD_COST_BYTES
             if since >= STEP_BYTES:
                 since = 0
                 yield
+        self._write_all_merged()
+        at = self._at
         draft.finish(self._encoded(head._replace(original_bytes=max(head.original_bytes, old_end, at), end=at), 0))
         self.freed_bytes = old_end - at
         yield from self._read_back(SegmentReader(draft, self.number), at)
@@ -219,40 +252,83 @@ class Compaction:
             return (header.count, header.index) == (self.number, offset)
         return self._is_held(header.partition, header.index, Position(self.number, offset, header.frame_bytes))
 
-    def _copied(self, offset: int, header: Header, data: bytes, at: int) -> bytes:
-        """Return the record's bytes, encoded for offset `at` in the new segment."""
+    def _copy(self, offset: int, header: Header, data: bytes) -> None:
+        """Write what is left of a record."""
         if header.flags in (0, FLAG_COMPACTED):
-            frame = self._left(Position(self.number, offset, len(data)), data, at)
-            return encode_at_location(frame, self.number, at) if frame and is_compacted(frame) else frame
+            self._copy_frame(Position(self.number, offset, len(data)), data, is_fill=False)
+            return
         payload = data[HEADER_BYTES : HEADER_BYTES + header.payload_bytes]
         record = decode_control(header, payload, segment=self.number, offset=offset)
         if isinstance(record, FillRecord):
             place = Position(self.number, offset + HEADER_BYTES, len(record.frame))
-            record = FillRecord(record.partition, self._left(place, bytes(record.frame), at + HEADER_BYTES))
-            if not record.frame:
-                return b""
-        return self._encoded(record, at)
+            self._copy_frame(place, bytes(record.frame), is_fill=True)
+        else:
+            self._write_control(record)
 
-    def _in_place_of_dropped(self, at: int) -> bytes:
-        """Return one GAP record for each segment, so that a scan expects the dropped logs' chains to be broken."""
-        had_dropped, self._has_dropped = self._has_dropped, True
-        return b"" if had_dropped else self._encoded(Gap(), at)
-
-    def _left(self, place: Position, frame: bytes, at: int) -> bytes:
+    def _copy_frame(self, place: Position, frame: bytes, *, is_fill: bool) -> None:
         header = header_of(frame, ANY_FRAME_BYTES)
-        left = self._left_of(header.partition, header.index, place, frame)
+        partition = header.partition
+        left = self._left_of(partition, header.index, place, frame)
         if not left:
-            return left
-        require(header_of(left, ANY_FRAME_BYTES) == header, "removing bodies does not change a frame's header")
-        self.moves.add(header.partition, header.index, place.offset, at, len(left))
-        return left
+            # One GAP record for each segment makes a scan expect the dropped logs' chains to be broken.
+            if not self._has_dropped:
+                self._write_control(Gap())
+            self._has_dropped = True
+            return
+        require(left is frame or header_of(left, ANY_FRAME_BYTES) == header, "removing bodies does not change a frame's header")
+        if (span := self._as_span(partition, header.index, place, left)) is None:
+            self._write_merged(partition)
+            self.moves.add(partition, header.index, place.offset, self._write_frame(partition, left, is_fill), len(left))
+            return
+        merging = self._merging.get(partition)
+        is_next = merging is not None and merging.is_fill == is_fill == (header.index < merging.span.link.first)
+        if merging is not None and is_next and (joined := merging.span.joined(span)) is not None:
+            merging.span = joined
+        else:
+            self._write_merged(partition)
+            merging = self._merging[partition] = _Merging(span, left, is_fill=is_fill)
+        merging.indexes.append(header.index)
+        merging.old_offsets.append(place.offset)
+
+    def _write_merged(self, partition: int) -> None:
+        if (merging := self._merging.pop(partition, None)) is None:
+            return
+        frame = merging.frame
+        if len(merging.indexes) > 1:
+            frame = merging.span.encoded()
+            self.spans[partition].append(merging.span.link)
+        at = self._write_frame(partition, frame, merging.is_fill)
+        for index, old_offset in zip(merging.indexes, merging.old_offsets, strict=True):
+            self.moves.add(partition, index, old_offset, at, len(frame))
+
+    def _write_all_merged(self) -> None:
+        for partition in [*self._merging]:
+            self._write_merged(partition)
+
+    def _write_frame(self, partition: int, frame: bytes, is_fill: bool) -> int:
+        """Write a frame, and return its offset."""
+        at = self._at
+        if is_fill:
+            self._write(self._encoded(FillRecord(partition, frame), at))
+            return at + HEADER_BYTES
+        self._write(encode_at_location(frame, self.number, at) if is_compacted(frame) else frame)
+        return at
+
+    def _write_control(self, record: ControlRecord) -> None:
+        self._write_all_merged()
+        self._write(self._encoded(record, self._at))
+
+    def _write(self, data: bytes) -> None:
+        assert self._draft is not None
+        self._draft.write(data)
+        self._at += len(data)
 
     def _encoded(self, record: ControlRecord, offset: int) -> bytes:
         return encode_control(record, log_id=self._identity.log_id, segment=self.number, offset=offset)
 
     def _read_back(self, new: SegmentReader, end: int) -> Iterator[None]:
         """Read the new segment back. Raises `Corrupt` unless it contains exactly the frames that were copied."""
-        expected = {partition: self.moves.of(partition) for partition in self.moves.partitions}
+        expected = {partition: self.moves.written(partition) for partition in self.moves.partitions}
         since = reached = 0
         for offset, header, data in records_in(new, self._identity.log_id):
             reached = offset + len(data)
@@ -260,8 +336,7 @@ class Compaction:
                 at = HEADER_BYTES if header.flags == FLAG_FILL else 0
                 size = decode_header(data[at : at + HEADER_BYTES], 0, ANY_FRAME_BYTES).frame_bytes
                 found = header_of(bytes(data[at : at + size]), ANY_FRAME_BYTES)
-                index, _, *place = next(expected.get(found.partition, iter(())), (0, 0, 0, 0))
-                if [index, *place] != [found.index, offset + at, size]:
+                if next(expected.get(found.partition, iter(())), None) != (found.index, offset + at, size):
                     raise new.damaged(offset + at, "it holds a different frame from the one that was copied there")
             since += len(data) + RECORD_COST_BYTES
             if since >= STEP_BYTES:

@@ -32,7 +32,7 @@ from typing import NamedTuple
 import msgpack
 
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.format.frames import HEADER_BYTES, Header, encode_frame, padded
+from trilogue.actors.protocol.format.frames import HEADER_BYTES, VERSION, Header, encode_frame, padded, version_in
 from trilogue.actors.protocol.format.wire_messages import RELEASE_BASE
 
 FLAG_HEAD = 1
@@ -243,6 +243,7 @@ def encode_control(record: ControlRecord, *, log_id: int, segment: int, offset: 
         committed_upto=0,
         payload=_payload(record),
         flags=flags,
+        version=version_in(record.frame) if isinstance(record, FillRecord) else VERSION,
     )
     return data
 

@@ -21,7 +21,7 @@ from typing import Any
 
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.journal.compaction import Compaction, IsHeld, LeftOf
+from trilogue.actors.journal.compaction import AsSpan, Compaction, IsHeld, LeftOf
 from trilogue.actors.journal.control_records import (
     CLOSED_BYTES,
     SEGMENT_FORMAT,
@@ -359,9 +359,9 @@ class Journal:
         if not summary_path(self.directory, segment).exists():
             yield from summarise(self._medium, segment, self.identity)
 
-    def compaction(self, segment: int, left_of: LeftOf, is_held: IsHeld) -> Compaction:
+    def compaction(self, segment: int, left_of: LeftOf, is_held: IsHeld, as_span: AsSpan = lambda *_: None) -> Compaction:
         """Start compacting a closed segment (see ``compaction``)."""
-        return Compaction(self._medium, segment, self.identity, left_of, is_held)
+        return Compaction(self._medium, segment, self.identity, left_of, is_held, as_span)
 
     # ------------------------------------------------------------------ monitoring
 
@@ -431,7 +431,8 @@ def _difference(frame: bytes, position: Position, key: FrameKey) -> str:
     except ProtocolError as error:
         return str(error)
     found = FrameKey(header.partition, header.index, header.header_crc)
-    if found != key or header.flags or len(frame) != position.size:
+    covers = header.partition == key.partition and header.first <= key.frame_index < header.index
+    if (found != key and not covers) or header.flags or len(frame) != position.size:
         return (
             f"frame {header.index} of partition {header.partition} where frame {key.frame_index} of {key.partition} was stored"
         )

@@ -106,7 +106,7 @@ class ReplayBatch:
         """Add a verified, backfilled frame if it directly precedes the partition's chain (rule 1). Return True if added."""
         state = self._states.get(header.partition)
         index = header.index
-        if state is None or index <= (state.older[-1].last if state.older else 0):
+        if state is None or header.is_span or index <= (state.older[-1].last if state.older else 0):
             return False
         frames = self._below.get(header.partition)
         if frames is None:

@@ -79,7 +79,7 @@ from trilogue.actors.protocol.format.frames import (
     ANY_FRAME_BYTES,
     HEADER_BYTES,
     MAGIC,
-    VERSION,
+    SPAN_VERSION,
     Header,
     check_payload,
     decode_header,
@@ -469,14 +469,14 @@ class Scanner:
         """Replay a frame of a partition's chain. `payload` is None if it is unreadable."""
         state = self._partition(header.partition)
         partition = header.partition
-        index = header.index
+        index = header.first
         if problem := state.problem(header):
             # If the store needs this frame, it was backfilled, and the header of its enclosing FILL record is damaged.
             if payload is not None and state.wants(header):
                 self._take_fill(header, position, payload)
                 return
             may_break = self._may_break and (partition not in self._settled or header.epoch > state.last_epoch)
-            if may_break and state.crc_at(index) == header.header_crc:
+            if may_break and state.holds(header):
                 return  # This frame was written twice, because a frame that is now lost had replaced the first copy.
             is_committed = state.base <= index <= min(state.committed_upto, state.last_index)
             if not may_break or is_committed or header.committed_upto >= index:
@@ -489,8 +489,8 @@ class Scanner:
         if payload is not None:
             self.replay(FrameFound(header, position, payload))
         else:
-            state.bad.add(index)
-            self._unread.append((partition, index))
+            state.bad.add(header.index)
+            self._unread.append((partition, header.index))
             self.replay(FrameUnreadable(header, position))
 
     def _take_batch(self, batch: ReplayBatch) -> None:
@@ -555,7 +555,7 @@ class Scanner:
         partition = header.partition
         state = self._partition(header.partition)
         index = header.index
-        if index >= state.base and state.crc_at(index) != header.header_crc:
+        if index >= state.base and not state.holds(header):
             state.pass_over(index + 1, header.header_crc)
             self.replay(ChainBroken(partition, index + 1, header.header_crc))
         if state.fill(header):
@@ -578,6 +578,6 @@ def _whole(file: SegmentReader, offset: int, header: Header) -> bool:
 
 def _is_newer(head: memoryview) -> bool:
     """Return True if this is an intact header of a newer format version."""
-    if len(head) < HEADER_BYTES or head[:_VERSION_AT] != _MAGIC_BYTES or head[_VERSION_AT] <= VERSION:
+    if len(head) < HEADER_BYTES or head[:_VERSION_AT] != _MAGIC_BYTES or head[_VERSION_AT] <= SPAN_VERSION:
         return False
     return crc32(head[: HEADER_BYTES - 4]) == int.from_bytes(head[HEADER_BYTES - 4 :], "little")

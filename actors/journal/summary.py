@@ -12,7 +12,7 @@
     records, [item …]]. Items are in journal order, and each is one of:
     [0, partition, first, prev_crc, committed_upto, epochs, crcs, offsets, sizes]   consecutive chained frames (little-endian
                                                                                     u64, u32, u64, u32; sizes as stored)
-    [1, offset, record]                                                             a control record's bytes
+    [1, offset, record]                                                             a control record's bytes, or a span's
     [2, offset, partition, header, size]                                            a FILL: its frame's header and stored size
 """
 
@@ -170,7 +170,7 @@ def summarise(medium: Medium, number: int, identity: Identity) -> Iterator[None]
     step = 0
     for offset, header, data in records_in(file, identity.log_id):
         try:
-            if header.flags == FLAG_COMPACTED:
+            if header.flags == FLAG_COMPACTED and not header.is_span:
                 making.frame(offset, inner_of(header, data[HEADER_BYTES:]), header.frame_bytes)
             elif header.flags:
                 making.control(offset, header, data)

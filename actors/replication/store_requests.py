@@ -260,7 +260,7 @@ class StoreRequests:
         room = self._limits.frame_bytes_target - len(frame)
         while True:
             header = header_of(frames[-1], len(frames[-1]))
-            below = fetched.get((header.index - 1, header.prev_crc))
+            below = fetched.get((header.first - 1, header.prev_crc))
             if below is None or (room := room - len(below)) < 0:
                 return frames
             frames.append(below)
@@ -268,8 +268,8 @@ class StoreRequests:
     async def _fetch(
         self, index: int, crc: int, first: int, sources: Iterable[str], fetched: dict[tuple[int, int], bytes], are_small: bool
     ) -> bytes | None:
-        """Return the frame with this CRC from the first store that has it, or None. The frames just before it are fetched too,
-        and are put in `fetched`."""
+        """Return the frame with this CRC, or a span around it, from the first store that has one, or None. The frames just
+        before it are fetched too, and are put in `fetched`."""
         usual = self._limits.fill_frames_max
         # The wanted frame is the last of the requested range, and a fetch stops at the first frame that the store lacks. So
         # each retry requests a shorter range.
@@ -280,7 +280,8 @@ class StoreRequests:
                 with contextlib.suppress(Refused, Unavailable, KeyError):
                     for frame in await self._page(source, max(first, index - count + 1), index, bytes_max):
                         header = header_of(frame, len(frame))
-                        fetched[header.index, header.header_crc] = frame
+                        # The receiving store checks a span that reaches beyond the frame.
+                        fetched[(index, crc) if header.index > index else (header.index, header.header_crc)] = frame
                 if (frame := fetched.pop((index, crc), b"")) != b"":
                     return frame
         return None
@@ -301,7 +302,7 @@ class StoreRequests:
         for key, connection in list(self._links.by_key.items()):
             with contextlib.suppress(Refused):
                 for frame in await connection.request(MessageType.FRAMES, partition, index, index) if key != store else ():
-                    if header_of(frame, len(frame)).header_crc == crc:
+                    if (header := header_of(frame, len(frame))).header_crc == crc or header.index > index:
                         return bytes(frame)
             answers.append(await connection.request(MessageType.OUTLINE, partition, index, crc))
         records = next((known for *_, known in answers if known is not None), None)
@@ -323,11 +324,10 @@ class StoreRequests:
     async def _page(self, source: str, first: int, last: int, bytes_max: float = math.inf) -> list[bytes]:
         """Fetch frames `first` to `last` from the store `source`. Stop at a missing frame, or after exceeding `bytes_max`."""
         frames: list[bytes] = []
-        while first + len(frames) <= last and sum(map(len, frames)) <= bytes_max:
-            page = await self._links.by_key[source].request(
-                MessageType.FRAMES, self._order.partition, first + len(frames), last
-            )
+        while first <= last and sum(map(len, frames)) <= bytes_max:
+            page = await self._links.by_key[source].request(MessageType.FRAMES, self._order.partition, first, last)
             if not page:
                 break
             frames += page
+            first = header_of(page[-1], len(page[-1])).index + 1
         return frames

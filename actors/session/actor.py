@@ -38,6 +38,7 @@ from trilogue.actors.protocol.replication.writer_events import MoveOrderedEvent,
 from trilogue.actors.protocol.retention_policy import rules_of
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.runtime.process import Usage, end_process, guarded, settle_process, spawn
+from trilogue.actors.session.folding import Folding
 from trilogue.actors.session.inheritance import Inheritance
 from trilogue.actors.session.open_partition import read_log_end
 from trilogue.actors.session.router import MessageRouter, NotHere, UnknownShape
@@ -224,6 +225,7 @@ class SessionActor:
         services.partition.time.synchronize(end.clocks.clock_us)
         spawn(services.partition.time.run(), "log time")
         spawn(services.retention.run(), "retention")
+        spawn(Folding(services.partition).run(), "folding")
         self._log.reached("open")
         logger.info("is open after %.0f ms, at frame %d", self._log.took_ms["open"], upto)
         self.log_waits(self._log.why_waiting())

@@ -5,6 +5,8 @@
 3. While the parent takes messages and the child gains on it, the child rests between two pages, so that acks come first.
 4. The child is *verified* if the stores' indexes show the same last seq in both logs for each of its sessions. That is checked
    once it has caught up, and again when it has the whole log. The parent's log is dropped only after the second check.
+5. The child writes a frame for each one in a parent's span. Its stores merge them again later.
+6. The parent may fold while it is copied. So the first check skips a session whose messages up to that frame are all trimmed.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -20,10 +22,12 @@ from trilogue.actors.config import SessionConfig, trust_of
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.errors import TrilogueError, Unavailable
+from trilogue.actors.protocol.errors import Corrupt, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import header_of
+from trilogue.actors.protocol.format.frames import Header
 from trilogue.actors.protocol.format.inherited_frames import ChildFilter, marker_in
 from trilogue.actors.protocol.format.records import Inherited, Sealed
+from trilogue.actors.protocol.format.spans import ChainFollower, expanded, span_of
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.replication.replicated_log import ReplicatedLog
@@ -60,11 +64,11 @@ class Inheritance:
         self._writer = ""
         self._holders: list[str] = []
         self._upto = 0  # The parent's last committed frame.
-        self._parent_crc = 0  # The CRC of the last copied frame.
+        self._copied = ChainFollower()
         self._caught_up_s = -math.inf
         self._has_commit = asyncio.Event()
         self._checking: asyncio.Task[None] | None = None
-        self._is_checked = self._is_verified = False
+        self._is_checked = self._is_verified = self._is_whole = False
         self._checked_sessions = 0
         self._problem = ""
 
@@ -88,7 +92,7 @@ class Inheritance:
     async def copy(self, last: Inherited | None) -> None:
         """Continue the log, whose last frame begins with `last`. Return when it has all of the parent's frames."""
         log = self._log
-        self._parent_crc = last.crcs[-1] if last is not None else 0
+        self._copied = ChainFollower(log.last_index, last.crcs[-1] or None if last is not None else 0)
         await self._note_own_names()
         looked_s, behind = -math.inf, math.inf
         is_whole = False
@@ -116,6 +120,7 @@ class Inheritance:
                 await self._note_own_names()
                 while not await self._patiently(self._has_ended):  # noqa: ASYNC110
                     await asyncio.sleep(RETRY_S)
+            self._is_whole = True
             self._is_verified = await self._check(self._upto)
         finally:
             for connection in [*self._connections.values()]:
@@ -131,17 +136,26 @@ class Inheritance:
         last = min(self._upto, first + PAGE_FRAMES_MAX - 1)
         for frame in await self._patiently(partial(self._read, MessageType.FRAMES, first, last)):
             header = header_of(frame, self._config.limits.frame_bytes_max)
-            if (header.index, header.prev_crc) != (log.last_index + 1, self._parent_crc):
+            try:
+                self._copied.take(frame, last)
+            except Corrupt:
                 self._problem = f"frame {log.last_index + 1} does not continue the copy: the old log was set back"
                 await asyncio.Event().wait()
-            payload, count = self._filter.inherit(frame)
-            await self._until(lambda: log.next_index > 0)
-            log.propose(payload, count)
-            self._parent_crc = header.header_crc
+            for payload, count in self._inherited(frame, range(log.last_index + 1, self._copied.index + 1), header):
+                await self._until(lambda: log.next_index > 0)
+                log.propose(payload, count)
             if isinstance(marker := marker_in(frame), Sealed) and marker.generation == self._layout.generation:
                 self._upto = header.index
                 return True
         return False
+
+    def _inherited(self, frame: bytes, indexes: range, header: Header) -> Iterator[tuple[bytes, int]]:
+        """Yield the payload and the record count of each of the child's frames that come from this frame (rule 5)."""
+        if not header.is_span or (span := span_of(frame)) is None:
+            yield self._filter.inherit(frame)
+            return
+        for index in indexes:
+            yield self._filter.inherit(expanded(span, index), header.header_crc if index == header.index else 0)
 
     async def _until(self, condition: Callable[[], bool]) -> None:
         while not condition():
@@ -174,10 +188,17 @@ class Inheritance:
             here = {name: own for name in names if (own := self._filter.name_of(name)) is not None}
             expected = await _heads_at(ask_parent, [*here], frame)
             for name, wanted, found in zip(here, expected, await _heads_at(ask_own, [*here.values()], frame), strict=True):
-                if found != wanted:
+                if found != wanted and not await self._is_folded(name, max(found, wanted), ask_parent):
                     self._problem = f"session {name!r} ends at seq {wanted} in the old log, but at seq {found} in the new one"
                     return False
         return True
+
+    async def _is_folded(self, session: str, seq: int, ask_parent: Callable[..., Awaitable[Any]]) -> bool:
+        """Return whether this is the first check, and the parent has trimmed the session beyond this seq (rule 6)."""
+        if self._is_whole:
+            return False
+        [[first_available, *_]] = await ask_parent(MessageType.TIMES, [session], 0)
+        return bool(first_available > seq)
 
     @staticmethod
     async def _names(ask: Callable[..., Awaitable[Any]]) -> AsyncIterator[list[str]]:

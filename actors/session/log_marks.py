@@ -4,6 +4,7 @@
 2. While a store is too old, no marks are given out, and only a mark beyond the end of the log is refused.
 3. A frame beyond the end of the log may come from a newer writer, so it is refused only after the stores have confirmed this
    writer's epoch.
+4. If a frame's CRC is not known on both sides, or was that of a parent whose copy is now in a span, its epoch decides.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from collections import OrderedDict
 from typing import Final
 
 from trilogue.actors.protocol.errors import InvalidRange
+from trilogue.actors.protocol.format.compacted_frame import header_of
 from trilogue.actors.protocol.format.inherited_frames import marker_in
 from trilogue.actors.protocol.format.marks import MARKS_SINCE, Mark
 from trilogue.actors.protocol.format.records import Inherited
@@ -33,7 +35,7 @@ class LogMarks:
 
     def newest(self) -> Mark | None:
         """Return the mark of the last committed frame, or None while a store is too old."""
-        return self._remember(Mark(self._log.committed, self._log.committed_crc)) if self._is_supported else None
+        return self._given(self._log.committed, self._log.committed_crc) if self._is_supported else None
 
     async def at(self, frame: int) -> tuple[Mark, int] | None:
         """Return a frame's mark and epoch, or None while a store is too old. Raises `InvalidRange` like `check_reached`."""
@@ -41,22 +43,29 @@ class LogMarks:
         if not self._is_supported:
             return None
         crc, epoch = await self._log.ask(MessageType.FRAME_CRC, self._log.partition, frame) if frame else (0, 0)
-        return self._remember(Mark(frame, crc)), epoch
+        return self._given(frame, crc), epoch
 
     async def check(self, mark: Mark) -> None:
         """Raise `InvalidRange` if the log does not have this mark."""
         if mark.frame and mark not in self._cached and (found := await self.at(mark.frame)) is not None:
-            own, _ = found
-            if own != mark and not await self._has_inherited(mark):
+            own, epoch = found
+            if own.header_crc and mark.header_crc:
+                is_ours = own.header_crc == mark.header_crc or await self._has_inherited(mark, epoch)
+            else:
+                is_ours = not mark.predates(epoch)
+            if not is_ours:
                 raise InvalidRange(f"partition {self._number} was set back to before the cursor, {_ADVICE}")
             self._remember(mark)
 
-    async def _has_inherited(self, mark: Mark) -> bool:
+    async def _has_inherited(self, mark: Mark, epoch: int) -> bool:
         """Return whether the mark is that of the frame from which this log's frame was copied."""
         if not generation_of(self._log.partition):
             return False
         frames = await self._log.ask(MessageType.FRAMES, self._log.partition, mark.frame, mark.frame)
-        return any(isinstance(marker, Inherited) and mark.crc in marker.crcs for marker in map(marker_in, frames))
+        if any(header_of(frame, len(frame)).is_span for frame in frames):
+            return not mark.predates(epoch)
+        crcs = [crc for marker in map(marker_in, frames) if isinstance(marker, Inherited) for crc in marker.crcs]
+        return mark.header_crc in crcs or (0 in crcs and not mark.predates(epoch))
 
     async def check_reached(self, frame: int) -> None:
         """Raise `InvalidRange` if the log ends before this frame (rule 3)."""
@@ -67,6 +76,9 @@ class LogMarks:
     @property
     def _is_supported(self) -> bool:
         return not self._log.stores_older_than(MARKS_SINCE)
+
+    def _given(self, frame: int, crc: int | None) -> Mark:
+        return self._remember(Mark.given(frame, crc, self._log.epoch))
 
     def _remember(self, mark: Mark) -> Mark:
         self._cached[mark] = None

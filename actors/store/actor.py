@@ -42,6 +42,7 @@ from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.server import Server, listen_preferring, respond_later, respond_with_logs
 from trilogue.actors.protocol.errors import Corrupt, DataError, DirectoryInUse, ProtocolError, ServerUnusable, Unavailable
 from trilogue.actors.protocol.format.headers import HEADERS_SINCE
+from trilogue.actors.protocol.format.spans import SPANS_SINCE
 from trilogue.actors.protocol.format.wire_messages import APPEND, HEARTBEAT, RELEASE_BASE, Code, MessageType
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.layout import DIVISION_SINCE, GENERATIONS_MAX, LAYOUTS_LOG, Layouts, generation_of
@@ -64,7 +65,7 @@ from trilogue.actors.store.acceptor import VOTES, Acceptor, set_aside
 from trilogue.actors.store.contents import StoreContents
 from trilogue.actors.store.disk_meter import DiskMeter
 from trilogue.actors.store.opening import Watched, check_identity, lock_when_free, open_journal, watch_unusable_store
-from trilogue.actors.store.reader import READS, StoreReader, read_without_headers
+from trilogue.actors.store.reader import READS, StoreReader, read_without_headers, read_without_spans
 from trilogue.actors.store.scrubber import FramesOnDisk, Scrubber
 from trilogue.actors.store.write_queue import Batch, WriteQueue
 
@@ -394,6 +395,8 @@ class StoreActor:
             read = reader.reading(message_type, arguments, connection.rights.read if connection.rights is not None else None)
             if connection.version < HEADERS_SINCE:
                 read = partial(read_without_headers, read, message_type)
+            if connection.version < SPANS_SINCE and message_type == MessageType.FRAMES:
+                read = partial(read_without_spans, read, *arguments[1:])
             if connection.principal is not None:
                 partition, upto, *_ = arguments
                 read = partial(self._read_for_principal, read, message_type, partition, upto)
@@ -414,7 +417,8 @@ class StoreActor:
     def _report_frame(self, connection: Connection, request: int, partition: int, index: int) -> None:
         state = self._held.state.partitions.get(partition)
         if state is not None and (found := state.crc_and_epoch_at(index)) is not None:
-            connection.reply(request, found)
+            crc, epoch = found
+            connection.reply(request, [crc or 0 if connection.version < SPANS_SINCE else crc, epoch])
         else:
             connection.refuse(request, Code.UNAVAILABLE, f"{self._config.name} lacks frame {index} of partition {partition}")
 

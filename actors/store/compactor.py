@@ -16,30 +16,36 @@ The compactor counts the reclaimable bytes of each segment. It runs in small ste
    session count as erased, and so do those of a dropped log, whose frames are removed whole.
 5. The frames of a released log are removed in the same way, but only from the segments before the release, because the store
    may have become a replica again.
+6. The records that a fold covers are counted from their index entries. Those entries are deleted once the counts are saved.
+   Compaction then removes the records (``folded_records``), and merges the emptied frames into spans.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Container, Generator, Iterable, Iterator
+from collections.abc import Callable, Container, Generator, Iterable, Iterator, Sequence
 from functools import cache
+from itertools import islice
 from time import monotonic
 from typing import Any, Final
 
+from trilogue.actors.index.entries import FoldEntry
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.index.recent import TrimOrEdit
-from trilogue.actors.journal.compaction import LeftOf, Moves
+from trilogue.actors.journal.compaction import AsSpan, LeftOf, Moves
 from trilogue.actors.journal.control_records import Position
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.protocol.errors import Corrupt, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import compact_frame, is_compacted, items_of
-from trilogue.actors.protocol.format.records import BODIES, EDIT, FIRST_SEQ, GONE, KEYED, KIND, RUN, SESSION, TrimmedRun
+from trilogue.actors.protocol.format.records import BODIES, EDIT, EXPIRY, FIRST_SEQ, GONE, KEYED, KIND, RUN, SESSION, TrimmedRun
+from trilogue.actors.protocol.format.spans import Link, Span, span_of
 from trilogue.actors.protocol.format.watermarks import NO_WATERMARKS, Watermarks
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.timing.log_clock import expiry_cutoff_us
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.store.contents import StoreContents
+from trilogue.actors.store.folded_records import FoldedRecords
 from trilogue.actors.store.frame_positions import FramePositions, MovedFrames
 from trilogue.actors.store.rewrites import Rewrites
 
@@ -48,7 +54,11 @@ logger = logging.getLogger(__name__)
 GAIN_SHARE: Final = 4
 """A segment is compacted when 1 / GAIN_SHARE of its bytes are reclaimable."""
 GAIN_BYTES_MIN: Final = 128 * 1024
-"""The minimum number of reclaimable bytes that justifies a compaction, however small the segment is."""
+"""The minimum number of reclaimable bytes that justifies a compaction, unless they are half of the segment."""
+SMALL_GAIN_BYTES_MIN: Final = 4 * 1024
+REMAINS_BYTES: Final = 128
+"""About what a folded record had left in the journal."""
+EMPTIED_BYTES_MAX: Final = 256
 HAS_ERASED: Final = 1 << 60
 """A flag in a segment's reclaimable-byte count: the segment still contains an erased body."""
 ALL_SEGMENTS: Final = range(1 << 32)
@@ -69,9 +79,11 @@ class Compactor:
         limits: Limits,
         compacted: Callable[[int], None],
         found_bad: Callable[[int, int, str], None],
+        merged: Callable[[int, Sequence[Link]], None] | None = None,
     ) -> None:
         """`compacted` is called with the number of each compacted segment. `found_bad` is called with (partition, index,
-        reason) for each damaged frame."""
+        reason) for each damaged frame. `merged` gets a partition's new spans, and must pass them to `held.merge`."""
+        self._merged = merged or held.merge
         self.segments_compacted = 0
         self._journal = journal
         self._held = held
@@ -93,6 +105,7 @@ class Compactor:
         self._jobs_done = 0
         self._noted: tuple[int, int] | None = None  # (jobs done, newest index segment) when the counts were last saved
         self._job: Generator[None] | None = None
+        self._folded_in: dict[int, int] = {}  # partition -> the last flushed frame, once no fold up to it is pending
         self._erase_every_s = limits.erase_every_ms / 1000
         self._erase_at_s = 0.0
         self._erasing: set[int] = set()  # The segments that are now being compacted to remove erased bodies (rule 4).
@@ -126,11 +139,15 @@ class Compactor:
         """Work until the deadline, and return True if more work remains."""
         while monotonic() < deadline:
             if self._job is None and not self._count_step():
+                # Folds come first, so that one compaction frees all their space. Erasures do not wait for them.
                 segment = self._due()
-                if segment is None:
+                if segment not in self._erasing and (folds := self._pending_folds()):
+                    self._job = self._take_folds(*folds)
+                elif segment is not None:
+                    self._job = self._compact(segment)
+                else:
                     self._note_counted()
                     return False
-                self._job = self._compact(segment)
             if self._job is not None and next(self._job, self) is self:
                 self._job = None
                 self._jobs_done += 1
@@ -150,6 +167,7 @@ class Compactor:
         """Forget how far the log's trims were counted, because its index is deleted."""
         self._counted.pop(log, None)
         self._counting.pop(log, None)
+        self._folded_in.pop(log, None)
 
     def _erase_now(self, segments: Iterable[int]) -> None:
         for segment in segments:
@@ -165,6 +183,7 @@ class Compactor:
         self._counting.clear()
         self._gone_bytes.clear()
         self._postponed.clear()
+        self._folded_in.clear()
         self._noted = None
 
     # ------------------------------------------------------------------ counting reclaimable bytes
@@ -173,7 +192,10 @@ class Compactor:
         """Do one step of counting the bytes that trims have made reclaimable. Return False if there was nothing to count."""
         for partition, index in list(self._indexes.indexes.items()):
             if partition not in self._counting and partition in self._held.filled and self._held.is_whole(partition):
-                self._counting[partition] = self._count_erasures(index, self._held.filled.pop(partition))
+                self._counting[partition] = self._count_filled(index, self._held.filled.pop(partition))
+            if partition not in self._counting and index.recent.omitting:
+                self._counting[partition] = self._count_emptied(index, index.recent.omitting)
+                index.recent.omitting = range(0)
             if partition not in self._counting:
                 upto, counted = self._counted.get(partition, (0, None))
                 changes = [one for one in index.take_changes() if one.frame_index > upto]
@@ -197,18 +219,16 @@ class Compactor:
         """
         earlier = counted or NO_WATERMARKS
         for frames in watermarks.frames_since(earlier):
-            for at in range(0, len(frames), STEP_FRAMES):
-                yield from self._count_expired(index, frames[at : at + STEP_FRAMES], earlier, watermarks)
-        for frame_index in range(earlier.floor + 1, watermarks.floor + 1):
-            position = self._places[index.partition].at(frame_index)
-            if position is not None:
+            for some in self._steps(index, frames):
+                yield from self._count_expired(index, [frame_index for frame_index, _ in some], earlier, watermarks)
+        for some in self._steps(index, range(earlier.floor + 1, watermarks.floor + 1)):
+            for _, position in some:
                 self._note(position, position.size)
-            if frame_index % STEP_FRAMES == 0:
-                yield
+            yield
         after = ""
-        while counted is None and (some := index.trimmed_sessions(after, STEP_SESSIONS)):
-            after, _ = some[-1]
-            for session, before in some:
+        while counted is None and (trimmed := index.trimmed_sessions(after, STEP_SESSIONS)):
+            after, _ = trimmed[-1]
+            for session, before in trimmed:
                 yield from self._count_session(index, session, 1, before)
             yield
         if counted is None:
@@ -221,7 +241,13 @@ class Compactor:
             else:
                 yield from self._count_edit(index, session, first)
 
-    def _count_expired(self, index: PartitionIndex, frames: range, earlier: Watermarks, now: Watermarks) -> Iterator[None]:
+    def _steps(self, index: PartitionIndex, frames: range) -> Iterator[list[tuple[int, Position]]]:
+        """Yield the indexes and positions of these frames, a few at a time. A span that ends after them is left out."""
+        held = (one for one in self._places[index.partition].among(frames) if one[0] in frames)
+        while some := [*islice(held, STEP_FRAMES)]:
+            yield some
+
+    def _count_expired(self, index: PartitionIndex, frames: list[int], earlier: Watermarks, now: Watermarks) -> Iterator[None]:
         """Count the bytes that became reclaimable when the watermarks of the retention rules advanced over these frames.
 
         If a rule keeps a session's newest k messages, each message in these frames frees the message k seqs before it.
@@ -232,7 +258,11 @@ class Compactor:
         for frame_index in frames:
             if (position := self._places[index.partition].at(frame_index)) is None:
                 continue
-            for item, size in self._message_records(position):
+            for item, size in self._records(position):
+                if item[KIND] == EXPIRY and index.has_folds:
+                    self._note(position, size + REMAINS_BYTES)
+                if item[KIND] not in (RUN, KEYED, GONE, EDIT):
+                    continue
                 session = item[SESSION]
                 for _, upto, kept in rules_of(session):
                     if frame_index > upto or any(frame_index <= one.upto and one.kept <= kept for one in counted_of(session)):
@@ -251,8 +281,8 @@ class Compactor:
                 yield from self._count_session(index, session, first, before)
             yield
 
-    def _message_records(self, position: Position) -> list[tuple[list[Any], int]]:
-        """Return (record, size) for each run and edit in a frame.
+    def _records(self, position: Position) -> list[tuple[list[Any], int]]:
+        """Return (record, size) for each record in a frame.
 
         If the frame is unreadable, return [] and leave it to the scrubber to report the damage.
         """
@@ -260,7 +290,22 @@ class Compactor:
             frame = self._journal.read(position)
         except (Corrupt, Unavailable):
             return []
-        return [(item, size) for item, _, size in items_of(frame) if item[KIND] in (RUN, KEYED, GONE, EDIT)]
+        return [(item, size) for item, _, size in items_of(frame)]
+
+    def _count_filled(self, index: PartitionIndex, segments: set[int]) -> Iterator[None]:
+        """Flag those of these segments to which backfill may have brought erased bodies."""
+        if index.has_folds:  # The index no longer says where the bodies of folded messages were.
+            for segment in segments:
+                self._gone_bytes[segment] = self._gone_bytes.get(segment, 0) | HAS_ERASED
+        yield from self._count_erasures(index, segments)
+
+    def _count_emptied(self, index: PartitionIndex, frames: range) -> Iterator[None]:
+        """Count the frames that arrived emptied, by backfill or from a divided log, and that may merge."""
+        for some in self._steps(index, frames):
+            for _, position in some:
+                if position.size <= EMPTIED_BYTES_MAX:
+                    self._note(position, position.size)
+            yield
 
     def _count_erasures(self, index: PartitionIndex, segments: Container[int]) -> Iterator[None]:
         after = "", 0
@@ -319,6 +364,52 @@ class Compactor:
             if first:
                 yield
 
+    # ------------------------------------------------------------------ folds
+
+    def _pending_folds(self) -> tuple[PartitionIndex, list[tuple[str, FoldEntry]]] | None:
+        """Return a partition's index and some of its folds that are not counted yet, or None."""
+        disk_index = self._indexes.disk_index
+        for partition in disk_index.folds.partitions:
+            index = self._indexes.indexes.get(partition)
+            newest = disk_index.newest(partition)
+            if index is not None and newest is not None and self._folded_in.get(partition) != newest.upto:
+                if folds := disk_index.folds.pending(partition, newest.upto, STEP_FRAMES):
+                    return index, folds
+                self._folded_in[partition] = newest.upto
+        return None
+
+    def _take_folds(self, index: PartitionIndex, folds: list[tuple[str, FoldEntry]]) -> Generator[None]:
+        """Count what these folds free, and delete the entries that they cover (rule 6). On a full disk, wait for a flush."""
+        upto = self._indexes.disk_index.newest(index.partition)
+        for session, fold in folds:
+            yield from self._count_fold(index, session, fold)
+        is_saved = self._save_counts()
+        for session, fold in folds:
+            if self._indexes.indexes.get(index.partition) is not index:
+                return
+            if not (is_saved and self._indexes.purge(index.partition, session, fold)):
+                self._folded_in[index.partition] = upto.upto if upto is not None else 0
+                return
+            yield
+
+    def _count_fold(self, index: PartitionIndex, session: str, fold: FoldEntry) -> Iterator[None]:
+        places = self._places[index.partition]
+        previous = index.folds.newest(session, (fold.after_frame, fold.upto_frame))
+        if previous is not None and previous.after_frame == fold.after_frame and (position := places.at(previous.frame_index)):
+            self._note(position, previous.size + REMAINS_BYTES)
+        first = previous.before if previous is not None else 1
+        may_erase = index.deleted_upto(session) or index.last_edited(session)
+        for location in index.replacements(session, first, fold.before):
+            if (position := places.at(location.frame_index)) is not None:
+                self._note(position, min(2 * REMAINS_BYTES, position.size))
+            yield from self._flag(index, [location.frame_index], ALL_SEGMENTS)
+        while first:
+            records, first = index.gone_records(session, first, fold.before, STEP_FRAMES, floor=0)
+            for frame_index, _ in records:
+                if (position := places.at(frame_index)) is not None:
+                    self._note(position, min(REMAINS_BYTES, position.size))
+            yield from self._flag(index, [frame_index for frame_index, _ in records if may_erase], ALL_SEGMENTS)
+
     def _note(self, position: Position, size: int) -> None:
         self._gone_bytes[position.segment] = self._gone_bytes.get(position.segment, 0) + size
 
@@ -326,10 +417,13 @@ class Compactor:
         """Save the counts of reclaimable bytes. Call this only when all trims are counted and no compaction is running."""
         now = self._jobs_done, max((segment.id for segment in self._indexes.disk_index.segments), default=0)
         if now != self._noted and self._counted:
-            counts = self._gone_bytes | self._postponed
-            flagged = {segment: counts.get(segment, 0) | HAS_ERASED for segment in self.to_erase()}
-            self._indexes.note_counted(self._counted, counts | flagged)
+            self._save_counts()
             self._noted = now
+
+    def _save_counts(self) -> bool:
+        counts = self._gone_bytes | self._postponed
+        flagged = {segment: counts.get(segment, 0) | HAS_ERASED for segment in self.to_erase()}
+        return self._indexes.note_counted(self._counted, counts | flagged)
 
     def _due(self) -> int | None:
         """Return the next closed segment to compact, or None if none is due."""
@@ -355,7 +449,8 @@ class Compactor:
 
     def _gain_bytes(self, size_bytes: int) -> int:
         """Return how many bytes must be reclaimable to make the compaction of a segment of this size worthwhile."""
-        return min(max(GAIN_BYTES_MIN, size_bytes // GAIN_SHARE), self._journal.segment_bytes // GAIN_SHARE)
+        least = min(GAIN_BYTES_MIN, max(SMALL_GAIN_BYTES_MIN, size_bytes // 2))
+        return min(max(least, size_bytes // GAIN_SHARE), self._journal.segment_bytes // GAIN_SHARE)
 
     # ------------------------------------------------------------------ one segment
 
@@ -369,7 +464,9 @@ class Compactor:
     def _rewrite(self, segment: int, gone_bytes: int) -> Generator[None]:
         journal = self._journal
         erases = bool(gone_bytes & HAS_ERASED)
-        compaction = journal.compaction(segment, self.rewrites.watching(self._left_of(erases)), self._is_record_at)
+        folded = cache(lambda index: FoldedRecords(index, self._indexes.disk_index))
+        left_of = self.rewrites.watching(self._left_of(erases, folded))
+        compaction = journal.compaction(segment, left_of, self._is_record_at, self._as_span(folded))
         moves = compaction.moves
         try:
             yield from compaction.write()
@@ -404,6 +501,10 @@ class Compactor:
             raise
         for places, some in ready:
             places.move(some)
+        for partition, spans in compaction.spans.items():
+            spans.sort()
+            self._places[partition].merge([(span.first, span.last) for span in spans])
+            self._merged(partition, spans)
         self.damaged.discard(segment)
         self._sizes.pop(segment, None)
         journal.freed_bytes += compaction.freed_bytes
@@ -428,7 +529,18 @@ class Compactor:
                     self._found_bad(partition, frame_index, f"it was in an unreadable part of segment {segment}")
         return lacks
 
-    def _left_of(self, erases: bool) -> LeftOf:
+    def _as_span(self, folded: Callable[[PartitionIndex], FoldedRecords]) -> AsSpan:
+        """Return the function that tells whether a compacted frame may merge with its neighbours."""
+
+        def as_span(partition: int, frame_index: int, location: Position, frame: bytes) -> Span | None:
+            index = self._indexes.indexes.get(partition)
+            if index is None or frame_index >= min(folded(index).below, self._held.committed_upto(partition)):
+                return None
+            return span_of(frame) if self._is_record_at(partition, frame_index, location) else None
+
+        return as_span
+
+    def _left_of(self, erases: bool, folded: Callable[[PartitionIndex], FoldedRecords]) -> LeftOf:
         """Return the function that compacts a frame.
 
         The function leaves unindexed frames unchanged. From an obsolete frame, which has been superseded or stored again
@@ -454,6 +566,7 @@ class Compactor:
             recent = index.recent
             keys_from_us = expiry_cutoff_us(recent.jumps, recent.last_stored_at_us, wall_us(), self._key_honoured_us)
             erased = index.erased_or_deleted if erases else index.erased
+            frame = folded(index).removed_from(frame_index, frame) if is_held else frame
             return compact_frame(frame, lambda item: is_held and is_gone(frame_index, item), keys_from_us, erased)
 
         return left_of

@@ -23,6 +23,7 @@ from trilogue.actors.journal.control_records import (
     JoinRecord,
     Position,
 )
+from trilogue.actors.protocol.format.spans import Link
 from trilogue.actors.protocol.format.wire_messages import RELEASE_BASE
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.storage.partition_state import Fence, Interval, PartitionState
@@ -64,10 +65,14 @@ class StoreContents:
     def found_bad(self, partition: int, index: int) -> bool:
         """Mark a frame as unreadable. Return False if it was already marked or is not held."""
         state = self.state.partition(partition)
-        if not state.base <= index <= state.last_index or index in state.bad:
+        if not state.base <= index <= state.last_index or (index := state.chain.link_at(index).last) in state.bad:
             return False
         state.bad.add(index)
         return True
+
+    def merge(self, partition: int, spans: Sequence[Link]) -> None:
+        """Note in `state` that compaction has replaced frames by these sorted spans. Call this on the event loop."""
+        self.state.partition(partition).merge(spans)
 
     def bad_frames(self) -> list[tuple[int, int]]:
         """Return (partition, index) for each unreadable frame."""
@@ -91,7 +96,7 @@ class StoreContents:
                 places.take(write.frame_index, position)
                 self._segments[write.partition].add(position.segment)
             elif isinstance(write, WriteFill):
-                self._fill(write.partition, write.frame_index, position, write.base)
+                self._fill(write.partition, write.frame_index, position, write.base, write.frames)
                 self.frames_filled += 1
             elif isinstance(write, WriteJoin) and write.kept is not None:
                 self._join(write, write.kept, write.base)
@@ -102,7 +107,7 @@ class StoreContents:
         if isinstance(entry, FrameFound | FrameUnreadable):
             partition = entry.header.partition
             state.replay_frame(entry.header)
-            self._positions_of(partition).take(entry.header.index, entry.position)
+            self._positions_of(partition).take_span(entry.header.first, entry.header.index, entry.position)
             self._segments[partition].add(entry.position.segment)
             if isinstance(entry, FrameUnreadable):
                 state.partition(partition).bad.add(entry.header.index)
@@ -115,7 +120,8 @@ class StoreContents:
         elif isinstance(entry, FrameFilled):
             partition = entry.header.partition
             state.replay_fill(entry.header)
-            self._fill(partition, entry.header.index, entry.position, state.partition(partition).base)
+            frames = entry.header.index - entry.header.first + 1
+            self._fill(partition, entry.header.index, entry.position, state.partition(partition).base, frames)
         elif isinstance(entry, FramesFilled):
             run = entry.frames
             held = state.partition(entry.frames.partition)
@@ -141,8 +147,8 @@ class StoreContents:
         if (join.first, join.prev_crc) == RELEASE_BASE:
             self.released.append((join.partition, self._segments.pop(join.partition, set())))
 
-    def _fill(self, partition: int, index: int, position: Position, base: int) -> None:
-        self._positions_of(partition).fill(index, position, base)
+    def _fill(self, partition: int, index: int, position: Position, base: int, frames: int) -> None:
+        self._positions_of(partition).fill(index, position, base, frames)
         self._note_filled(partition, position.segment)
 
     def _note_filled(self, partition: int, segment: int) -> None:

@@ -8,21 +8,22 @@
 3. The lock is held only briefly, because the event loop also waits for it. Loops over many frames release the lock
    periodically.
 4. Segment and offset are packed into one integer. A position that does not fit violates an invariant.
+5. All frames of a span have the span's position, and share one entry.
 """
 
 from __future__ import annotations
 
 from array import array
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator
-from itertools import islice
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby, islice
 from threading import Lock
 from typing import Final, NamedTuple
 
 from trilogue.actors.journal.control_records import Position
 from trilogue.actors.protocol.format.frames import ALIGNMENT
 from trilogue.actors.protocol.invariants import require, violated
-from trilogue.actors.protocol.storage.partition_state import Interval, TwoEndedArray
+from trilogue.actors.protocol.storage.frame_table import FrameTable, Interval, TwoEndedArray
 
 _OFFSET_BITS: Final = 36
 """The width of an offset, counted in `ALIGNMENT` units. A 64-bit position then allows 2^28 segments of up to 512 GiB each."""
@@ -46,19 +47,18 @@ class MovedFrames(NamedTuple):
     sizes: array[int]
 
 
-class PackedPositions:
-    """The positions of consecutive frames, packed into 12 bytes each."""
+class PackedPositions(FrameTable):
+    """The positions of consecutive frames, packed into 12 bytes for each frame or span."""
 
     __slots__ = ("_sizes", "_where")
 
     def __init__(self, where: TwoEndedArray[int] | None = None, sizes: TwoEndedArray[int] | None = None) -> None:
         self._where: TwoEndedArray[int] = where if where is not None else TwoEndedArray(array("Q"))
         self._sizes: TwoEndedArray[int] = sizes if sizes is not None else TwoEndedArray(array("I"))
-
-    def __len__(self) -> int:
-        return len(self._sizes)
+        super().__init__(self._where, self._sizes)
 
     def __getitem__(self, at: int) -> Position:
+        at = self.row_of(at)
         where, size = self._where[at], self._sizes[at]
         return _new(Position, (where >> _OFFSET_BITS, (where & _MASK) * ALIGNMENT, size * ALIGNMENT))
 
@@ -67,7 +67,7 @@ class PackedPositions:
         return {where >> _OFFSET_BITS for where in self._where.plain()}
 
     def positions(self) -> Iterator[Position]:
-        """Yield all positions in order."""
+        """Yield the position of each frame or span, in order."""
         for where, size in zip(self._where.plain(), self._sizes.plain(), strict=True):
             yield _new(Position, (where >> _OFFSET_BITS, (where & _MASK) * ALIGNMENT, size * ALIGNMENT))
 
@@ -82,6 +82,7 @@ class PackedPositions:
 
     def move(self, at: int, was: int, now: int, size: int) -> None:
         """Set the packed position and size of entry `at`, provided that its position is still `was`."""
+        at = self.row_of(at)
         if self._where[at] == was:
             self._where[at] = now
             self._sizes[at] = size
@@ -91,29 +92,44 @@ class PackedPositions:
 
         If any frame is no longer at its old position, change nothing and return False.
         """
-        if not 0 <= at <= len(self) - len(frames.was) or self._where.part(at, at + len(frames.was)).plain() != frames.was:
+        if not 0 <= at <= len(self) - len(frames.was):
+            return False
+        at = self.row_of(at)
+        if self._where.part(at, at + len(frames.was)).plain() != frames.was:
             return False
         self._where.replace(at, frames.now)
         self._sizes.replace(at, frames.sizes)
         return True
 
     def sizes(self, start: int, end: int) -> list[int]:
-        """Return the sizes in bytes of the frames from `start` up to but excluding `end`."""
-        return [size * ALIGNMENT for size in self._sizes.part(start, end).plain()]
+        """Return the sizes in bytes of the frames from `start` up to but excluding `end`.
 
-    def append(self, position: Position) -> None:
-        """Append a position."""
+        A span counts as its last frame.
+        """
+        sizes: list[int] = []
+        end = min(end, len(self))
+        while start < end:
+            row = self.row_of(start)
+            if singles := min(self.singles_from(start), end - start):
+                sizes += [size * ALIGNMENT for size in self._sizes.part(row, row + singles).plain()]
+                start += singles
+            else:
+                _, last = self.bounds(start)
+                sizes += [0] * (min(last, end) - start) + [self._sizes[row] * ALIGNMENT] * (last < end)
+                start = last + 1
+        return sizes
+
+    def append(self, position: Position, frames: int = 1) -> None:
+        """Append the position of a frame, or of a span with this many frames."""
         segment, offset, size = position
         self._check(segment, offset, size)
-        self._where.append(segment << _OFFSET_BITS | offset // ALIGNMENT)
-        self._sizes.append(size // ALIGNMENT)
+        self.add(segment << _OFFSET_BITS | offset // ALIGNMENT, size // ALIGNMENT, frames)
 
-    def put(self, at: int, position: Position) -> None:
-        """Replace the position of entry `at`."""
+    def place(self, first: int, last: int, position: Position) -> None:
+        """Replace the positions of the entries from `first` to `last` by one."""
         segment, offset, size = position
         self._check(segment, offset, size)
-        self._where[at] = segment << _OFFSET_BITS | offset // ALIGNMENT
-        self._sizes[at] = size // ALIGNMENT
+        self.put(first, last, segment << _OFFSET_BITS | offset // ALIGNMENT, size // ALIGNMENT)
 
     def _check(self, segment: int, offset: int, size: int) -> None:
         """Report an invariant violation if the position does not fit the packed representation."""
@@ -131,25 +147,6 @@ class PackedPositions:
         at = segment << _OFFSET_BITS
         self._where.put_behind(TwoEndedArray(array("Q", [at | offset // ALIGNMENT for offset in offsets])))
         self._sizes.put_behind(TwoEndedArray(array("I", [size // ALIGNMENT for size in sizes])))
-
-    def put_behind(self, places: PackedPositions) -> None:
-        """Append the positions in `places`."""
-        self._where.put_behind(places._where)
-        self._sizes.put_behind(places._sizes)
-
-    def put_before(self, places: PackedPositions) -> None:
-        """Prepend the positions in `places`. The cost does not depend on the number of existing positions."""
-        self._where.put_before(places._where)
-        self._sizes.put_before(places._sizes)
-
-    def cut(self, at: int) -> None:
-        """Drop the entries from `at` onwards."""
-        self._where.cut(at)
-        self._sizes.cut(at)
-
-    def part(self, start: int, end: int) -> PackedPositions:
-        """Return a copy of the entries from `start` up to but excluding `end`."""
-        return PackedPositions(self._where.part(start, end), self._sizes.part(start, end))
 
 
 class FramePositions:
@@ -222,10 +219,34 @@ class FramePositions:
 
     def in_segment(self, segment: int) -> Iterator[int]:
         """Yield the indexes of the chain's frames in this segment. Slow: scans all frames."""
-        for index in range(self.base, self.last_index + 1):
-            position = self.at(index)
-            if position is not None and position.segment == segment:
-                yield index
+        return (index for index, position in self.among(range(self.base, self.last_index + 1)) if position.segment == segment)
+
+    def among(self, frames: range) -> Iterator[tuple[int, Position]]:
+        """Yield the index and the position of these frames, as far as they are held. A span appears once, as its last frame."""
+        index = frames.start
+        while index < frames.stop:
+            _, index = self.bounds(index)
+            if (position := self.at(index)) is not None:
+                yield index, position
+            index += 1
+
+    def bounds(self, index: int) -> Interval:
+        """Return the first and the last frame of the span that has this frame. Without a span, both are `index`."""
+        with self._lock:
+            if (held := self._held(index)) is None:
+                return index, index
+            places, at = held
+            first, last = places.bounds(at)
+            return index + first - at, index + last - at
+
+    def merge(self, spans: Sequence[Interval]) -> None:
+        """Keep one entry for each of these sorted intervals, whose frames `move` has given the position of one span."""
+        with self._lock:
+            self._sums.clear()
+            held = ((found, first, last) for first, last in spans if (found := self._held(last)) is not None)
+            relative = ((places, at - (last - first), at) for (places, at), first, last in held)
+            for places, some in groupby(relative, lambda one: one[0]):
+                places.merge([(first, last) for _, first, last in some if first >= 0 and places[first] == places[last]])
 
     def row(self, first: int, last: int, bytes_max: int) -> list[Position]:
         """Return the positions of the frames from `first` on that fit into one read of about `bytes_max` bytes.
@@ -237,7 +258,7 @@ class FramePositions:
             at = first - self.base
             if not 0 <= at < len(self._chain) or last < first:
                 return []
-            places = self._chain.part(at, min(at + last - first + 1, at + _ROW_FRAMES_MAX, len(self._chain)))
+            places = self._chain.part(at, at + min(last - first + 1, _ROW_FRAMES_MAX, self._chain.singles_from(at) or 1))
         positions = places.positions()
         found = [next(positions)]
         number, low, size = found[0]
@@ -261,6 +282,10 @@ class FramePositions:
         Partial sums are cached, so only the first call adds up all sizes.
         """
         while upto > floor:
+            span_first, span_last = self.bounds(upto)
+            if span_last > upto:  # These frames have no size.
+                upto = span_first - 1
+                continue
             first = max(floor + 1, upto & -_SUMMED_AT_ONCE)
             is_whole = upto + 1 - first == _SUMMED_AT_ONCE
             size = self._sums.get(first) if is_whole else None
@@ -286,6 +311,13 @@ class FramePositions:
             self._make_room(index)
         self._chain.append(position)
         self.last_index = index
+
+    def take_span(self, first: int, last: int, position: Position) -> None:
+        """Like `take`, for a span."""
+        if first != self.last_index + 1:
+            self._make_room(first)
+        self._chain.append(position, last - first + 1)
+        self.last_index = last
 
     def take_run(self, first: int, segment: int, offsets: array[int], sizes: array[int]) -> None:
         """Add consecutive frames of one segment to the chain, replacing the frame at index `first` and all later frames."""
@@ -317,16 +349,24 @@ class FramePositions:
             self.last_index = first - 1
             self._settle(base)
 
-    def fill(self, index: int, position: Position, base: int) -> None:
-        """Record a backfilled frame, replacing any frame at its index. The chain then starts at `base`."""
+    def fill(self, index: int, position: Position, base: int, frames: int = 1) -> None:
+        """Record a backfilled frame, or a span of `frames` that ends with it, in place of any others at those indexes.
+
+        The chain then starts at `base`.
+        """
+        first = index - frames + 1
         with self._lock:
             self._sums.clear()
-            held = self._held(index)
-            if held is not None:
-                places, at = held
-                places.put(at, position)
-            else:
-                self._connect(self._add_older(index, position))
+            while index >= first:
+                if (held := self._held(index)) is not None:
+                    places, at = held
+                    count = min(at, index - first) + 1
+                    places.place(at - count + 1, at, position)
+                else:
+                    start, below = self._older[at] if (at := self._older_at(index)) >= 0 else (0, ())
+                    count = index + 1 - max(first, start + len(below))
+                    self._connect(self._add_older(index - count + 1, position, count))
+                index -= count
             self._settle(base)
 
     def fill_run(self, segment: int, offsets: array[int], sizes: array[int], base: int) -> None:
@@ -342,16 +382,16 @@ class FramePositions:
             self.base -= len(places)
             self._settle(base)
 
-    def _add_older(self, index: int, position: Position) -> int:
+    def _add_older(self, index: int, position: Position, frames: int) -> int:
         """Add a frame to the group in `_older` that it continues, or to a new group. Return the group's place."""
         at = self._older_at(index)
         if at >= 0:
             first, places = self._older[at]
             if index == first + len(places):
-                places.append(position)
+                places.append(position, frames)
                 return at
         places = PackedPositions()
-        places.append(position)
+        places.append(position, frames)
         self._older.insert(at + 1, (index, places))
         return at + 1
 

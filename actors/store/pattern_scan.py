@@ -5,6 +5,7 @@
 2. A reader that starts at the beginning of the log first gets a *baseline*. The baseline records the last indexed frame, and
    the retention watermarks at that moment. Up to that frame, a message is silently omitted if those watermarks, a trim or a
    deletion removed it. Any other removed message is reported as a gap.
+3. Folded messages are only counted. The trimmed run that follows them is the gap that reports them.
 """
 
 from __future__ import annotations
@@ -18,8 +19,10 @@ from typing import Any
 from trilogue.actors.index.partition import PartitionIndex, ReadRecord
 from trilogue.actors.protocol.delivery.pattern_pages import Gap, PageBuilder, PageQuery, gap_of
 from trilogue.actors.protocol.format.compacted_frame import payload_of_records
+from trilogue.actors.protocol.format.frames import SPAN_VERSION, version_in
 from trilogue.actors.protocol.format.inherited_frames import counted_runs
 from trilogue.actors.protocol.format.records import Run, TrimmedRun, part_of, unpack_records
+from trilogue.actors.protocol.format.spans import span_of
 from trilogue.actors.protocol.format.watermarks import Rules, Watermarks
 from trilogue.actors.protocol.ids import HIDDEN
 
@@ -83,10 +86,16 @@ class PatternScan:
     def page(self, last: int, read_frame: Callable[[int], bytes]) -> list[Any]:
         """Return the page that follows the query's position, from the frames up to `last`."""
         builder = self._builder
-        for number in range(builder.position.frame + 1, last + 1):
-            runs = counted_runs(unpack_records(payload_of_records(read_frame(number))))
-            current = partial(self._current, number, self._index.revised_since(number))
-            if not builder.add(number, runs, current) or not builder.has_time():
+        while (number := builder.position.frame + 1) <= last:
+            frame = read_frame(number)
+            if version_in(frame) == SPAN_VERSION and (span := span_of(frame)) is not None:
+                upto = min(last, span.link.last)
+                builder.pass_over(upto, span.messages_in(number, upto))
+            else:
+                runs = counted_runs(unpack_records(payload_of_records(frame)))
+                if not builder.add(number, runs, partial(self._current, number, self._index.revised_since(number))):
+                    break
+            if not builder.has_time():
                 break
         return builder.page
 

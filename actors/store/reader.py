@@ -19,6 +19,7 @@ The same thread maintains the indexes and compacts the journal. Rules:
 8. All other reads of the journal also run in this thread, because compaction moves frames in this thread.
 9. At most `records_pages_at_once_max` pages of records are in flight. A client gets no new page until it has read its previous
    page.
+10. An index that has met removed records answers only once it has the later records that restate them (``format.folds``).
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ import logging
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from functools import cache, partial
 from itertools import count
 from time import monotonic
 from typing import Any, TypeVar
@@ -38,6 +39,7 @@ import msgpack
 
 from trilogue.actors.index.disk_index import DiskIndexDamaged
 from trilogue.actors.index.entries import RecordLocation, sender_crc
+from trilogue.actors.index.fold_search import FoldSearch
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.index.partition import SEQ_END, PartitionIndex, ReadRecord
 from trilogue.actors.index.search import find_times, list_sessions
@@ -45,8 +47,9 @@ from trilogue.actors.journal.journal import Journal
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.delivery.pattern_pages import PageQuery
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, Unavailable
-from trilogue.actors.protocol.format.compacted_frame import find_record
+from trilogue.actors.protocol.format.compacted_frame import find_record, header_of
 from trilogue.actors.protocol.format.records import headers_of, without_headers
+from trilogue.actors.protocol.format.spans import Link, expanded, last_index_of, span_of
 from trilogue.actors.protocol.format.wire_messages import HistoryRange, MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.name_filter import NameFilter
@@ -64,6 +67,7 @@ logger = logging.getLogger(__name__)
 Query = TypeVar("Query")
 READS = (
     MessageType.FRAMES,
+    MessageType.FOLDS,
     MessageType.OUTLINE,
     MessageType.STATES,
     MessageType.RUNS,
@@ -89,7 +93,9 @@ ASKED_SLICE_S = 0.25
 STATES_SLICE_S = 0.05
 """The maximum time that one request may spend looking up sessions (70 µs each) or reading records. When the time is up, the
 response is cut short."""
+FOLDS_SLICE_S = 0.01
 COMPACTS_EVERY_SLICES = 16
+EXPANDED_FRAMES_MAX = 4096
 READ_AHEAD_BYTES = 256 * 1024
 QUIET_S = 0.25
 """A store counts as busy for this long after its last write."""
@@ -129,7 +135,8 @@ class StoreReader:
         self._protected: set[int] = set()  # Partitions where an outdated writer's retention is blocked, to protect states.
         self._summary: Iterator[None] | None = None  # The job that is summarising segment `_summarised`.
         self._summarised = 0  # All segments before this one have a summary.
-        self.compactor = Compactor(journal, held, indexes, limits, self._invalidate_summary, found_bad)
+        self.compactor = Compactor(journal, held, indexes, limits, self._invalidate_summary, found_bad, self._merged)
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._pages = asyncio.Semaphore(limits.records_pages_at_once_max)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="trilogue-read")
 
@@ -213,6 +220,8 @@ class StoreReader:
     def _finding(self, message_type: int, arguments: list[Any]) -> Callable[[], Any]:
         most = self._limits.records_sessions_max
         match message_type, arguments:
+            case MessageType.FOLDS, [int(partition), int(upto), str(start), int(keys_from_us)]:
+                return lambda: self._folds(partition, upto, start, keys_from_us)
             case MessageType.NAMES, [int(partition), int(upto), str(pattern), str(prefix), readable, str(start), int(size)] if (
                 readable is None or _are_strings(readable)
             ):
@@ -287,7 +296,8 @@ class StoreReader:
 
     async def keep_up(self) -> None:
         """Run background work in an endless loop to keep the indexes up to date (rule 4)."""
-        clock = asyncio.get_running_loop().time
+        self._loop = asyncio.get_running_loop()
+        clock = self._loop.time
         pacing = Pacing()
         syncs = self._journal.fdatasyncs
         wrote_at = clock()
@@ -342,6 +352,13 @@ class StoreReader:
         due = [p for p in kept if not busy or p in warm or p in asked or self._lags(p)]
         return sorted(due, key=lambda partition: (partition not in asked, self._turns.get(partition, 0)))
 
+    def _merged(self, partition: int, spans: Sequence[Link]) -> None:
+        """Pass new spans to the store's state, which only the event loop may change."""
+        if self._loop is None:
+            self._held.merge(partition, spans)
+        else:
+            self._loop.call_soon_threadsafe(self._held.merge, partition, spans)
+
     def _invalidate_summary(self, number: int) -> None:
         if number <= self._summarised:
             self._summarised = number - 1
@@ -388,7 +405,8 @@ class StoreReader:
         if upto > (places.last_index if places is not None else 0):
             raise Unavailable(f"this store does not hold frame {upto} of partition {partition} yet: ask again")
         try:
-            if not self._advance(partition, upto, monotonic() + ASKED_SLICE_S):
+            deadline = monotonic() + ASKED_SLICE_S
+            if not (self._advance(partition, upto, deadline) and self._advance_until_whole(partition, deadline)):
                 self._awaited.add(partition)
                 done = self._indexes.of(partition).upto
                 raise Unavailable(f"this store has indexed {done} of {upto} frames of partition {partition}: ask again")
@@ -396,6 +414,17 @@ class StoreReader:
         except (DiskIndexDamaged, sqlite3.Error) as damage:
             self._discard(damage)
             raise Unavailable(f"this store is rebuilding its index of partition {partition}: ask again") from damage
+
+    def _advance_until_whole(self, partition: int, deadline: float) -> bool:
+        """Index the committed frames that restate removed records (rule 10). Return False if the deadline came first."""
+        index = self._indexes.of(partition)
+        while index.recent.whole_from > index.upto:
+            upto = min(index.recent.whole_from, self._held.committed_upto(partition), self._places[partition].last_index)
+            if upto <= index.upto:
+                break
+            if not self._advance(partition, upto, deadline):
+                return False
+        return True
 
     def _advance(self, partition: int, upto: int, deadline: float) -> bool:
         if partition not in self._places:
@@ -440,6 +469,24 @@ class StoreReader:
         scan = PatternScan(index, read, query, baseline, lambda: monotonic() < deadline)
         return scan.page(last, lambda number: ahead.take(number) or self._frame(partition, number))
 
+    def _folds(self, partition: int, upto: int, start: str, keys_from_us: int) -> list[Any]:
+        """Build the FOLDS response. A store with a single segment has nothing that folding could free."""
+        places = self._places.get(partition)
+        if places is None or not (closed := self._journal.closed_segments()):
+            return [[], None]
+
+        def is_closed(frame_index: int) -> bool:
+            return (position := places.at(frame_index)) is not None and position.segment in closed
+
+        def search(index: PartitionIndex, read: ReadRecord) -> list[Any]:
+            by_time = RetentionSearch(places, partial(self._frame, partition), self._limits.frame_bytes_max)
+            keys_upto = cache(partial(by_time.older_than, keys_from_us, upto))
+            deadline = monotonic() + FOLDS_SLICE_S
+            return FoldSearch(index, read, keys_upto, is_closed, lambda: monotonic() < deadline).page(start)
+
+        response: list[Any] = self._ask(partition, upto, search)
+        return response
+
     def _old(self, index: PartitionIndex, upto: int, before_us: int, bytes_max: int, shape: list[Any]) -> int:
         """Build the OLD response: the last frame that retention may remove.
 
@@ -475,6 +522,8 @@ class StoreReader:
         state = self._held.state.partition(partition)
         is_held = state.crc_at(index) == crc
         before = state.crc_below(index) if is_held else state.crc_at(index - 1)
+        if (link := state.link_at(index)) is not None and link.first < link.last:  # The store can rebuild its own span.
+            return [None, False, [] if link.last == index in state.bad else None]
         known = self._indexes.known(partition)
         return [before, is_held, known.outline(index) if known is not None else None]
 
@@ -486,15 +535,28 @@ class StoreReader:
         if places is None:
             return frames
         ahead = ReadAhead(self._journal, places, last)
-        for index in range(max(1, first), last + 1):
-            position = places.at(index)
-            if position is None:
-                break
+        index = max(1, first)
+        while index <= last and (position := places.at(index)) is not None:
             size += position.size
             if frames and size > self._limits.frame_bytes_max:
                 break
-            frames.append(ahead.take(index) or self._frame(partition, index))
+            frames.append(frame := ahead.take(index) or self._frame(partition, index))
+            index = last_index_of(frame, index) + 1
         return frames
+
+
+def read_without_spans(read: Callable[[], list[bytes]], first: int, last: int) -> list[bytes]:
+    """Serve FRAMES for an older peer, which counts the frames. It gets a frame without messages for each one in a span."""
+    frames: list[bytes] = []
+    for frame in read():
+        if not header_of(frame, len(frame)).is_span or (span := span_of(frame)) is None:
+            frames.append(frame)
+            continue
+        indexes = range(max(first, span.link.first), min(last, span.link.last) + 1)
+        frames += (expanded(span, index) for index in indexes[:EXPANDED_FRAMES_MAX])
+        if len(frames) >= EXPANDED_FRAMES_MAX:
+            break
+    return frames
 
 
 def read_without_headers(read: Callable[[], Any], message_type: int) -> Any:

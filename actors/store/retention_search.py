@@ -39,13 +39,17 @@ class RetentionSearch:
             old = max(old, self._places.before_last(upto, floor, bytes_max))
         return self._before_idle(floor, old)
 
+    def older_than(self, before_us: int, upto: int) -> int:
+        """Return the last frame up to `upto` whose records are all older than `before_us`."""
+        return self._older_than(before_us, 0, upto)
+
     def _older_than(self, before_us: int, floor: int, upto: int) -> int:
         low, high = floor, upto  # Invariant: frame `low` is expired, and no frame after `high` is.
         while low < high:
             middle = at = (low + high + 1) // 2
             # A frame has no time if it is empty, or was lost on every store. It expires with the previous frame.
             while at > low and not (stored_at_us := last_stored(self._frame(at))):
-                at -= 1
+                at = max(low, self._places.bounds(at)[0] - 1)
             if at == low or (stored_at_us or 0) < before_us:
                 low = middle
             else:

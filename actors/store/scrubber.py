@@ -53,7 +53,8 @@ class FramesOnDisk:
         state = self._states.get(partition)
         if state is None:
             return None
-        return self.stored(partition, max(frame_index + 1, state.base))
+        link = state.link_at(max(frame_index + 1, state.base))
+        return self.stored(partition, link.last) if link is not None else None
 
     def stored(self, partition: int, frame_index: int) -> ScrubTarget | None:
         """Return the committed frame at `frame_index`, or None."""

@@ -19,6 +19,7 @@ from trilogue.actors.protocol.delivery.feeds import in_feed
 from trilogue.actors.protocol.errors import ConflictingRetry, NumberTooHigh, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import is_compacted, payload_of_records
 from trilogue.actors.protocol.format.records import KEYED, RUN, Run, size_of, unpack_items
+from trilogue.actors.protocol.format.spans import last_index_in
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import check_session, partition_of, sender_of
 from trilogue.actors.protocol.layout import Layout
@@ -141,7 +142,7 @@ class PartitionAccess:
                 for run in runs:
                     bodies = Run._make(run[: len(Run._fields)]).bodies
                     bodies[:] = [body if type(body) is bytes else b"" for body in bodies]  # Erased bodies become empty.
-            return above + len(frames), runs
+            return min(upto, last_index_in(frames, above)), runs
 
         last = min(upto, above + self.limits.page_messages_max)
         return await self._bulk.stores_of(self.log).ask(read, MessageType.FRAMES, above + 1, last)

@@ -356,18 +356,22 @@ class Rescue:
     async def _surviving_logs(self, partition: int, responses: dict[str, FenceResponse]) -> list[SurvivingLog]:
         """Return each store's fence response, with CRCs that show if its log continues another's (`rescue_plan`, rule 4)."""
         bases = sorted({response.base for response in responses.values() if response.base > 1})
+        lasts = {name: one.tail[-1].frame_index if one.tail else one.base - 1 for name, one in responses.items()}
+        base_prevs = dict.fromkeys(responses, 0)
+        for name, response in responses.items():
+            if response.base > 1:
+                header = await self._header(name, partition, response.base) if lasts[name] >= response.base else None
+                base_prevs[name] = header.prev_crc if header is not None else response.tail[0].crc
+        wanted = {response.base - 1: base_prevs[name] for name, response in responses.items()}
         logs = []
         for name, response in responses.items():
-            last = response.tail[-1].frame_index if response.tail else response.base - 1
-            base_prev = 0
-            if response.base > 1:
-                header = await self._header(name, partition, response.base) if last >= response.base else None
-                base_prev = header.prev_crc if header is not None else response.tail[0].crc
+            last = lasts[name]
             links = {}
             for index in (base - 1 for base in bases if response.base <= base - 1 <= last):
                 if (header := await self._header(name, partition, index)) is not None:
-                    links[index] = header.header_crc
-            logs.append(SurvivingLog(self._replicas[name], response, base_prev, links))
+                    # A span's frames are committed, so it has the same frame as any other store.
+                    links[index] = header.header_crc if header.index == index else wanted[index]
+            logs.append(SurvivingLog(self._replicas[name], response, base_prevs[name], links))
         return logs
 
     async def _header(self, name: str, partition: int, index: int) -> Header | None:

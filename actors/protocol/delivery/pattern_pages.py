@@ -263,9 +263,10 @@ class PageBuilder:
                 return None
         return counted
 
-    def pass_over(self, upto: int) -> None:
-        """Advance the position to frame `upto`. The skipped frames must have no messages."""
-        self.position = LogPosition(max(upto, self.position.frame), self.position.passed)
+    def pass_over(self, upto: int, messages: int | None = 0) -> None:
+        """Advance the position to frame `upto`, over this many omitted messages. None stands for all that it has passed."""
+        passed = 0 if messages is None else max(0, self.position.passed - messages)
+        self.position = LogPosition(max(upto, self.position.frame), passed)
 
     @property
     def page(self) -> list[Any]:

@@ -9,6 +9,7 @@
 4. Stores keep compacted frames and use them to backfill other stores. A writer never sends one in an APPEND.
 5. A frame that is lost on every store is replaced by a compacted frame without bodies, rebuilt from a store's index
    (`lost_frame`).
+6. Once a later record restates their numbers, whole records are removed too (``folds``), and emptied frames merge (``spans``).
 
 A compacted frame has the normal frame layout with `FLAG_COMPACTED` set. Its header records its location in the journal (segment
 number and offset), as the journal's control records do. Its payload is the original 64-byte header followed by the records.
@@ -16,7 +17,7 @@ number and offset), as the journal's control records do. Its payload is the orig
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, Final
 
 import msgpack
@@ -26,6 +27,7 @@ from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.frames import (
     ANY_FRAME_BYTES,
     HEADER_BYTES,
+    VERSION,
     Header,
     decode_frame,
     decode_header,
@@ -41,6 +43,7 @@ from trilogue.actors.protocol.format.records import (
     FIRST_N,
     FIRST_SEQ,
     FLOOR,
+    FOLD,
     GONE,
     INHERITED,
     KEYED,
@@ -60,6 +63,8 @@ from trilogue.actors.protocol.messages import Edit
 
 FLAG_COMPACTED: Final = 32
 NO_SENDER: Final = -1
+A_FOLD: Final = -2
+_WITHOUT_SENDER: Final = {EDIT: NO_SENDER, FOLD: A_FOLD}
 _FLAGS_AT: Final = 6
 
 
@@ -131,7 +136,7 @@ def last_stored(frame: bytes | memoryview) -> int | None:
 
 def holds_only_watermarks(frame: bytes | memoryview) -> bool:
     """Return whether an intact frame has no records other than those that retention logs."""
-    return all(item[KIND] in (FLOOR, EXPIRY, INHERITED) for item, _, _ in items_of(frame))
+    return all(item[KIND] in (FLOOR, EXPIRY, INHERITED, FOLD) for item, _, _ in items_of(frame))
 
 
 def version_needed(frame: bytes | memoryview) -> int:
@@ -180,10 +185,15 @@ def compact_frame(
         saved += size - len(parts[-1])
     if not saved and not erases:
         return frame
-    at = records_at(frame)
-    header = bytes(view[at - HEADER_BYTES : at])
-    compacted = _encode(header, b"".join((header, msgpack.Packer().pack_array_header(len(parts)), *parts)), 0, 0)
+    compacted = with_records(frame, parts)
     return compacted if len(compacted) < len(frame) or erases else frame
+
+
+def with_records(frame: bytes, parts: Sequence[bytes | memoryview]) -> bytes:
+    """Return a compacted frame with the frame's original header and these packed records."""
+    at = records_at(frame)
+    header = frame[at - HEADER_BYTES : at]
+    return _encode(header, b"".join((header, msgpack.Packer().pack_array_header(len(parts)), *parts)), 0, 0)
 
 
 def encode_at_location(frame: bytes, segment: int, offset: int) -> bytes:
@@ -206,25 +216,32 @@ def _encode(header: bytes, payload: bytes, segment: int, offset: int) -> bytes:
         committed_upto=0,
         payload=payload,
         flags=FLAG_COMPACTED,
+        version=inner.version,
     )
     return data
 
 
 def lost_frame(above: Header, crc: int, prev_crc: int, records: list[list[Any]]) -> bytes:
-    """Build a substitute for the lost frame that precedes the frame `above`. `crc` is the lost frame's header CRC.
+    """Build a substitute for the lost frame that precedes the frame `above`. `crc` is the lost frame's header CRC."""
+    header = above._replace(version=VERSION, index=above.first - 1, prev_crc=prev_crc, committed_upto=0)
+    return with_forged_header(header, crc, records)
 
-    The original header is lost, so this constructs another header with the same CRC. That is possible because CRC-32 is linear:
-    a suitable value in the last field (the payload's CRC) gives the header any desired CRC.
+
+def with_forged_header(like: Header, crc: int, records: list[list[Any]]) -> bytes:
+    """Build a compacted frame whose inner header has the fields of `like`, and the header CRC `crc`.
+
+    That is possible because CRC-32 is linear: a suitable value in the last field (the payload's CRC) gives the header any CRC.
     """
     header, _ = encode_frame(
-        log_id=above.log_id,
-        partition=above.partition,
-        epoch=above.epoch,
-        index=above.index - 1,
-        prev_crc=prev_crc,
+        log_id=like.log_id,
+        partition=like.partition,
+        epoch=like.epoch,
+        index=like.index,
+        prev_crc=like.prev_crc,
         count=len(records),
-        committed_upto=0,
+        committed_upto=like.committed_upto,
         payload=b"",
+        version=like.version,
     )
     fields = header[: HEADER_BYTES - 8]
     wanted = crc ^ 0xFFFFFFFF
@@ -249,10 +266,11 @@ _BY_TOP_BYTE: Final = {entry >> 24: byte for byte, entry in enumerate(_CRC_TABLE
 def find_record(frame: bytes, session: str, sender_crc: int, first_n: int, crc_of_id: Callable[[str], int]) -> bytes | None:
     """Return the packed record of this session and sender that starts at number `first_n`, or None if the frame has none.
 
-    If `sender_crc` is `NO_SENDER`, return the edit with revision `first_n` instead.
+    If `sender_crc` is `NO_SENDER`, return the edit with revision `first_n` instead. If it is `A_FOLD`, return the fold whose
+    `upto_frame` is `first_n`.
     """
     for item, offset, size in items_of(frame):
         is_near = len(item) > FIRST_SEQ and item[SESSION] == session and item[FIRST_N] == first_n
-        if is_near and sender_crc == (NO_SENDER if item[KIND] == EDIT else crc_of_id(item[SENDER_ID])):
+        if is_near and sender_crc == (_WITHOUT_SENDER.get(item[KIND]) or crc_of_id(item[SENDER_ID])):
             return frame[offset : offset + size]
     return None

@@ -20,6 +20,7 @@ from trilogue.actors.protocol.errors import ProtocolError
 
 MAGIC = 0x4C52547F  # b"\x7fTRL"
 VERSION = 1
+SPAN_VERSION = 2  # The version of a header that stands for several frames (``spans``).
 CODEC_MSGPACK = 1
 HEADER_BYTES = 64
 ALIGNMENT = 8
@@ -28,6 +29,7 @@ ANY_FRAME_BYTES = 1 << 33
 
 _HEADER = struct.Struct("<IBBHQIQQIIIQII")
 _CRC = struct.Struct("<I")
+_VERSION_AT = 4
 _PAYLOAD_BYTES = slice(44, 48)  # where `Header.payload_bytes` lies
 _PADDINGS = tuple(bytes(size) for size in range(ALIGNMENT))
 _unpack = _HEADER.unpack_from
@@ -58,6 +60,21 @@ class Header(NamedTuple):
         """The size of the whole frame in bytes, including padding."""
         return HEADER_BYTES + padded(self.payload_bytes)
 
+    @property
+    def is_span(self) -> bool:
+        """Whether this is a header of a span."""
+        return self.version == SPAN_VERSION
+
+    @property
+    def first(self) -> int:
+        """The index of the first frame that this header stands for."""
+        return self.committed_upto + 1 if self.version == SPAN_VERSION else self.index
+
+
+def version_in(header: bytes | memoryview) -> int:
+    """Return the version in a frame's header, without decoding or verifying the header."""
+    return header[_VERSION_AT]
+
 
 def payload_bytes_in(header: bytes | memoryview) -> int:
     """Return the payload size that a frame's header declares, without decoding or verifying the header."""
@@ -80,11 +97,12 @@ def encode_frame(
     committed_upto: int,
     payload: bytes,
     flags: int = 0,
+    version: int = VERSION,
 ) -> tuple[bytes, int]:
     """Return the encoded frame and its `header_crc`, which becomes the next frame's `prev_crc`."""
     head = _HEADER.pack(
         MAGIC,
-        VERSION,
+        version,
         CODEC_MSGPACK,
         flags,
         log_id,
@@ -112,8 +130,9 @@ def decode_header(data: bytes | memoryview, offset: int, frame_bytes_max: int) -
         raise ProtocolError(f"wrong magic {header.magic:#010x}: not a frame")
     if crc32(data[offset : offset + HEADER_BYTES - 4]) != header.header_crc:
         raise ProtocolError("a frame's header fails its CRC")
-    if header.version != VERSION:
-        raise ProtocolError(f"a frame of format version {header.version}; this program reads version {VERSION}: upgrade it")
+    if header.version not in (VERSION, SPAN_VERSION):
+        text = f"a frame of format version {header.version}; this program reads versions up to {SPAN_VERSION}"
+        raise ProtocolError(f"{text}: upgrade it")
     if header.codec != CODEC_MSGPACK:
         raise ProtocolError(f"a frame of unknown codec {header.codec}")
     if header.frame_bytes > frame_bytes_max:

@@ -42,6 +42,7 @@ from trilogue.actors.protocol.format.records import (
     SEALED,
     SESSION,
     Inherited,
+    Omitted,
     Run,
     Sealed,
     TrimmedRun,
@@ -116,11 +117,14 @@ class ChildFilter:
             return None
         return name_in_partition(name, self._partition, self._layout.partitions)
 
-    def inherit(self, frame: bytes) -> tuple[bytes, int]:
-        """Return the payload of the child's frame for an intact frame of its parent, and the number of its records."""
+    def inherit(self, frame: bytes, crc: int | None = None) -> tuple[bytes, int]:
+        """Return the payload of the child's frame for an intact frame of its parent, and the number of its records.
+
+        For a frame that is expanded from a span, `crc` is the original's CRC, or 0 if that is unknown.
+        """
         view = memoryview(frame)
         parts: list[bytes | memoryview] = []
-        crcs = [header_of(frame, ANY_FRAME_BYTES).header_crc]
+        crcs = [header_of(frame, ANY_FRAME_BYTES).header_crc if crc is None else crc]
         earlier: dict[int, int] = {}  # The `elsewhere` of the parent, if it has inherited this frame itself.
         elsewhere: dict[int, int] = {}
         runs = kept_runs = 0
@@ -145,7 +149,7 @@ class ChildFilter:
             elif name is not None:
                 parts.append(pack_records([kind, name, *item[SESSION + 1 :]]))
             if kind in (RUN, KEYED, GONE) and not session.startswith(HIDDEN):
-                missing = earlier.pop(runs, 0) + (0 if name else _messages_in(item))
+                missing = earlier.pop(runs, 0) + (0 if name else messages_in(item))
                 if missing:
                     elsewhere[kept_runs] = elsewhere.get(kept_runs, 0) + missing
                 runs += 1
@@ -157,17 +161,20 @@ class ChildFilter:
         return b"".join([msgpack.Packer().pack_array_header(len(parts) + 1), pack_records([*marker]), *parts]), len(parts) + 1
 
 
-def _messages_in(item: list[Any]) -> int:
+def messages_in(item: list[Any]) -> int:
+    """Return the number of messages in the array of a run, which may be trimmed."""
     return TrimmedRun._make(item).messages if item[KIND] == GONE else len(item[BODIES])
 
 
 def counted_runs(records: Iterable[object]) -> Iterable[Run | TrimmedRun]:
-    """Yield a frame's runs. Runs without a session stand for the messages that have gone to other partitions."""
+    """Yield a frame's runs. Runs without a session stand for messages that were folded, or are in other partitions."""
     elsewhere: dict[int, int] = {}
     runs = 0
     for record in records:
         if isinstance(record, Inherited):
             elsewhere = record.messages_before
+        elif isinstance(record, Omitted):
+            yield TrimmedRun(GONE, "", "", 0, 0, 0, sum(record.messages), [])
         elif isinstance(record, Run | TrimmedRun):
             if elsewhere and not record.session.startswith(HIDDEN):
                 if runs in elsewhere:

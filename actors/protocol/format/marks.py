@@ -6,6 +6,8 @@ A restore, a copied data directory or a rescue can set a log back. The log then 
    mark has every frame that the reader has seen. Compaction and the replacement of a lost frame keep the CRC.
 2. A reader never computes or compares CRCs. It gets its marks from the partition's writer, and hands them back for checking.
 3. A position that an earlier release saved has no mark. Only its frame's epoch tells whether it may predate a restore.
+4. A frame inside a span has no known CRC (``spans``). So a mark also says how far restores and rescues had raised the epoch
+   when it was given out. A frame that was written after a further one cannot be the reader's.
 """
 
 from __future__ import annotations
@@ -20,6 +22,8 @@ EPOCH_STEP: Final = 1 << 20
 """A backup or a rescue of any release adds this margin to the highest known epoch, because higher ones may exist."""
 SET_BACK_EPOCH: Final = 1 << 28
 """A log continues with at least this epoch after a release with marks has restored it, or has rescued it with a loss."""
+_CRC_BITS: Final = 32
+_STEPS_MAX: Final = (1 << 30) - 1
 BACKUP_WRITER: Final = "backup "
 """The start of the writer's name in a backup's partition records."""
 
@@ -36,6 +40,20 @@ class Mark(NamedTuple):
         if type(item) is list and [*map(type, item)] == [int, int] and min(item) >= 0:
             return cls(*item)
         raise ProtocolError("a mark has an unknown shape")
+
+    @classmethod
+    def given(cls, frame: int, crc: int | None, epoch: int) -> Mark:
+        """Return the mark that a writer of this epoch gives out (rule 4). `crc` is None if it is unknown."""
+        return cls(frame, (crc or 0) | min(epoch // EPOCH_STEP, _STEPS_MAX) << _CRC_BITS if frame else 0)
+
+    @property
+    def header_crc(self) -> int:
+        """The frame's CRC, or 0 if it was unknown."""
+        return self.crc & (1 << _CRC_BITS) - 1
+
+    def predates(self, epoch: int) -> bool:
+        """Return whether a frame of this epoch was written after a restore that followed this mark (rule 4)."""
+        return epoch >= SET_BACK_EPOCH and min(epoch // EPOCH_STEP, _STEPS_MAX) > self.crc >> _CRC_BITS
 
 
 NO_MARK: Final = Mark()

@@ -20,6 +20,9 @@ numbers n = first_n + k and seq = first_seq + k. The kinds are:
     EXPIRY [13, [[pattern, upto, kept] …], stored_at_us]   low watermarks by session name (`ExpiryRule`, ``watermarks``)
     INHERITED [15, [crc …], is_last, [run, messages …], stored_at_us]   begins a frame that was copied from a divided log
     SEALED [16, partitions, generation, frame, stored_at_us]   ends a log that is divided (``inherited_frames``)
+    FOLD  [17, session, after_frame, upto_frame, first_seq, before, packed, stored_at_us]   restates the numbers of the
+                                                        session's deleted messages in those frames (``folds``)
+    OMITTED [18, [messages …], known_upto, stored_at_us]   stands for records that a store has removed after a FOLD
 
 If any message of a RUN or KEYED has headers, the record ends with one further item, [packed headers …] (``headers``). A new
 record kind would not work for this: a worker of wire version 5 skips records of unknown kinds, and would miss the messages.
@@ -58,7 +61,9 @@ EXPIRY = 13
 CLEARED = 14
 INHERITED = 15
 SEALED = 16
-KINDS_SINCE = {EXPIRY: 7, CLEARED: 9, INHERITED: 9, SEALED: 9}
+FOLD = 17
+OMITTED = 18
+KINDS_SINCE = {EXPIRY: 7, CLEARED: 9, INHERITED: 9, SEALED: 9, FOLD: 10, OMITTED: 10}
 """The record kinds that older stores cannot read, with the wire version that introduced each."""
 EDITS = {RUN: "", REPLACED: "replaced", ERASED: "erased"}
 """Maps each kind of run that readers receive to its value of `Message.edit`."""
@@ -243,10 +248,35 @@ class Sealed(NamedTuple):
     stored_at_us: int
 
 
+class Fold(NamedTuple):
+    """Restates the numbers of the session's records in the frames after `after_frame` and up to `upto_frame`.
+
+    Those records have the seqs from `first_seq` up to but excluding `before`.
+    """
+
+    kind: int
+    session: str
+    after_frame: int
+    upto_frame: int
+    first_seq: int
+    before: int
+    packed: bytes  # `FoldedNumbers`
+    stored_at_us: int
+
+
+class Omitted(NamedTuple):
+    """Stands for records that were removed because the frames up to `known_upto` restate them."""
+
+    kind: int
+    messages: list[int]  # How many messages a pattern reader counts for them. A span has a number for each of its last frames.
+    known_upto: int
+    stored_at_us: int
+
+
 Numbered = Run | Skip | Alias | TrimmedRun
 """The record types that use up a sender's message number (n)."""
 
-Unnumbered = TrimRecord | LowWatermark | Expiry | ClockJumps | Revised | Edit | Inherited | Sealed
+Unnumbered = TrimRecord | LowWatermark | Expiry | ClockJumps | Revised | Edit | Inherited | Sealed | Fold | Omitted
 """The record types that do not use up a sender's message number (n)."""
 
 Record = Numbered | Unnumbered
@@ -366,6 +396,14 @@ def _is_inherited(record: Inherited) -> bool:
     return {*map(type, record.crcs + record.elsewhere)} == {int} and len(record.elsewhere) % 2 == 0
 
 
+def _is_fold(fold: Fold) -> bool:
+    return 0 <= fold.after_frame < fold.upto_frame and 0 < fold.first_seq <= fold.before
+
+
+def _is_omitted(omitted: Omitted) -> bool:
+    return all(type(count) is int and count >= 0 for count in omitted.messages)
+
+
 class _Layout(NamedTuple):
     """How to read one kind of record: its class, the possible types of its items, and a check of their values."""
 
@@ -386,12 +424,20 @@ _LAYOUTS: Final = {
     CLEARED: _Layout(Revised, [[int, str, list, int]], _is_revised),
     INHERITED: _Layout(Inherited, [[int, list, bool, list, int]], _is_inherited),
     SEALED: _Layout(Sealed, [[int, int, int, int, int]], lambda sealed: sealed.partitions > 0),
+    FOLD: _Layout(Fold, [[int, str, int, int, int, int, bytes, int]], _is_fold),
+    OMITTED: _Layout(Omitted, [[int, list, int, int]], _is_omitted),
     EDIT: _Layout(
         Edit,
         [[int, str, int, int, int, body] for body in (bytes, str, type(None))],
         lambda edit: edit.seq > 0 and edit.revision > 0,
     ),
 }
+
+
+def stored_at_of(item: list[Any]) -> int:
+    """Return the time in a record's array."""
+    stored_at_us: int = item[STORED_AT_US] if item[KIND] in (RUN, KEYED, GONE) else unpack_record(item).stored_at_us
+    return stored_at_us
 
 
 def keys_of(item: list[Any]) -> list[str | None]:

@@ -93,6 +93,13 @@ def _shape(rules: Sequence[ExpiryRule]) -> tuple[tuple[str, int], ...]:
     return tuple((rule.pattern, rule.kept) for rule in rules)
 
 
+def removes_all_of(new: Rules, old: Rules) -> bool:
+    """Return True only if an EXPIRY record with the rules `new` makes one with the rules `old` unnecessary."""
+    if _shape(new) == _shape(old):
+        return all(one.upto >= other.upto for one, other in zip(new, old, strict=True))
+    return _supersedes(new, old)
+
+
 def _supersedes(new: Rules, old: Rules) -> bool:
     """Return True only if `new` removes every message that `old` removes."""
     return all(_removes_as_much(new, rule, old[:k]) for k, rule in enumerate(old) if rule.upto)

@@ -201,7 +201,8 @@ class MessageType(IntEnum):
     # [id, partition, frame or None, `Mark`] -> [`Mark`, epoch], or None while a store is too old: a SessionActor checks the
     # mark, and describes the frame. The frame None is the last committed one with records (``marks``)
     MARK = 170
-    # [id, partition, frame] -> [crc, epoch]: a SessionActor queries a store to serve MARK
+    # [id, partition, frame] -> [crc, epoch]: a SessionActor queries a store to serve MARK. Since version 10, `crc` is None for
+    # a frame inside a span
     FRAME_CRC = 171
     # [id, partition, upto, [session …]] -> [seq …], for as many sessions as fit: a store reports up to which seq each session
     # is deleted
@@ -256,8 +257,12 @@ class MessageType(IntEnum):
 
     # ------------------------------------------------ a SessionActor to a store: reading. `upto` is the last committed frame
 
-    # [id, partition, first, last] -> [frame …]: as many frames as fit in one response
+    # [id, partition, first, last] -> [frame …]: as many frames as fit in one response. Since version 10, an item may be a span,
+    # which can reach beyond both ends (``spans``)
     FRAMES = 51
+    # [id, partition, upto, start, keys_from_us] -> [[Fold …], the next start or None]: the folds that are worth logging, for
+    # the sessions from the name `start` on. Keys that were stored since `keys_from_us` are not folded. Since version 10
+    FOLDS = 58
     # [id, partition, upto, before_us, bytes] -> the last frame that retention may remove. A frame qualifies if it is older than
     # `before_us`, or if the frames after it total more than `bytes`.
     # Since version 7, the request may end with [[pattern, kept] …], which identifies a retention rule (`Watermarks.upto_of`).
@@ -405,6 +410,7 @@ SINCE: Final = {
     MessageType.MARK: 9,
     MessageType.FRAME_CRC: 9,
     MessageType.DISK: 10,
+    MessageType.FOLDS: 10,
     MessageType.DELETED: 9,
     MessageType.HEADS_AT: 9,
     MessageType.CONTEST: 10,

@@ -44,6 +44,7 @@ from trilogue.actors.protocol.format.records import (
     CLEARED,
     EXPIRY,
     FLOOR,
+    FOLD,
     GONE,
     JUMPS,
     KEYED,
@@ -57,6 +58,7 @@ from trilogue.actors.protocol.format.records import (
     TRIM,
     Alias,
     ClockJumps,
+    Fold,
     Revised,
     Run,
     Skip,
@@ -487,8 +489,9 @@ class Sequencer:
             self._jumps = record.jumps
         self._waiting.append(record._replace(stored_at_us=self._last_stored_at_us))
         self._waiting_from.append(waiter)
-        self._waiting_sizes.append(RECORD_OVERHEAD_BYTES)
-        self.waiting_bytes += RECORD_OVERHEAD_BYTES
+        size = RECORD_OVERHEAD_BYTES + (len(record.packed) + 4 * len(record.session) if isinstance(record, Fold) else 0)
+        self._waiting_sizes.append(size)
+        self.waiting_bytes += size
 
     def _unknown(
         self, source: Source, item: list[Any], count: int, refusals: list[RunRefusal], keys: Sequence[str | None] = ()
@@ -660,7 +663,7 @@ class Sequencer:
                 elif kind == ALIAS:
                     alias = Alias._make(record)
                     ack = (alias.session, alias.sender_id, alias.n, 1, alias.seq, REPEATED_KEY)
-                elif kind in (TRIM, FLOOR, EXPIRY, JUMPS):
+                elif kind in (TRIM, FLOOR, EXPIRY, JUMPS, FOLD):
                     self._noted(record)
                     effects.append(RecordCommittedEffect(source))
                     continue

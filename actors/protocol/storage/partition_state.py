@@ -24,28 +24,29 @@ The running store and the journal scan share this code, so a replay reproduces t
    incarnation. A `certain` store is not necessarily a *replica*: it must also be named in the partition record. The writer
    names it there only after sending it every frame that a replica needs.
 9. A join at `RELEASE_BASE` is a *release*: the store forgets all frames, and keeps only its fence.
+10. A span counts as its frames, which are committed (``format.spans``). It is kept or dropped whole. A backfilled span is
+    clipped to the frames that the store lacks (`part_wanted`).
 """
 
 from __future__ import annotations
 
 from array import array
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, MutableSequence
-from typing import Generic, NamedTuple, TypeVar
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
+from typing import NamedTuple
 
-from trilogue.actors.protocol.format.frames import Header
+from trilogue.actors.protocol.format.frames import SPAN_VERSION, Header
+from trilogue.actors.protocol.format.spans import Link
 from trilogue.actors.protocol.format.wire_messages import RELEASE_BASE, FenceResponse, TailEntry
 from trilogue.actors.protocol.invariants import require, violated
-
-Item = TypeVar("Item")
+from trilogue.actors.protocol.storage.frame_table import FrameTable, TwoEndedArray
+from trilogue.actors.protocol.storage.frame_table import Interval as Interval
 
 NOTHING_YET = 1 << 64
 """Greater than every frame index. In `own_from`, it means that the current writer has not written a frame here yet."""
 
 _FIRST = Header._make([0] * len(Header._fields))
-
-Interval = tuple[int, int]
-"""An inclusive range of frame indexes: (first, last)."""
 
 
 class Fence(NamedTuple):
@@ -59,77 +60,13 @@ class Fence(NamedTuple):
 UNFENCED = Fence(0, "", "")
 
 
-class TwoEndedArray(Generic[Item]):
-    """A list or array that grows at both ends in constant time per item. Positions count from the front."""
-
-    __slots__ = ("_back", "_front", "append")
-
-    def __init__(self, back: MutableSequence[Item]) -> None:
-        self._back = back
-        self.append: Callable[[Item], None] = back.append
-        self._front = back[:0]  # prepended items, in reverse order
-
-    def __len__(self) -> int:
-        return len(self._front) + len(self._back)
-
-    def __getitem__(self, at: int) -> Item:
-        at -= len(self._front)
-        return self._back[at] if at >= 0 else self._front[-1 - at]
-
-    def __setitem__(self, at: int, item: Item) -> None:
-        at -= len(self._front)
-        if at >= 0:
-            self._back[at] = item
-        else:
-            self._front[-1 - at] = item
-
-    def replace(self, at: int, items: MutableSequence[Item]) -> None:
-        """Overwrite the items starting at position `at` with `items`."""
-        front = len(self._front)
-        if at >= front:
-            self._back[at - front : at - front + len(items)] = items
-        else:
-            for k, item in enumerate(items):
-                self[at + k] = item
-
-    @property
-    def last(self) -> Item:
-        """The last item. The array must not be empty."""
-        return self._back[-1] if self._back else self._front[0]
-
-    def put_behind(self, row: TwoEndedArray[Item]) -> None:
-        """Append all items of `row`."""
-        self._back.extend(row.plain())
-
-    def put_before(self, row: TwoEndedArray[Item]) -> None:
-        """Prepend all items of `row`, in time proportional only to the length of `row`."""
-        self._front.extend(row.plain()[::-1])
-
-    def cut(self, at: int) -> None:
-        """Remove the items from position `at` onward."""
-        front = len(self._front)
-        del self._back[max(0, at - front) :]
-        if at < front:
-            del self._front[: front - at]
-
-    def part(self, start: int, end: int) -> TwoEndedArray[Item]:
-        """Return a copy of the items from `start` up to but excluding `end`."""
-        front = len(self._front)
-        part = self._front[max(0, front - end) : max(0, front - start)][::-1]
-        part.extend(self._back[max(0, start - front) : max(0, end - front)])
-        return TwoEndedArray(part)
-
-    def plain(self) -> MutableSequence[Item]:
-        """Return all items in order, as a new sequence."""
-        plain = self._front[::-1]
-        plain.extend(self._back)
-        return plain
-
-
 class FrameChain:
-    """A chain of consecutive frames. `prev_crc` is the CRC of the frame before the first."""
+    """A chain of consecutive frames. `prev_crc` is the CRC of the frame before the first.
 
-    __slots__ = ("crcs", "epochs", "first", "prev_crc")
+    `crcs` and `epochs` have an item for each frame or span.
+    """
+
+    __slots__ = ("crcs", "epochs", "first", "prev_crc", "table")
 
     def __init__(
         self, first: int, prev_crc: int, crcs: TwoEndedArray[int] | None = None, epochs: TwoEndedArray[int] | None = None
@@ -138,37 +75,53 @@ class FrameChain:
         self.prev_crc = prev_crc
         self.crcs: TwoEndedArray[int] = crcs if crcs is not None else TwoEndedArray(array("I"))
         self.epochs: TwoEndedArray[int] = epochs if epochs is not None else TwoEndedArray(array("Q"))
+        self.table = FrameTable(self.crcs, self.epochs)
 
     @property
     def last(self) -> int:
         """The index of the last frame, or `first - 1` if the chain is empty."""
-        return self.first + len(self.crcs) - 1
+        return self.first + len(self.table) - 1
 
     @property
     def last_crc(self) -> int:
         """The `prev_crc` that the next frame must carry."""
         return self.crcs.last if len(self.crcs) else self.prev_crc
 
+    def link_at(self, index: int) -> Link:
+        """Return the place of a frame, or of the span that has it."""
+        first, last = self.table.bounds(index - self.first)
+        row = self.table.row_of(last)
+        return Link(self.first + first, self.first + last, self.crcs[row - 1] if row else self.prev_crc, self.crcs[row])
+
+    def crc_at(self, index: int) -> int | None:
+        """Return the CRC of a frame from `first - 1` to `last`, or None if it lies inside a span."""
+        if index < self.first:
+            return self.prev_crc
+        link = self.link_at(index)
+        return link.crc if link.last == index else None
+
+    def epoch_at(self, index: int) -> int:
+        """Return the epoch of a frame of the chain."""
+        return self.epochs[self.table.row_of(index - self.first)]
+
     def append(self, header: Header) -> None:
-        """Add a frame at the end."""
-        self.crcs.append(header.header_crc)
-        self.epochs.append(header.epoch)
+        """Add a frame or a span at the end."""
+        self.table.add(header.header_crc, header.epoch, header.index - header.first + 1)
 
     def part(self, first: int, last: int) -> FrameChain:
-        """Return frames `first` … `last` (at least one) as a new `FrameChain`."""
-        start, end = first - self.first, last - self.first + 1
-        prev_crc = self.crcs[start - 1] if start else self.prev_crc
-        return FrameChain(first, prev_crc, self.crcs.part(start, end), self.epochs.part(start, end))
+        """Return frames `first` … `last` (at least one) as a new `FrameChain`. They must not cut a span."""
+        table = self.table.part(first - self.first, last - self.first + 1)
+        part = FrameChain(first, self.link_at(first).prev_crc, table.left, table.right)
+        part.table = table
+        return part
 
     def put_behind(self, piece: FrameChain) -> None:
         """Append `piece`, whose frames directly follow this chain's."""
-        self.crcs.put_behind(piece.crcs)
-        self.epochs.put_behind(piece.epochs)
+        self.table.put_behind(piece.table)
 
     def put_before(self, piece: FrameChain) -> None:
         """Prepend `piece`, whose frames directly precede this chain's, in time proportional only to the length of `piece`."""
-        self.crcs.put_before(piece.crcs)
-        self.epochs.put_before(piece.epochs)
+        self.table.put_before(piece.table)
         self.first = piece.first
         self.prev_crc = piece.prev_crc
 
@@ -220,44 +173,64 @@ class PartitionState:
         """The highest epoch seen, in a fence or in a frame."""
         return max(self.fence.epoch, self.last_epoch)
 
-    def crc_before(self, index: int) -> int:
-        """Return the `prev_crc` required of a frame at `index`, which must be within the chain or directly after it."""
-        chain = self.chain
-        return chain.crcs[index - chain.first - 1] if index > chain.first else chain.prev_crc
+    def crc_before(self, index: int) -> int | None:
+        """Return the `prev_crc` required of a frame at `index`, which must be within the chain or directly after it.
 
-    def crc_at(self, index: int) -> int | None:
-        """Return the CRC of the frame at `index`, in the chain or below it, or None if the store does not hold that frame."""
+        Return None inside a span.
+        """
+        return self.chain.crc_at(index - 1)
+
+    def _piece_with(self, index: int) -> FrameChain | None:
+        """Return the chain or the older piece that has this frame."""
         if index >= self.chain.first:
             piece = self.chain
-        else:
-            at = self._piece_from(index)
-            if at < 0:
-                return None
+        elif (at := self._piece_from(index)) >= 0:
             piece = self.older[at]
-        return piece.crcs[index - piece.first] if index <= piece.last else None
+        else:
+            return None
+        return piece if index <= piece.last else None
 
-    def crc_and_epoch_at(self, index: int) -> tuple[int, int] | None:
+    def link_at(self, index: int) -> Link | None:
+        """Return the place of the frame at `index` or of its span, or None if the store does not hold that frame."""
+        piece = self._piece_with(index)
+        return piece.link_at(index) if piece is not None else None
+
+    def crc_at(self, index: int) -> int | None:
+        """Return the CRC of the frame at `index`, in the chain or below it, or None if the store does not know it."""
+        link = self.link_at(index)
+        return link.crc if link is not None and link.last == index else None
+
+    def crc_and_epoch_at(self, index: int) -> tuple[int | None, int] | None:
         """Return the CRC and the epoch of the frame at `index`, or None if the chain does not have that frame."""
         chain = self.chain
-        at = index - chain.first
-        return (chain.crcs[at], chain.epochs[at]) if chain.first <= index <= chain.last else None
+        return (chain.crc_at(index), chain.epoch_at(index)) if chain.first <= index <= chain.last else None
 
     def crc_below(self, index: int) -> int | None:
-        """Return the `prev_crc` of the frame at `index`, or None if the store does not hold that frame."""
-        if self.crc_at(index) is None:
-            return None
-        piece = self.chain if index >= self.chain.first else self.older[self._piece_from(index)]
-        return piece.crcs[index - 1 - piece.first] if index > piece.first else piece.prev_crc
+        """Return the `prev_crc` of the frame at `index`, or None if the store does not know it."""
+        link = self.link_at(index)
+        return link.prev_crc if link is not None and link.first == index else None
+
+    def holds(self, header: Header) -> bool:
+        """Return whether the store has this frame, or the last frame of this span. Inside a span, the epoch decides."""
+        if (piece := self._piece_with(header.index)) is None:
+            return False
+        crc = piece.crc_at(header.index)
+        return crc == header.header_crc if crc is not None else piece.epoch_at(header.index) == header.epoch
 
     def answer(self) -> FenceResponse:
         """Describe the store's frames for the writer that has just fenced it."""
         chain = self.chain
         base, last = chain.first, self.last_index
         first = max(base, min(self.committed_upto, last))
-        tail = [TailEntry(i, chain.epochs[i - base], chain.crcs[i - base]) for i in range(first, last + 1)]
-        if base > 1 and first == base:
+        tail = [TailEntry(link.last, chain.epoch_at(link.last), link.crc) for link in self._links(first, last)]
+        if base > 1 and first == base and (not tail or tail[0].frame_index == base):
             tail.insert(0, TailEntry(base - 1, 0, chain.prev_crc))  # This frame is missing; only its CRC is known.
         return FenceResponse(self.committed_upto, self.certain, base, tail)
+
+    def _links(self, index: int, last: int) -> Iterator[Link]:
+        while index <= last:
+            yield (link := self.chain.link_at(index))
+            index = link.last + 1
 
     # ------------------------------------------------------------------ fences
 
@@ -288,28 +261,28 @@ class PartitionState:
     def problem(self, header: Header) -> str:
         """Return the reason why the frame cannot be accepted next (rule 2), or an empty string if it can."""
         chain = self.chain
-        index = header.index
+        index = header.first
         at = index - chain.first
-        length = len(chain.crcs)
+        length = len(chain.table)
         if at < 0 or index < 1:
             return f"frame {index} lies below the base {chain.first}"
         if at > length:
             return f"frame {index} leaves a hole after {self.last_index}"
-        if header.prev_crc != (chain.crcs[at - 1] if at else chain.prev_crc):
+        if header.prev_crc != (self.last_crc if at == length else chain.crc_at(index - 1)):
             return f"frame {index} does not chain to the one before"
         if header.committed_upto >= index:
             return f"frame {index} claims to be committed already"
-        if at and header.epoch < chain.epochs[at - 1]:
+        if at and header.epoch < chain.epoch_at(index - 1):
             return f"frame {index} of epoch {header.epoch}: its epoch goes back"
-        return self._supersede_problem(header, at) if at < length else ""
+        return self._supersede_problem(header) if at < length else ""
 
-    def _supersede_problem(self, header: Header, at: int) -> str:
-        index = header.index
-        if header.header_crc == self.chain.crcs[at]:
+    def _supersede_problem(self, header: Header) -> str:
+        index = header.first
+        if header.header_crc == self.chain.crc_at(index):
             return f"frame {index} is already stored"
         if index <= self.committed_upto:
             return f"frame {index} would replace a committed one"
-        if header.epoch == self.chain.epochs[at]:
+        if header.epoch == self.chain.epoch_at(index):
             return f"frame {index} of epoch {header.epoch} supersedes another one of that epoch"
         if index >= self.own_from:
             return f"frame {index} supersedes one of the same writer"
@@ -320,6 +293,9 @@ class PartitionState:
         epoch = header.epoch
         index = header.index
         committed_upto = header.committed_upto
+        if header.version == SPAN_VERSION:
+            self._take_span(header)
+            return
         if index != self.last_index + 1:
             self._supersede(header)
         elif header.prev_crc != self.last_crc:
@@ -338,6 +314,27 @@ class PartitionState:
             self.own_from = index
         if committed_upto > self.committed_upto:
             self.committed_upto = committed_upto
+
+    def _take_span(self, header: Header) -> None:
+        self._supersede(header)
+        self.chain.append(header)
+        self.last_index = header.index
+        self.last_crc = header.header_crc
+        self.last_epoch = header.epoch
+        self.own_from = min(self.own_from, header.first)
+        self.committed_upto = max(self.committed_upto, header.index)
+
+    def merge(self, spans: Sequence[Link]) -> None:
+        """Note that compaction has replaced frames by these spans, which are sorted. Ignore those whose frames have changed."""
+        for piece, links in groupby(spans, lambda link: self._piece_with(link.last)):
+            if piece is not None:
+                fits = (one for one in links if one.first >= piece.first and self._fits(piece, one))
+                piece.table.merge([(one.first - piece.first, one.last - piece.first) for one in fits])
+        self.bad = {link.last for index in self.bad if (link := self.link_at(index)) is not None}
+
+    @staticmethod
+    def _fits(piece: FrameChain, link: Link) -> bool:
+        return (piece.crc_at(link.first - 1), piece.crc_at(link.last)) == (link.prev_crc, link.crc)
 
     def run_problem(self, first: int, prev_crc: int, epochs: array[int], crcs: array[int]) -> str:
         """Return why these consecutive frames cannot be accepted next, or "" if they can.
@@ -365,10 +362,8 @@ class PartitionState:
         """Truncate the chain at this frame's index, so that the frame can be appended."""
         problem = self.problem(header)
         require(not problem, problem)
-        chain = self.chain
-        chain.crcs.cut(header.index - chain.first)
-        chain.epochs.cut(header.index - chain.first)
-        self.bad = {index for index in self.bad if index < header.index}
+        self.chain.table.cut(header.first - self.chain.first)
+        self.bad = {index for index in self.bad if index < header.first}
 
     # ------------------------------------------------------------------ joins and older frames
 
@@ -382,7 +377,7 @@ class PartitionState:
             self.committed_upto = 0
             return self._begin_at(1, 0, [])
         chain = self.chain
-        if chain.first <= first <= self.last_index + 1 and self.crc_before(first) == prev_crc:
+        if chain.first <= first <= self.last_index + 1 and self.crc_before(first) in (prev_crc, None):
             return None
         return self._begin_at(first, prev_crc, _merge_intervals([(1, self.committed_upto), *intervals], first - 1))
 
@@ -393,12 +388,7 @@ class PartitionState:
     def _begin_at(self, first: int, prev_crc: int, allowed: list[Interval]) -> list[Interval]:
         """Start a new chain at `first`. Keep the earlier frames that are in `allowed` and return their intervals."""
         chain = self.chain
-        self.older = [
-            piece.part(max(piece.first, start), min(piece.last, end))
-            for piece in (*self.older, chain)
-            for start, end in allowed
-            if max(piece.first, start) <= min(piece.last, end)
-        ]
+        self.older = [piece.part(*part) for piece in (*self.older, chain) for part in _parts_of(piece, allowed, first)]
         self.chain = FrameChain(first, prev_crc)
         self.last_index = first - 1
         self.last_crc = prev_crc
@@ -416,7 +406,7 @@ class PartitionState:
             return self.base - 1, self.chain.prev_crc
         if self.bad:
             index = max(self.bad)
-            return index, self.chain.crcs[index - 1]
+            return index, self.chain.link_at(index).crc
         return None
 
     def wants(self, header: Header) -> bool:
@@ -426,6 +416,39 @@ class PartitionState:
             return header.header_crc == self.chain.prev_crc
         return index in self.bad and header.header_crc == self.crc_at(index)
 
+    def part_wanted(self, header: Header) -> Link | None:
+        """Return the frames that the store needs of a backfilled frame or span, or None. Damage to a span needs all of it."""
+        if not header.is_span:
+            if not self.wants(header):
+                return None
+            return self.link_at(header.index) if header.index >= self.base else Link.of(header)
+        lacked = self.base - 1
+        if header.index == lacked:
+            is_ours = header.header_crc == self.chain.prev_crc
+        elif header.index > self.last_index:
+            is_ours = self.last_epoch == header.epoch
+        else:
+            is_ours = header.index > lacked and self.holds(header)
+        if not is_ours:
+            return None
+        if header.first <= lacked:
+            return self._above_older(header, Link(header.first, lacked, header.prev_crc, self.chain.prev_crc))
+        damaged = [index for index in self.bad if header.first <= index <= header.index]
+        return self.chain.link_at(max(damaged)) if damaged else None
+
+    def _above_older(self, span: Header, link: Link) -> Link:
+        """Leave out the frames that the older pieces have already. Those of another epoch were superseded."""
+        for piece in reversed(self.older):
+            index = min(piece.last, link.last - 1)
+            while index >= max(piece.first, link.first):
+                own = piece.link_at(index)
+                if own.last == index and piece.epoch_at(index) == span.epoch:
+                    return link._replace(first=index + 1, prev_crc=own.crc)
+                index = own.first - 1
+            if piece.first <= link.first:
+                break
+        return link
+
     def fill(self, header: Header) -> bool:
         """Accept a backfilled frame, and return True. If the frame is not acceptable, change nothing and return False.
 
@@ -433,6 +456,10 @@ class PartitionState:
         case, it replaces any frame at that index.
         """
         index = header.index
+        if header.is_span:
+            return self._fill_span(header)
+        if (link := self.link_at(index)) is not None and link.first < link.last and self.holds(header):
+            return False  # The span has replaced this frame.
         if self.crc_at(index) != header.header_crc:
             if not 1 <= index < self.base or header.committed_upto >= index:
                 return False
@@ -441,6 +468,27 @@ class PartitionState:
             if index >= self.base and header.committed_upto > self.committed_upto:
                 self.committed_upto = header.committed_upto
         self.bad.discard(index)
+        return True
+
+    def _fill_span(self, header: Header) -> bool:
+        chain = self.chain
+        first = header.first
+        last = header.index
+        if last < chain.first:
+            self._put_older(header)
+        elif self.crc_at(last) != header.header_crc or (first > chain.first and chain.crc_at(first - 1) is None):
+            return False
+        else:
+            if first < chain.first:
+                below = FrameChain(first, header.prev_crc)
+                below.table.add(chain.prev_crc, header.epoch, chain.first - first)
+                self._remove_older(first, below.last)
+                chain.put_before(below)
+            chain.table.put(first - chain.first, last - chain.first, header.header_crc, header.epoch)
+        self.absorb()
+        self.bad = {index for index in self.bad if not first <= index <= last}
+        if last >= self.base:
+            self.committed_upto = max(self.committed_upto, last)
         return True
 
     def fill_run(self, first: int, prev_crc: int, committed_upto: int, epochs: array[int], crcs: array[int]) -> None:
@@ -463,13 +511,9 @@ class PartitionState:
 
     def _put_older(self, header: Header) -> None:
         older = self.older
-        index = header.index
+        index = header.first
+        self._remove_older(index, header.index)
         at = self._piece_from(index)
-        if at >= 0 and older[at].last >= index:  # A different frame has this index, so remove it.
-            piece = older[at]
-            rests = [(piece.first, index - 1), (index + 1, piece.last)]
-            older[at : at + 1] = [piece.part(first, last) for first, last in rests if first <= last]
-            at = self._piece_from(index)
         if at >= 0 and older[at].last == index - 1 and older[at].last_crc == header.prev_crc:
             older[at].append(header)
         else:
@@ -477,6 +521,17 @@ class PartitionState:
             older.insert(at, FrameChain(index, header.prev_crc))
             older[at].append(header)
         self._connect(at)
+
+    def _remove_older(self, first: int, last: int) -> None:
+        """Remove the older frames from `first` to `last`, and any span that has one of them."""
+        older = self.older
+        at = self._piece_from(last)
+        while at >= 0 and (piece := older[at]).last >= first:
+            below = piece.link_at(max(first, piece.first)).first - 1
+            above = piece.link_at(min(last, piece.last)).last + 1
+            rests = [(piece.first, below), (above, piece.last)]
+            older[at : at + 1] = [piece.part(start, end) for start, end in rests if start <= end]
+            at -= 1
 
     def _connect(self, at: int) -> None:
         """Merge `older[at]` with `older[at + 1]` if their frames are consecutive and their CRCs link."""
@@ -493,6 +548,16 @@ class PartitionState:
     def _piece_from(self, index: int) -> int:
         """Return the position in `older` of the last chain that starts at or below frame `index`, or -1 if there is none."""
         return bisect_right(self.older, index, key=lambda piece: piece.first) - 1
+
+
+def _parts_of(piece: FrameChain, allowed: Iterable[Interval], below: int) -> list[Interval]:
+    """Return the piece's frames that are in `allowed`, with the rest of their spans, as far as those end below `below`."""
+    parts: list[Interval] = []
+    for start, end in allowed:
+        if (start := max(piece.first, start)) <= (end := min(piece.last, end)):
+            last = piece.link_at(end)
+            parts.append((piece.link_at(start).first, last.last if last.last < below else last.first - 1))
+    return _merge_intervals(parts, below - 1)
 
 
 def _merge_intervals(intervals: Iterable[Interval], last: int) -> list[Interval]:

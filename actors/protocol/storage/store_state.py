@@ -20,7 +20,8 @@ from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import header_of
-from trilogue.actors.protocol.format.frames import Header, decode_frame
+from trilogue.actors.protocol.format.frames import VERSION, Header, decode_frame
+from trilogue.actors.protocol.format.spans import Link, clipped
 from trilogue.actors.protocol.format.wire_messages import STORED, Code, MessageType, StoreView
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import Limits
@@ -113,6 +114,7 @@ class WriteFill(NamedTuple):
     frame_index: int
     frame: bytes
     base: int
+    frames: int = 1  # More for a span, which ends at `frame_index`.
 
 
 class RespondEffect(NamedTuple):
@@ -194,11 +196,14 @@ class StoreState:
         log_id = self._log_id
         frame_bytes_max = self._limits.frame_bytes_max
         checked = []
-        decode = decode_frame if isinstance(event, AppendRequestEvent) else header_of  # Backfilled frames may be compacted.
+        is_append = isinstance(event, AppendRequestEvent)
+        decode = decode_frame if is_append else header_of  # Backfilled frames may be compacted.
         for frame in event.frames:
             header = decode(frame, frame_bytes_max)
             if header.log_id != log_id or header.partition != event.partition or header.flags:
                 raise ProtocolError(f"a frame of another log or partition was sent to partition {event.partition}")
+            if is_append and header.version != VERSION:
+                raise ProtocolError("a span cannot be appended")
             index = header.index
             if header.epoch > event.epoch or index < 1 or header.committed_upto >= index:
                 raise ProtocolError(f"frame {index} of epoch {header.epoch} cannot come from epoch {event.epoch}")
@@ -237,8 +242,11 @@ class StoreState:
             return [self._deposed(event, state)]
         effects: list[Effect] = []
         for header, frame in sorted(self._checked(event), key=lambda checked: -checked[0].index):
-            if state.wants(header) and state.fill(header):
-                effects.append(WriteFill(event.partition, header.index, frame, state.base))
+            if (link := state.part_wanted(header)) is None:
+                continue
+            part = frame if link == Link.of(header) else clipped(frame, link)
+            if state.fill(header if part is frame else header_of(part, len(part))):
+                effects.append(WriteFill(event.partition, link.last, part, state.base, link.last - link.first + 1))
         return [*effects, self._answer(event, self.lacks(event.partition))]
 
     def lacks(self, partition: int) -> list[int]:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import ExitStack
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,7 +19,21 @@ from trilogue.actors.journal.control_records import FillRecord
 from trilogue.actors.journal.identity import read_identity
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.protocol.format.compacted_frame import header_of, lost_frame, payload_of_records
-from trilogue.actors.protocol.format.records import GONE, SKIP, Alias, Record, Run, Skip, TrimmedRun, TrimRecord, unpack_records
+from trilogue.actors.protocol.format.folds import FoldedNumbers
+from trilogue.actors.protocol.format.frames import VERSION, Header
+from trilogue.actors.protocol.format.records import (
+    GONE,
+    SKIP,
+    Alias,
+    Fold,
+    Record,
+    Run,
+    Skip,
+    TrimmedRun,
+    TrimRecord,
+    unpack_records,
+)
+from trilogue.actors.protocol.format.spans import Link, clipped
 from trilogue.actors.protocol.ids import EPOCH_NUMBERS, follows
 from trilogue.actors.protocol.messages import Edit
 from trilogue.cluster.admin.verify.stopped_system import ScannedStore, chain_of, copies_of, scan_store
@@ -55,30 +70,37 @@ def replace_lost_frames(data: Path, record: ClusterRecord) -> None:
 
 def _placeholders(partition: int, stores: list[ScannedStore]) -> list[bytes]:
     chain = chain_of(partition, stores)
-    crcs = [crc for crc in chain if crc is not None]
+    crcs = {index: crc for index, crc in chain if crc is not None}
     if len(crcs) != len(chain):
         return []
 
     def read(index: int) -> bytes | None:
-        return next(copies_of(partition, index, crcs[index - 1], stores), None) if index <= len(crcs) else None
+        return next(copies_of(partition, index, crcs[index], stores), None)
 
-    missing = _missing_records(map(read, range(1, len(crcs) + 1)))
+    gaps = _Gaps()
+    for frame in filter(None, map(read, crcs)):
+        gaps.begin_after_folds(unpack_records(payload_of_records(frame)))
+    missing = _missing_records(((index, read(index)) for index in crcs), gaps)
     made: dict[int, bytes] = {}
-    for index in sorted(missing, reverse=True):  # each placeholder takes its epoch from the next frame
-        if above := made.get(index + 1) or read(index + 1):
-            previous_crc = crcs[index - 2] if index > 1 else 0
-            made[index] = lost_frame(header_of(above, len(above)), crcs[index - 1], previous_crc, missing[index])
+    above: Header | None = None  # Each placeholder takes its epoch from the next frame.
+    for (index, crc), (previous, previous_crc) in pairwise([*reversed(crcs.items()), (0, 0)]):
+        if index not in missing:
+            above = header_of(frame, len(frame)) if (frame := read(index) or b"") and previous in missing else None
+        elif above is not None:
+            made[index] = lost_frame(above._replace(version=VERSION, index=index + 1), crc, previous_crc, missing[index])
+            if previous + 1 < index:
+                made[index] = clipped(made[index], Link(previous + 1, index, previous_crc, crc))
     return [*made.values()]
 
 
-def _missing_records(frames: Iterable[bytes | None]) -> dict[int, list[list[Any]]]:
+def _missing_records(frames: Iterable[tuple[int, bytes | None]], gaps: _Gaps) -> dict[int, list[list[Any]]]:
     """Return placeholder records for each lost frame, by frame index.
 
     A lost frame is None in `frames`. The records fill the gaps in the numbering of the later frames.
     """
     missing: dict[int, list[list[Any]]] = {}
-    gaps, latest = _Gaps(), list[list[Any]]()
-    for index, frame in enumerate(frames, 1):
+    latest = list[list[Any]]()
+    for index, frame in frames:
         if frame is None:
             latest = missing[index] = []
         else:
@@ -94,12 +116,19 @@ class _Gaps:
         self._last_seq: dict[str, int] = {}
         self._last_n: dict[tuple[str, str], int] = {}
 
+    def begin_after_folds(self, records: Iterable[Record]) -> None:
+        """Note the numbers that folds restate. Their records are not lost, even if they are missing."""
+        for fold in records:
+            if isinstance(fold, Fold):
+                self._last_seq[fold.session] = fold.before - 1
+                self._last_n.update(((fold.session, one.sender_id), one.last_n) for one in FoldedNumbers.of(fold).senders)
+
     def before(self, record: Record) -> list[list[Any]]:
         """Consume the next record, and return placeholder records for the seqs and sender numbers missing before it."""
         if isinstance(record, Run | TrimmedRun):
             count = len(record.bodies) if isinstance(record, Run) else record.messages
             missing = self._seqs(record.session, record.first_seq - 1)
-            self._last_seq[record.session] = record.first_seq + count - 1
+            self._last_seq[record.session] = max(record.first_seq + count - 1, self._last_seq.get(record.session, 0))
             return missing + self._numbers(record.session, record.sender_id, record.first_n, count)
         missing = self._seqs(record.session, record.before - 1) if isinstance(record, TrimRecord) else []
         if isinstance(record, Alias | Edit):
@@ -118,7 +147,7 @@ class _Gaps:
 
     def _numbers(self, session: str, sender_id: str, first_n: int, count: int) -> list[list[Any]]:
         last = self._last_n.get((session, sender_id), 0)
-        self._last_n[session, sender_id] = first_n + count - 1
+        self._last_n[session, sender_id] = max(last, first_n + count - 1)
         epoch_start = first_n - (first_n - 1) % EPOCH_NUMBERS
         start = epoch_start if follows(sender_id, last, epoch_start) else last + 1
         return [[SKIP, session, sender_id, n, 0] for n in range(start, first_n)]

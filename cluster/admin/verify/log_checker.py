@@ -14,6 +14,7 @@
    a message and has the same body.
 7. A session's revisions are 1, 2, 3 …, and a closed session gets no more messages. Unlike a sender's numbers, mutation
    numbers may have a gap where an HTTP producer starts a new epoch of its own.
+8. Records may be missing only if a fold covers them (``fold_checker``). A span counts as all its frames.
 
 The checker keeps all sessions, senders and unexpired keys in memory. It also keeps each frame's CRC until all stores have
 delivered that frame.
@@ -24,6 +25,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from heapq import heappop, heappush
 from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError
@@ -35,8 +37,11 @@ from trilogue.actors.protocol.format.records import (
     Alias,
     ClockJumps,
     Expiry,
+    Fold,
     Inherited,
     LowWatermark,
+    Numbered,
+    Omitted,
     Properties,
     Record,
     Revised,
@@ -54,6 +59,7 @@ from trilogue.actors.protocol.layout import partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.timing.log_clock import Times, ago
+from trilogue.cluster.admin.verify.fold_checker import FoldChecker, Gap
 
 PROBLEMS_KEPT_MAX = 1_000
 
@@ -126,7 +132,9 @@ class PartitionChecker:
         self._frame_bytes_max = frame_bytes_max
         self.findings = findings
         self._waiting: dict[int, dict[str, int | None]] = {}
+        self._unsettled: list[int] = []  # The keys of `_waiting`, as a heap.
         self._read_upto = 0
+        self._folds = FoldChecker(findings.add)
         self._last_seq: dict[str, int] = {}
         self._last_n: dict[tuple[str, str], int] = {}
         self._properties: dict[str, Properties] = {}
@@ -150,8 +158,8 @@ class PartitionChecker:
 
     @property
     def misses_trims(self) -> bool:
-        """True if some deleted messages are not covered by any trim record seen so far."""
-        return bool(self._trims.uncovered())
+        """True if some deleted messages are not covered by any trim record or fold seen so far."""
+        return bool(self._trims.uncovered()) or any(self._folds.problems())
 
     def take_trims(self, store: str, frames: Sequence[bytes]) -> None:
         """Look for trim records in frames that follow the checked frames. Nothing in these frames is checked."""
@@ -165,6 +173,8 @@ class PartitionChecker:
                         self._trims.trim(record)
                     elif isinstance(record, Run | TrimmedRun):
                         self._trims.later_run(index, record)
+                    elif isinstance(record, Fold):
+                        self._folds.fold(self._where(store, index), record)
 
     def finish(self, end: int) -> None:
         """Report stores whose logs stop before frame `end`, and deleted messages that no trim covers."""
@@ -175,6 +185,8 @@ class PartitionChecker:
         self.findings.sessions += len(self._last_seq)
         self.findings.senders += len(self._last_n)
         self._trims.finish()
+        for gap in self._folds.problems():
+            self.findings.add(gap.kind, gap.where, gap.text)
 
     def _take_one(self, store: str, frame: bytes) -> None:
         index = self.next_index(store)
@@ -187,18 +199,19 @@ class PartitionChecker:
             self._step(store, index, None)
             return
         self._check_header(store, index, header)
-        if self._read_upto == index - 1 and self._read(store, index, frame, header):
-            self._read_upto = index
-        self._step(store, index, header)
+        last = max(index, header.index) if header.is_span else index
+        if index - 1 <= self._read_upto < last and self._read(store, last, frame, header):
+            self._read_upto = last
+        self._step(store, last, header)
 
     def _check_header(self, store: str, index: int, header: Header) -> None:
         copy, where = self._copies[store], self._where(store, index)
         if self._log_id is None:
             self._log_id = header.log_id
-        if (header.log_id, header.partition, header.index) != (self._log_id, self.partition, index):
+        if (header.log_id, header.partition) != (self._log_id, self.partition) or not header.first <= index <= header.index:
             text = f"it is frame {header.index} of partition {header.partition} in log {header.log_id}"
             self.findings.add("misplaced", where, text)
-        if not copy.broken and header.prev_crc != copy.crc:
+        if not copy.broken and header.first == index and header.prev_crc != copy.crc:
             self.findings.add("chain", where, f"it follows a frame with CRC {header.prev_crc:#010x}, not {copy.crc:#010x}")
         if header.epoch < copy.epoch:
             self.findings.add("epoch", where, f"epoch {header.epoch} comes after epoch {copy.epoch}")
@@ -213,11 +226,15 @@ class PartitionChecker:
         copy.broken = header is None
         if header is not None:
             copy.crc, copy.epoch = header.header_crc, max(copy.epoch, header.epoch)
-        crcs = self._waiting.setdefault(index, {})
-        crcs[store] = header.header_crc if header is not None else None
-        if len(crcs) < sum(copy.first <= index for copy in self._copies.values()):
-            return
-        del self._waiting[index]
+        if index not in self._waiting:
+            heappush(self._unsettled, index)
+        self._waiting.setdefault(index, {})[store] = header.header_crc if header is not None else None
+        reached = min(copy.index for copy in self._copies.values())
+        while self._unsettled and self._unsettled[0] <= reached:
+            self._compare(heappop(self._unsettled))
+
+    def _compare(self, index: int) -> None:
+        crcs = self._waiting.pop(index)
         where = f"partition {partition_number(self.partition)} frame {index}"
         if len({crc for crc in crcs.values() if crc is not None}) > 1:
             shown = ", ".join(f"{name} {crc:#010x}" for name, crc in crcs.items() if crc is not None)
@@ -235,7 +252,7 @@ class PartitionChecker:
         except ProtocolError as error:
             self.findings.add("record", where, str(error))
             return False
-        if len(records) != header.count:
+        if len(records) != header.count and not any(isinstance(record, Omitted) for record in records):
             self.findings.add("record", where, f"it has {len(records)} records, but its header says {header.count}")
         for record, item in zip(records, items, strict=True):
             self._check_record(where, index, record)
@@ -243,9 +260,13 @@ class PartitionChecker:
                 self._keys.take(where, record, keys, self._properties.get(record.session, NO_PROPERTIES).after)
             elif isinstance(record, TrimmedRun):
                 self._keys.take_gone(record)
-            elif isinstance(record, Alias) and not self._trims.is_gone(record.session, record.seq):
+            elif isinstance(record, Alias) and not self._is_gone(record.session, record.seq):
                 self._keys.take_alias(where, record)  # Check only if the original message exists: else its key may be gone.
         return True
+
+    def _is_gone(self, session: str, seq: int) -> bool:
+        is_missing = self._folds.has_omissions and seq > self._last_seq.get(session, 0)
+        return is_missing or self._trims.is_gone(session, seq) or self._folds.is_in_gap(session, seq)
 
     def _check_record(self, where: str, index: int, record: Record) -> None:
         if isinstance(record, LowWatermark | Expiry):
@@ -254,7 +275,9 @@ class PartitionChecker:
         if isinstance(record, ClockJumps):
             self._keys.take_jumps(record)
             return
-        if isinstance(record, Inherited | Sealed):
+        if isinstance(record, Omitted):
+            self._folds.omitted()
+        if isinstance(record, Inherited | Sealed | Omitted):
             return
         session = record.session
         if (partition := partition_of(session, self._partitions)) != partition_number(self.partition):
@@ -262,22 +285,34 @@ class PartitionChecker:
         if isinstance(record, Revised | Edit):
             self._check_revision(where, record)
             return
+        if isinstance(record, Fold):
+            self._folds.fold(where, record)
+            return
         if isinstance(record, TrimRecord):
             last_seq = self._last_seq.get(session, 0)
             if record.before > last_seq + 1:
                 text = f"session {session!r} is trimmed below {record.before}, but its last seq is {last_seq}"
-                self.findings.add("trim", where, text)
+                self._folds.gap(session, "", Gap("trim", where, text, before=record.before))
             self._trims.trim(record)
             return
+        self._check_numbered(where, index, record)
+
+    def _check_numbered(self, where: str, index: int, record: Numbered) -> None:
+        session = record.session
         if isinstance(record, Run | TrimmedRun):
             count, first_n = len(record.bodies) if isinstance(record, Run) else record.messages, record.first_n
             last_seq = self._last_seq.get(session, 0)
             if record.first_seq != last_seq + 1:
-                kind = "gap" if record.first_seq > last_seq else "duplicate"
-                self.findings.add(f"seq-{kind}", where, f"session {session!r}: seq {record.first_seq} after {last_seq}")
+                text = f"session {session!r}: seq {record.first_seq} after {last_seq}"
+                if record.first_seq > last_seq:
+                    self._folds.gap(session, "", Gap("seq-gap", where, text, before=record.first_seq))
+                else:
+                    self.findings.add("seq-duplicate", where, text)
+            self._folds.run(session, record.sender_id, first_n, record.first_seq)
             self._last_seq[session] = max(last_seq, record.first_seq + count - 1)
             if self._properties.get(session, NO_PROPERTIES).closed:
-                self.findings.add("closed", where, f"session {session!r}: seq {record.first_seq} after it was closed")
+                text = f"session {session!r}: seq {record.first_seq} after it was closed"
+                self._folds.gap(session, "", Gap("closed", where, text))  # Its deletion may be folded.
             if isinstance(record, TrimmedRun):
                 self._trims.gone(where, index, record)
             else:
@@ -293,8 +328,11 @@ class PartitionChecker:
         key = (session, record.sender_id)
         last_n = self._last_n.get(key, 0)
         if not follows(record.sender_id, last_n, first_n):
-            kind = "gap" if first_n > last_n else "duplicate"
-            self.findings.add(f"n-{kind}", where, f"sender {record.sender_id!r} in {session!r}: n {first_n} after {last_n}")
+            text = f"sender {record.sender_id!r} in {session!r}: n {first_n} after {last_n}"
+            if first_n > last_n:
+                self._folds.gap(session, record.sender_id, Gap("n-gap", where, text, last_n=first_n - 1))
+            else:
+                self.findings.add("n-duplicate", where, text)
         self._last_n[key] = max(last_n, first_n + count - 1)
 
     def _check_revision(self, where: str, record: Revised | Edit) -> None:
@@ -302,9 +340,14 @@ class PartitionChecker:
         if isinstance(record, Revised):
             self._properties[session] = record.properties
         elif record.seq > self._last_seq.get(session, 0):
-            self.findings.add("revision", where, f"session {session!r}: seq {record.seq} is edited before it exists")
-        if (revision := record.properties.revision if isinstance(record, Revised) else record.revision) != before + 1:
-            self.findings.add("revision", where, f"session {session!r}: revision {revision} after {before}")
+            text = f"session {session!r}: seq {record.seq} is edited before it exists"
+            self._folds.gap(session, "", Gap("revision", where, text, before=record.seq + 1))
+        revision = record.properties.revision if isinstance(record, Revised) else record.revision
+        text = f"session {session!r}: revision {revision} after {before}"
+        if revision > before + 1:
+            self._folds.gap(session, "", Gap("revision", where, text))
+        elif revision <= before:
+            self.findings.add("revision", where, text)
 
     def _where(self, store: str, index: int) -> str:
         return f"{store} partition {partition_number(self.partition)} frame {index}"

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
+from trilogue.actors.protocol.format.spans import last_index_in
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.layout import generation_of, partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
@@ -27,6 +28,7 @@ from trilogue.cluster.status import gather, layout_in, stores_in
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Bars
 
+LOOKS_MAX: Final = 4
 READS_MAX: Final = 4
 """A partition is read again if a replica moves meanwhile, because its former store deletes the frames."""
 
@@ -150,15 +152,19 @@ async def _read_partition(
 
 async def _scan_for_trims(checker: PartitionChecker, copy: StoreCopy, end: int) -> None:
     """Scan the frames after `end` until all missing trim records are found. The system may have trimmed during the check."""
-    if not checker.misses_trims:
-        return
-    first, last = end + 1, await _last_index(copy.connection, checker.partition)
-    while checker.misses_trims and first <= last:
+    first = last = end + 1
+    looks = 0
+    while checker.misses_trims:
+        if first >= last and looks < LOOKS_MAX:  # A fold may be superseded while it is being read.
+            last = await _last_index(copy.connection, checker.partition)
+            looks += 1
+        if first > last:
+            return
         frames = await _read_frames(copy, checker.partition, first, last)
         if isinstance(frames, Refused) or not frames:
             return  # A damaged frame will be read from another store.
         checker.take_trims(copy.store, frames)
-        first += len(frames)
+        first = last_index_in(frames, first - 1) + 1
 
 
 async def _read_page(checker: PartitionChecker, copy: StoreCopy, end: int) -> None:

@@ -35,6 +35,13 @@ from trilogue.cluster.terminal import Bars, run, shell_command_line
 ANY_STORE = "the stores"
 
 
+class ChainEntry(NamedTuple):
+    """A frame, or the last frame of a span. `crc` is None if no store knows it."""
+
+    frame_index: int
+    crc: int | None
+
+
 class ScannedStore(NamedTuple):
     """One store's log and the result of scanning it."""
 
@@ -160,15 +167,18 @@ def _check_partition(record: ClusterRecord, partition: int, stores: list[Scanned
     checker = PartitionChecker(
         partition, record.partitions, {ANY_STORE: 1}, record.log_id, DEFAULT_LIMITS.frame_bytes_max, findings
     )
-    for index, crc in enumerate(chain, 1):
+    end = chain[-1].frame_index if chain else 0
+    for index, crc in chain:
+        if index < checker.next_index(ANY_STORE):
+            continue  # Another store's span has covered it.
         frame = next(copies_of(partition, index, crc, stores), None) if crc is not None else None
         if frame is None:
             checker.unreadable(ANY_STORE, "no store has an intact copy")
             lost += 1
         else:
             checker.take(ANY_STORE, [frame])
-        bars.advance(f"partition {number}", index, len(chain))
-    checker.finish(len(chain))
+        bars.advance(f"partition {number}", index, end)
+    checker.finish(end)
     findings.notes += [
         f"{store.name} lacks frames of partition {number}, such as frame {lacks[0]}: `trilogue up` backfills them"
         for store in stores
@@ -177,28 +187,31 @@ def _check_partition(record: ClusterRecord, partition: int, stores: list[Scanned
     return lost
 
 
-def chain_of(partition: int, stores: list[ScannedStore]) -> list[int | None]:
-    """Return each frame's CRC in index order, or None where no store knows it. The chain is traced back from the last frame."""
+def chain_of(partition: int, stores: list[ScannedStore]) -> list[ChainEntry]:
+    """Return the log's frames and spans in order. The chain is traced back from the last frame."""
     states = [store.held.state.partition(partition) for store in stores]
     end = max(states, key=lambda state: (state.last_epoch, state.last_index))
+    index = end.last_index
     crc: int | None = end.last_crc
-    chain: list[int | None] = []
-    for index in range(end.last_index, 0, -1):
-        chain.append(crc)
-        crc = next((state.crc_below(index) for state in states if crc is not None and state.crc_at(index) == crc), None)
+    chain: list[ChainEntry] = []
+    while index > 0:
+        chain.append(ChainEntry(index, crc))
+        held = (link for state in states if crc is not None and (link := state.link_at(index)) is not None)
+        link = min((link for link in held if link.crc == crc or link.last > index), default=None)
+        index, crc = (link.first - 1, link.prev_crc) if link is not None else (index - 1, None)
     return chain[::-1]
 
 
 def copies_of(partition: int, index: int, crc: int, stores: list[ScannedStore]) -> Iterator[bytes]:
-    """Yield the undamaged copies of a frame."""
-    for store in stores:
-        places = store.held.places.get(partition)
-        position = places.at(index) if places is not None else None
-        if position is None or store.held.crc_at(partition, index) != crc:
+    """Yield the undamaged copies of a frame, and the spans that have it: the longest first, as in `chain_of`."""
+    links = [(link, store) for store in stores if (link := store.held.state.partition(partition).link_at(index)) is not None]
+    for link, store in sorted(links, key=lambda one: one[0].first):
+        position = store.held.places[partition].at(index)
+        if position is None or (link.crc != crc and link.last == index):
             continue
         try:
             frame = store.medium.read(*position)
-            if header_of(frame, position.size).header_crc == crc:
+            if header_of(frame, position.size).header_crc == link.crc:
                 yield frame
         except (Corrupt, ProtocolError):
             continue

@@ -170,12 +170,12 @@ def test_record_of_a_newer_version_is_refused_and_never_truncated(small: Store) 
     files = small.place.snapshot()
     for at in [0, small.book[2].position.offset, small.book[-1].position.offset]:
         header = bytearray(files[segment_name(1)][at : at + HEADER_BYTES])
-        header[4] = 2
+        header[4] = 3
         header[-4:] = crc32(header[:-4]).to_bytes(4, "little")
         small.restore(files)
         small.overwrite(1, at, bytes(header))
         newer = small.place.snapshot()
-        with pytest.raises(NewerFormat, match=r"version 2.*upgrade"):
+        with pytest.raises(NewerFormat, match=r"version 3.*upgrade"):
             small.open()
         assert small.place.snapshot() == newer
 

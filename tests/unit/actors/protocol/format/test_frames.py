@@ -108,7 +108,7 @@ def resealed(at: int, value: int) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("at", "value", "what"), [(0, 0x7E, "wrong magic"), (4, 2, "format version 2.*upgrade"), (5, 9, "unknown codec 9")]
+    ("at", "value", "what"), [(0, 0x7E, "wrong magic"), (4, 3, "format version 3.*upgrade"), (5, 9, "unknown codec 9")]
 )
 def test_unknown_magic_version_and_codec_are_refused_with_a_reason(at: int, value: int, what: str) -> None:
     with pytest.raises(ProtocolError, match=what):

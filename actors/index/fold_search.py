@@ -1,0 +1,143 @@
+"""Finds the sessions whose deleted messages are worth folding, and builds their folds (``protocol.format.folds``). Rules:
+
+1. A fold must cover `RECORDS_MIN` new records, or `OLD_RECORDS_MIN` if they begin in a closed journal segment. So folds add
+   little to what a busy session writes, and little remains of a session that has become idle.
+2. Extending a fold rewrites it, so it needs one new record for every `REWRITTEN_BYTES_MAX` of its size.
+3. A session with idempotency keys is folded only up to the last frame whose keys have expired.
+4. An index entry has only a CRC of its sender's id. If that is ambiguous, the record is read.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from itertools import islice
+from typing import Any, Final
+
+import msgpack
+
+from trilogue.actors.index.entries import FoldEntry, ReadRecord, RecordLocation, sender_crc
+from trilogue.actors.index.partition import PartitionIndex
+from trilogue.actors.index.rows import DiskIndexDamaged
+from trilogue.actors.index.session_folds import read_fold
+from trilogue.actors.protocol.format.folds import FULL_NAME_BYTES, FoldedNumbers
+from trilogue.actors.protocol.format.records import FOLD, Alias, Fold, Unnumbered, unpack_record
+from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES, just_after
+
+RECORDS_MIN: Final = 32
+OLD_RECORDS_MIN: Final = 2
+REWRITTEN_BYTES_MAX: Final = 128
+RECORDS_AT_ONCE: Final = 8192
+"""A fold ends at the first frame after this many new records, so that building it takes about 30 ms."""
+KNOWN_SENDERS_MAX: Final = 4096
+"""The sender of each record is read from the journal if a session has more unfolded senders."""
+PAGE_BYTES_MAX: Final = 256 * 1024
+NAMES_AT_ONCE: Final = 256
+
+
+class FoldSearch:
+    """Serves one FOLDS request.
+
+    `keys_upto` returns the last frame whose keys have expired. `is_closed` tells whether a frame is in a closed segment.
+    """
+
+    def __init__(
+        self,
+        index: PartitionIndex,
+        read: ReadRecord,
+        keys_upto: Callable[[], int],
+        is_closed: Callable[[int], bool],
+        has_time: Callable[[], bool],
+    ) -> None:
+        self._index = index
+        self._read = read
+        self._keys_upto = keys_upto
+        self._is_closed = is_closed
+        self._has_time = has_time
+
+    def page(self, start: str) -> list[Any]:
+        """Return the folds of some sessions from the name `start` on, and the name at which to continue, or None."""
+        folds: list[Fold] = []
+        size_bytes = 0
+        names = self._names(start)
+        for session in names:
+            fold, has_more = self._fold(session)
+            if fold is not None:
+                folds.append(fold)
+                size_bytes += len(fold.packed) + 4 * len(session)
+            if has_more or size_bytes >= PAGE_BYTES_MAX or not self._has_time():
+                return [folds, session if has_more else just_after(session)]
+        return [folds, just_after(names[-1]) if len(names) == NAMES_AT_ONCE else None]
+
+    def _names(self, start: str) -> list[str]:
+        """Return the next names of sessions that may have deleted messages."""
+        index = self._index
+        if index.watermarks.floor or index.watermarks.expiries:
+            return [name for name, _ in islice(index.names_between(start, ABOVE_ALL_NAMES), NAMES_AT_ONCE)]
+        first = [start] if start and index.trimmed(start) else []
+        return [*first, *(name for name, _ in index.trimmed_sessions(start, NAMES_AT_ONCE))][:NAMES_AT_ONCE]
+
+    def _fold(self, session: str) -> tuple[Fold | None, bool]:
+        """Return the session's next fold, if it is worth logging, and whether another one may follow at once."""
+        if (first_available := self._index.first_available(session)) == 1:
+            return None, False
+        newest = self._index.folds.newest(session)
+        dead, has_more = self._dead_records(session, newest, first_available)
+        if not dead or len(dead) - 1 < (OLD_RECORDS_MIN if self._is_closed(dead[0].frame_index) else RECORDS_MIN):
+            return None, False
+        fold = Fold(FOLD, session, newest.upto_frame if newest else 0, 0, dead[0].first_seq, 0, b"", 0)
+        numbers = FoldedNumbers()
+        if newest is not None and not (earlier := FoldedNumbers.of(extended := read_fold(session, newest, self._read))).is_full:
+            if len(dead) * REWRITTEN_BYTES_MAX < len(extended.packed) and not has_more:
+                return None, False
+            fold = extended
+            numbers = earlier
+        stays = self._add(numbers, session, dead)
+        fold = fold._replace(upto_frame=stays.frame_index - 1, before=stays.first_seq, packed=numbers.packed(), stored_at_us=0)
+        return fold, has_more or stays is not dead[-1]
+
+    def _dead_records(self, session: str, newest: FoldEntry | None, first_available: int) -> tuple[list[RecordLocation], bool]:
+        """Return the records to fold, followed by the trimmed run that stays, and whether there may be more."""
+        after_frame = newest.upto_frame if newest else 0
+        first_seq = newest.before if newest else 1
+        last_frame = self._keys_upto() if self._index.has_keys(session) else self._index.upto
+        records: list[RecordLocation] = []
+        count = 0
+        for location in self._index.entries_from(session, first_seq):
+            if location.frame_index <= after_frame:
+                continue
+            if location.first_seq != first_seq:
+                return [], False  # A lost frame has taken a fold with it.
+            if (first_seq := first_seq + location.messages) > first_available:
+                break
+            records.append(location)
+            if _may_stay(records, len(records) - 1):
+                count = len(records)
+                if count > RECORDS_AT_ONCE:
+                    return records, True
+            if location.frame_index > last_frame:
+                break
+        return records[:count], False
+
+    def _add(self, numbers: FoldedNumbers, session: str, dead: list[RecordLocation]) -> RecordLocation:
+        """Add the records before the last one, or fewer if their senders' ids fill the fold. Return the run that stays."""
+        ids: defaultdict[int, list[str]] = defaultdict(list)
+        if len(senders := self._index.unfolded_senders(session, KNOWN_SENDERS_MAX + 1)) <= KNOWN_SENDERS_MAX:
+            for sender_id in senders:
+                ids[sender_crc(sender_id)].append(sender_id)
+        for at, location in enumerate(dead[:-1]):
+            if numbers.name_bytes >= FULL_NAME_BYTES and _may_stay(dead, at):
+                return location
+            if location.messages and len(known := ids[location.sender]) == 1:
+                numbers.add(known[0], location.first_n, location.messages)
+                continue
+            record = unpack_record(msgpack.unpackb(self._read(session, location)))
+            if isinstance(record, Unnumbered) or record.session != session:
+                raise DiskIndexDamaged(f"another record is where a message of session {session!r} should be")
+            numbers.add(record.sender_id, location.first_n, -record.seq if isinstance(record, Alias) else location.messages)
+        return dead[-1]
+
+
+def _may_stay(records: list[RecordLocation], at: int) -> bool:
+    """Return whether a fold can end before this record: it must be a run, and its session's first record in its frame."""
+    return at > 0 and records[at].messages > 0 and records[at].frame_index > records[at - 1].frame_index

@@ -1,0 +1,171 @@
+"""The on-disk index of folds (``protocol.format.folds``), and the removal of the index entries that they cover.
+
+1. The tables are created with the first fold, and the file then has the next format number.
+2. Unlike the other tables, these are updated in place. An interrupted flush may leave rows for frames that are not indexed yet.
+   Those rows are true, because the frames are committed.
+3. A new fold is *pending* until the compactor has counted the space that it frees. `purge` then deletes the covered entries.
+
+    folds         (partition, session, after_frame, upto_frame) -> the other fields of `FoldEntry`, and is_pending
+    fold_senders  (partition, session, sender_id, first_n) -> last_n, and the after_frame of the fold with these numbers
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+from trilogue.actors.index.entries import FoldEntry
+from trilogue.actors.index.rows import DiskIndexDamaged, Job, crc_of, transaction
+from trilogue.actors.protocol.format.folds import SenderRange
+from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES
+
+FORMAT_WITH_FOLDS: Final = 9
+SLICE_ROWS: Final = 128
+_SCHEMA: Final = (
+    "CREATE TABLE folds (partition INTEGER NOT NULL, session TEXT NOT NULL, after_frame INTEGER NOT NULL,"
+    " upto_frame INTEGER NOT NULL, before INTEGER NOT NULL, frame INTEGER NOT NULL, start INTEGER NOT NULL,"
+    " size INTEGER NOT NULL, record_crc INTEGER NOT NULL, crc INTEGER NOT NULL, is_pending INTEGER NOT NULL,"
+    " PRIMARY KEY (partition, session, after_frame, upto_frame)) STRICT, WITHOUT ROWID",
+    "CREATE INDEX pending_folds ON folds (partition) WHERE is_pending",
+    "CREATE TABLE fold_senders (partition INTEGER NOT NULL, session TEXT NOT NULL, sender_id TEXT NOT NULL,"
+    " first_n INTEGER NOT NULL, last_n INTEGER NOT NULL, after_frame INTEGER NOT NULL, crc INTEGER NOT NULL,"
+    " PRIMARY KEY (partition, session, sender_id, first_n)) STRICT, WITHOUT ROWID",
+    f"PRAGMA user_version = {FORMAT_WITH_FOLDS}",
+)
+_FOLDS: Final = "SELECT session, after_frame, upto_frame, before, frame, start, size, record_crc, crc FROM folds"
+_FOLD_BELOW: Final = (
+    f"{_FOLDS} WHERE partition = ? AND session = ? AND (after_frame, upto_frame) < (?, ?)"
+    " ORDER BY after_frame DESC, upto_frame DESC LIMIT 1"
+)
+_PENDING: Final = f"{_FOLDS} INDEXED BY pending_folds WHERE partition = ? AND is_pending AND frame <= ? LIMIT ?"
+_SENDERS: Final = "SELECT sender_id, first_n, last_n, after_frame, crc FROM fold_senders WHERE partition = ?1 AND session = ?2"
+_SENDER_BELOW: Final = f"{_SENDERS} AND sender_id < ?3 ORDER BY sender_id DESC, first_n DESC LIMIT 1"
+_NEWEST_OF_SENDER: Final = f"{_SENDERS} AND sender_id = ?3 ORDER BY first_n DESC LIMIT 1"
+_NUMBERS: Final = (
+    f"{_SENDERS} AND sender_id = ?3 AND first_n <= ?5 AND first_n >= coalesce((SELECT max(first_n) FROM fold_senders"
+    " WHERE partition = ?1 AND session = ?2 AND sender_id = ?3 AND first_n <= ?4), 0)"
+)
+_COVERED: Final = (
+    "DELETE FROM parts WHERE {} AND first_seq < :before AND last_seq < :before",
+    "DELETE FROM keys WHERE {} AND seq < :before",
+    "DELETE FROM trims WHERE {} AND before < :before",
+    "DELETE FROM edits WHERE {} AND frame <= :upto AND (NOT erases OR revision < 0)",
+    "DELETE FROM properties WHERE {0} AND revision < (SELECT max(revision) FROM properties WHERE {0})",
+)
+
+
+class DiskFolds:
+    """The folds in one index file."""
+
+    def __init__(self, database: sqlite3.Connection) -> None:
+        self._database = database
+        self._has_tables = bool(database.execute("SELECT 1 FROM sqlite_master WHERE name = 'folds'").fetchall())
+        self.partitions: set[int] = set()
+        """The partitions that have folds."""
+        found = -1
+        while self._has_tables and (found := self._next_partition(found)) >= 0:
+            self.partitions.add(found)
+
+    def _next_partition(self, after: int) -> int:
+        query = "SELECT coalesce(min(partition), -1) FROM folds WHERE partition > ?"
+        (found,) = self._database.execute(query, (after,)).fetchone()
+        return int(found)
+
+    # ------------------------------------------------------------------ reading
+
+    def below(self, partition: int, session: str, bound: tuple[int, int]) -> FoldEntry | None:
+        """Return the session's last fold whose (after_frame, upto_frame) is below `bound`."""
+        return next((entry for _, entry in self._folds(_FOLD_BELOW, partition, session, *bound)), None)
+
+    def pending(self, partition: int, upto: int, count: int) -> list[tuple[str, FoldEntry]]:
+        """Return up to `count` pending folds from the frames up to `upto`, with their sessions."""
+        return self._folds(_PENDING, partition, upto, count)
+
+    def senders(self, partition: int, session: str, count: int) -> dict[str, int]:
+        """Return up to `count` of the session's folded senders, each with its last folded number."""
+        found: dict[str, int] = {}
+        below = ABOVE_ALL_NAMES
+        while len(found) < count and (rows := self._senders(_SENDER_BELOW, partition, session, below)):
+            [((below, _, last_n), _)] = rows
+            found[below] = last_n
+        return found
+
+    def last_n(self, partition: int, session: str, sender_id: str) -> int:
+        """Return the sender's last folded number, or 0."""
+        return next((one.last_n for one, _ in self._senders(_NEWEST_OF_SENDER, partition, session, sender_id)), 0)
+
+    def with_numbers(self, partition: int, session: str, wanted: SenderRange) -> list[int]:
+        """Return the `after_frame` of each fold that may have some of these numbers."""
+        rows = self._senders(_NUMBERS, partition, session, *wanted)
+        return [after_frame for one, after_frame in rows if one.last_n >= wanted.first_n]
+
+    def _folds(self, query: str, partition: int, *arguments: Any) -> list[tuple[str, FoldEntry]]:
+        return [(session, FoldEntry(*values)) for session, *values in self._rows(query, partition, (), arguments)]
+
+    def _senders(self, query: str, partition: int, session: str, *arguments: Any) -> list[tuple[SenderRange, int]]:
+        rows = self._rows(query, partition, (session,), (session, *arguments))
+        return [(SenderRange(*values), after_frame) for *values, after_frame in rows]
+
+    def _rows(self, query: str, partition: int, key: tuple[str, ...], arguments: tuple[Any, ...]) -> Iterator[list[Any]]:
+        """Yield the rows of a query without their CRCs, which cover `key` and the other columns."""
+        if partition in self.partitions:
+            for *values, crc in self._database.execute(query, (partition, *arguments)).fetchall():
+                if crc_of(*key, *values) != crc:
+                    raise DiskIndexDamaged("a row of a fold fails its CRC")
+                yield values
+
+    # ------------------------------------------------------------------ writing
+
+    def write(self, partition: int, folds: Sequence[tuple[str, FoldEntry]]) -> Job:
+        """Add folds, which are in log order for each session."""
+        if folds and not self._has_tables:
+            with transaction(self._database):
+                for statement in _SCHEMA:
+                    self._database.execute(statement)
+            self._has_tables = True
+        written = 0
+        while written < len(folds):
+            with transaction(self._database):
+                rows = 0
+                while written < len(folds) and rows < SLICE_ROWS:
+                    rows += self._write_one(partition, *folds[written])
+                    written += 1
+            self.partitions.add(partition)
+            yield
+
+    def _write_one(self, partition: int, session: str, entry: FoldEntry) -> int:
+        *values, _senders = entry
+        row = partition, session, *values, crc_of(session, *values)
+        self._database.execute("REPLACE INTO folds VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, 1)", row)
+        rows = [
+            (partition, session, *one, entry.after_frame, crc_of(session, *one, entry.after_frame)) for one in entry.senders
+        ]
+        self._database.executemany("REPLACE INTO fold_senders VALUES (?, ?, ?, ?, ?, ?, ?)", rows)
+        return 1 + len(rows)
+
+    def purge(self, partition: int, session: str, entry: FoldEntry, segments: Sequence[int]) -> None:
+        """Delete what a pending fold covers in these index segments, and the folds that it supersedes."""
+        execute = self._database.execute
+        ids = ", ".join(map(str, segments))
+        own = f"segment IN ({ids}) AND session = :session"
+        its = "partition = :partition AND session = :session AND after_frame = :after"
+        values = {"partition": partition, "session": session, "before": entry.before}
+        values |= {"after": entry.after_frame, "upto": entry.upto_frame}
+        with transaction(self._database):
+            for statement in _COVERED:
+                execute(statement.format(own), values)
+            # `fold_senders` describes the newest fold with this `after_frame`. An earlier one leaves the senders to that.
+            if self.below(partition, session, (entry.after_frame + 1, 0)) == entry:
+                covered = f"DELETE FROM senders WHERE {own} AND sender_id = :sender AND first_n <= :n AND last_n <= :n"
+                for sender_id, last_n in execute(f"SELECT sender_id, last_n FROM fold_senders WHERE {its}", values).fetchall():
+                    execute(covered, values | {"sender": sender_id, "n": last_n})
+            execute(f"DELETE FROM folds WHERE {its} AND upto_frame < :upto", values)
+            execute(f"UPDATE folds SET is_pending = 0 WHERE {its} AND upto_frame = :upto", values)
+
+    def forget(self, partition: int) -> None:
+        """Remove the partition's folds."""
+        if partition in self.partitions:
+            for table in ("fold_senders", "folds"):
+                self._database.execute(f"DELETE FROM {table} WHERE partition = ?", (partition,))
+            self.partitions.discard(partition)

@@ -1,0 +1,35 @@
+"""What all tables of the on-disk index share: the CRC of a row, transactions, and the error for damage."""
+
+from __future__ import annotations
+
+import contextlib
+import sqlite3
+from collections.abc import Iterator
+from typing import Any
+
+from zlib_ng.zlib_ng import crc32
+
+Job = Iterator[None]
+"""A long task, written as a generator so that the thread can do other work at each `yield`."""
+
+
+class DiskIndexDamaged(Exception):
+    """The on-disk index contradicts itself or the journal, and must be discarded. The journal itself may be intact."""
+
+
+def crc_of(*values: Any) -> int:
+    """Return the CRC of a row with these values."""
+    return crc32(repr(values).encode())
+
+
+@contextlib.contextmanager
+def transaction(database: sqlite3.Connection) -> Iterator[None]:
+    """Run the block's statements as one transaction."""
+    database.execute("BEGIN")
+    try:
+        yield
+    except BaseException:
+        if database.in_transaction:
+            database.execute("ROLLBACK")
+        raise
+    database.execute("COMMIT")

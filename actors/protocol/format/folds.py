@@ -1,0 +1,180 @@
+"""*Folding* replaces the records of a session's deleted messages by one `Fold` record, which restates their numbers. Pure.
+
+1. A fold *covers* all records of its session in the frames after `after_frame` and up to `upto_frame`. Their messages are
+   trimmed, and their keys have expired. A late retry still gets its original seq (G5).
+2. The writer logs a fold like any record, so it is replicated, backfilled, backed up and divided with the frames it covers.
+   A store could not make one for itself: a backfill could then combine one store's emptied frames with another's that lack it.
+3. The session's next record after `upto_frame` is a trimmed run that begins at the seq `before`. That run stays, so a pattern
+   reader that has missed folded messages still meets a gap, and the index still has the session.
+4. A fold with the same `after_frame` and a higher `upto_frame` supersedes the earlier one. Once a fold is full, the next one
+   begins where it ends.
+5. Each store then removes the covered records, whenever it compacts their frames. An `Omitted` record takes their place. It
+   keeps the positions of pattern readers, and says that the log is whole only with the frames up to `known_upto`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple
+
+import msgpack
+from zlib_ng import zlib_ng
+
+from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format.compacted_frame import items_of, with_records
+from trilogue.actors.protocol.format.inherited_frames import messages_in
+from trilogue.actors.protocol.format.records import (
+    GONE,
+    INHERITED,
+    KEYED,
+    KIND,
+    OMITTED,
+    RUN,
+    SESSION,
+    SKIP,
+    Fold,
+    Inherited,
+    Numbered,
+    Omitted,
+    Skip,
+    TrimmedRun,
+    pack_records,
+    stored_at_of,
+)
+from trilogue.actors.protocol.ids import HIDDEN
+
+FULL_PIECES: Final = 32_768
+FULL_NAME_BYTES: Final = 128 * 1024
+"""A fold is full at this many pieces, or once its senders' ids have this size."""
+UNPACKED_BYTES_MAX: Final = 64 * 1024 * 1024
+_ZlibError: Any = zlib_ng.error  # Its stub does not declare an exception.
+
+
+class SenderRange(NamedTuple):
+    """A sender's lowest and highest number in a fold."""
+
+    sender_id: str
+    first_n: int
+    last_n: int
+
+
+class FoldedNumbers:
+    """The contents of a fold: which sender's numbers got which seqs, as *pieces* in log order.
+
+    A piece has a sender and a size. A positive size is the number of its messages, 0 stands for a skipped number, and -k for a
+    number that repeated the key of seq k. A piece continues its sender's numbers, unless `jumps` has its first number.
+    """
+
+    def __init__(self) -> None:
+        self.senders: list[SenderRange] = []
+        self.name_bytes = 0
+        self._places: dict[str, int] = {}
+        self._who: list[int] = []
+        self._sizes: list[int] = []
+        self._jumps: dict[int, int] = {}
+
+    @classmethod
+    def of(cls, fold: Fold) -> FoldedNumbers:
+        """Decode a fold. Raises `ProtocolError`."""
+        numbers = cls()
+        try:
+            packed = zlib_ng.decompressobj().decompress(fold.packed, UNPACKED_BYTES_MAX)
+            senders, numbers._who, numbers._sizes, jumps = msgpack.unpackb(packed)
+            numbers.senders = [*map(SenderRange._make, senders)]
+            numbers._jumps = dict(jumps)
+            numbers._places = {one.sender_id: place for place, one in enumerate(numbers.senders)}
+            numbers.name_bytes = sum(map(len, numbers._places))
+            is_valid = len(numbers._who) == len(numbers._sizes) and {*numbers._who} == {*range(len(senders))}
+            is_valid = is_valid and sum([size for size in numbers._sizes if size > 0]) == fold.before - fold.first_seq
+        except (_ZlibError, ValueError, TypeError, msgpack.UnpackException):
+            is_valid = False
+        if not is_valid:
+            raise ProtocolError(f"a fold of session {fold.session!r} is malformed")
+        return numbers
+
+    @property
+    def is_full(self) -> bool:
+        """Whether later records need a new fold (rule 4)."""
+        return len(self._sizes) >= FULL_PIECES or self.name_bytes >= FULL_NAME_BYTES
+
+    def add(self, sender_id: str, first_n: int, size: int) -> None:
+        """Add the session's next record."""
+        last_n = first_n + max(size, 1) - 1
+        if (place := self._places.get(sender_id)) is None:
+            place = self._places[sender_id] = len(self.senders)
+            self.senders.append(SenderRange(sender_id, first_n, first_n - 1))
+            self.name_bytes += len(sender_id)
+        known = self.senders[place]
+        self.senders[place] = SenderRange(sender_id, known.first_n, last_n)
+        if first_n != known.last_n + 1:
+            self._jumps[len(self._sizes)] = first_n
+        elif size > 0 and self._sizes and self._who[-1] == place and self._sizes[-1] > 0:
+            self._sizes[-1] += size
+            return
+        self._who.append(place)
+        self._sizes.append(size)
+
+    def packed(self) -> bytes:
+        """Return the value of `Fold.packed`."""
+        return zlib_ng.compress(msgpack.packb([self.senders, self._who, self._sizes, [*self._jumps.items()]]))
+
+    def originals(self, fold: Fold, sender_id: str, first_n: int, last_n: int) -> Iterator[Numbered]:
+        """Yield records without bodies for the sender's numbers from `first_n` to `last_n`."""
+        if (place := self._places.get(sender_id)) is None:
+            return
+        n = self.senders[place].first_n
+        seq = fold.first_seq
+        for piece, (who, size) in enumerate(zip(self._who, self._sizes, strict=True)):
+            if who == place:
+                n = self._jumps.get(piece, n)
+                if n > last_n:
+                    return
+                end = n + max(size, 1)
+                if (first := max(n, first_n)) < end:
+                    first_seq = seq + first - n if size > 0 else -size
+                    run = TrimmedRun(GONE, fold.session, sender_id, first, first_seq, 0, min(end, last_n + 1) - first, [])
+                    yield run if size else Skip(SKIP, fold.session, sender_id, n, 0)
+                n = end
+            if size > 0:
+                seq += size
+
+
+def without_covered(frame: bytes, is_covered: Callable[[list[Any]], bool], known_upto: int) -> bytes:
+    """Return the frame without the records that `is_covered` selects (rule 5), or the same frame if there are none."""
+    records = [(item, offset, size, is_covered(item)) for item, offset, size in items_of(frame)]
+    if not any(is_dropped for *_, is_dropped in records):
+        return frame
+    view = memoryview(frame)
+    parts: list[bytes | memoryview | Omitted] = []
+
+    def omit(messages: int, stored_at_us: int, known: int = known_upto) -> None:
+        if parts and isinstance(last := parts[-1], Omitted):
+            parts.pop()
+            messages += sum(last.messages)
+            known = max(known, last.known_upto)
+            stored_at_us = max(stored_at_us, last.stored_at_us)
+        parts.append(Omitted(OMITTED, [messages], known, stored_at_us))
+
+    # An inherited frame says before which runs messages have gone to other logs. Those counts become `Omitted` records too.
+    elsewhere: dict[int, int] = {}
+    runs = 0
+    for item, offset, size, is_dropped in records:
+        is_counted = item[KIND] in (RUN, KEYED, GONE) and not item[SESSION].startswith(HIDDEN)
+        if is_counted:
+            if runs in elsewhere:
+                omit(elsewhere.pop(runs), stored_at_of(item))
+            runs += 1
+        if item[KIND] == INHERITED:
+            inherited = Inherited._make(item)
+            elsewhere = inherited.messages_before
+            parts.append(pack_records([*inherited._replace(elsewhere=[])]))
+        elif item[KIND] == OMITTED:
+            earlier = Omitted._make(item)
+            omit(sum(earlier.messages), earlier.stored_at_us, earlier.known_upto)
+        elif is_dropped:
+            omit(messages_in(item) if is_counted else 0, stored_at_of(item))
+        else:
+            parts.append(view[offset : offset + size])
+    if elsewhere:
+        omit(sum(elsewhere.values()), stored_at_of(item))
+    return with_records(frame, [pack_records([*part]) if isinstance(part, Omitted) else part for part in parts])

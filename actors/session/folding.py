@@ -1,0 +1,71 @@
+"""Logs folds, so that the stores can remove what remains of deleted messages (``protocol.format.folds``). Rules:
+
+1. In a *sweep*, a store examines all sessions that may have deleted messages, and the writer logs the folds that it returns.
+2. The writer asks again only when those are committed. So each fold continues the session's previous one.
+3. Sweeps take at most 1 / `REST_FACTOR` of the time, apart from the pages that have yielded folds. An unchanged log is swept
+   only every `IDLE_ROUNDS_MAX` rounds, because its keys expire.
+4. Nothing is folded while a store of an earlier release is in use.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Final
+
+from trilogue.actors.net.connection import Refused
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.format.records import FOLD, Fold
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.session.open_partition import OpenPartition
+
+REST_FACTOR: Final = 20
+IDLE_ROUNDS_MAX: Final = 360
+
+
+class Folding:
+    """Folds the deleted messages of the partition that this process owns."""
+
+    def __init__(self, partition: OpenPartition) -> None:
+        self._partition = partition
+        self._log = partition.log
+        self._clock = asyncio.get_running_loop().time
+        self._start: str | None = None  # The name at which an interrupted sweep continues.
+
+    async def run(self) -> None:
+        """Sweep periodically. Never returns."""
+        swept_upto = idle_rounds = 0
+        rest_s = 0.0
+        while True:
+            await asyncio.sleep(max(rest_s, self._partition.limits.retention_look_ms / 1000))
+            rest_s = 0.0
+            idle_rounds += 1
+            committed = self._log.committed
+            if (committed > swept_upto or idle_rounds >= IDLE_ROUNDS_MAX) and not self._log.stores_too_old_for(FOLD):
+                is_whole = self._start is None
+                with contextlib.suppress(Unavailable, Refused):
+                    rest_s = REST_FACTOR * await self._sweep()
+                    swept_upto = committed if is_whole else swept_upto
+                    idle_rounds = 0
+
+    async def _sweep(self) -> float:
+        """Log all folds that are due. Return the seconds that were spent on pages without any."""
+        log = self._log
+        time = self._partition.time
+        futile_s = 0.0
+        while True:
+            began_s = self._clock()
+            keys_from_us = time.ago(self._partition.limits.key_honoured_ms * 1000)
+            folds, start = await log.ask(MessageType.FOLDS, log.partition, log.committed, self._start or "", keys_from_us)
+            took_s = self._clock() - began_s
+            if not folds:
+                futile_s += took_s
+            elif log.allow_record(FOLD):
+                records = (Fold._make(item)._replace(stored_at_us=time.now_us()) for item in folds)
+                await asyncio.gather(*map(self._partition.append, records))
+            else:
+                raise Unavailable("the partition cannot log folds now")
+            self._start = start
+            if start is None:
+                return futile_s
+            await asyncio.sleep(took_s)  # This leaves the store's reader thread to others.

@@ -1,0 +1,247 @@
+"""Folding removes what remains of deleted messages, and changes no answer of a store."""
+
+import pytest
+
+from folding_stores import Log, Store
+from sizes import full_size
+from trilogue.actors.protocol.delivery.pattern_pages import Gap
+from trilogue.actors.protocol.errors import Corrupt
+from trilogue.actors.protocol.format.compacted_frame import header_of, payload_of_records
+from trilogue.actors.protocol.format.records import FOLD, Alias, Run, Skip, unpack_items
+from trilogue.actors.protocol.format.spans import ChainFollower
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.store.reader import read_without_spans
+from trilogue.cluster.admin.verify.log_checker import Findings, PartitionChecker
+from trimmed_store import LOG_ID, SMALL
+
+SENDERS = [f"{name}/{number:032x}" for number, name in enumerate(["ann", "bob", "cy"], 1)]
+SESSIONS = ["room-1", "room-2", "room-" + "long" * 50, "$trilogue/commits/g/a~0", "trimmed", "kept"]
+
+
+@pytest.fixture
+def new_store(tmp_path):
+    stores = []
+
+    def make():
+        stores.append(Store(tmp_path / f"store-{len(stores)}"))
+        return stores[-1]
+
+    yield make
+    for store in stores:
+        store.close()
+
+
+def write(log, frames, *, aliases=True):
+    rng = log.rng
+    for _ in range(frames):
+        records = []
+        for _ in range(rng.choice([0, 1, 1, 1, 3])):
+            session, sender_id = rng.choices(SESSIONS, [30, 20, 5, 30, 10, 1])[0], rng.choice(SENDERS)
+            is_live = len(log.bodies[session]) >= log.trimmed[session] and log.bodies[session][-1]
+            match rng.choices(["run", "skip", "alias", "edit", "erase", "trim"], [40, 2, aliases, 1, 0.3, 3])[0]:
+                case "skip":
+                    records.append(log.skip(session, sender_id))
+                case "alias" if is_live:
+                    records.append(log.alias(session, sender_id))
+                case "edit" | "erase" as kind if is_live:
+                    records += log.edit(session, sender_id, b"new" if kind == "edit" else None)
+                case "trim" if log.bodies["trimmed"]:
+                    records.append(log.trim("trimmed", len(log.bodies["trimmed"]) + rng.choice([0, 1])))
+                case _:
+                    records.append(log.run(session, sender_id, rng.choice([1, 1, 3])))
+        log.append(*records)
+
+
+def seqs_of_retry(store, log, session, sender_id, first_n, last_n):
+    found = {}
+    while first_n <= last_n:
+        for record in store.ask(MessageType.RECALL, log.last, session, sender_id, first_n, last_n):
+            if isinstance(record, Skip | Alias):
+                found[record.n] = getattr(record, "seq", 0)
+            else:
+                messages = len(record.bodies) if isinstance(record, Run) else record.messages
+                found |= {record.first_n + k: record.first_seq + k for k in range(messages)}
+        first_n = max(found) + 1
+    return found
+
+
+def followed(store, log, position):
+    """Return the (session, seq) of each message after a position, and the sessions with a gap."""
+    messages, gaps = [], set()
+    while position[0] < log.last:
+        entries, position = store.ask(MessageType.SCAN, log.last, [[*position], [["*"]], 4096], log.last, [])
+        for *_, item in entries:
+            if isinstance(item, Gap):
+                assert all(session != item.session for session, _ in messages)
+                gaps.add(item.session)
+            else:
+                messages += [(item.session, item.first_seq + k) for k in range(len(item.bodies))]
+    return messages, gaps
+
+
+def check(store, log):
+    for session, bodies in log.bodies.items():
+        *_, [(last_seq, last_n, _, _, _, *properties)], _ = store.ask(MessageType.STATES, log.last, [[session, [], []]])
+        assert last_seq == len(bodies)
+        assert last_n == {sender: len(seqs) for (name, sender), seqs in log.seqs.items() if name == session and seqs}
+        assert [one.revision for one in properties] == [log.revision[session]] * bool(log.revision[session])
+        first = log.trimmed[session]
+        if first > 1:
+            assert store.ask(MessageType.RUNS, log.last, session, 0, 10) == first
+            assert store.ask(MessageType.RECORDS, log.last, [[session, 0, 1, True]]) == [b"", [session, first]]
+        read = []
+        while runs := store.ask(MessageType.RUNS, log.last, session, first - 1 + len(read), 1000):
+            read += [body for run in runs for body in run.bodies]
+        assert read == bodies[first - 1 :]
+    for (session, sender_id), seqs in log.seqs.items():
+        first_n = log.rng.choice([1, log.rng.randrange(len(seqs)) + 1])
+        found = seqs_of_retry(store, log, session, sender_id, first_n, len(seqs))
+        assert {n: found[n] for n in seqs if n >= first_n} == {n: seq for n, seq in seqs.items() if n >= first_n}
+    for _ in range(3):  # A position may count the messages of several frames that were committed together.
+        frame = log.rng.randrange(log.last)
+        later = [one for one in log.visible if one[0] > frame]
+        passed = log.rng.randint(0, sum(one[0] <= frame + 8 for one in later))
+        messages, gaps = followed(store, log, (frame, passed))
+        assert messages == [(session, seq) for _, session, seq in later[passed:] if seq >= log.trimmed[session]]
+        assert gaps == {session for _, session, seq in later[passed:] if seq < log.trimmed[session]}
+    assert store.indexes.rebuilds == 0
+
+
+def problems_of(log, frames_by_store):
+    findings = Findings()
+    checker = PartitionChecker(0, 1, dict.fromkeys(frames_by_store, 1), LOG_ID, SMALL.frame_bytes_max, findings)
+    for at in range(0, max(map(len, frames_by_store.values())), 50):
+        for name, frames in frames_by_store.items():
+            checker.take(name, frames[at : at + 50])
+    checker.finish(log.last)
+    return [one for one in findings.problems if one.kind != "alias"]  # The log has aliases without keys.
+
+
+def spans_in(store, log):
+    return [header for frame in store.frames(1, log.last) if (header := header_of(frame, len(frame))).is_span]
+
+
+def fold_everything(log, store):
+    log.expire(log.last)
+    log.fold(store)
+    store.settle()
+
+
+@pytest.mark.guarantee("G5")
+@pytest.mark.parametrize("seed", [0, 1, *map(full_size, range(2, 40))])
+def test_stores_that_fold_at_different_times_give_the_answers_of_the_whole_log(new_store, seed):
+    log = Log([new_store(), new_store()], seed)
+    rng, away = log.rng, []
+    for _ in range(12):
+        write(log, rng.choice([20, 250]))
+        log.expire(max(1, log.last - rng.choice([0, 30])))
+        log.fold(rng.choice(log.stores))
+        for store in [*log.stores]:
+            match rng.choice(["settle", "settle", "settle", "nothing", "reopen", "rescan", "rebuild", "leave", "takeover"]):
+                case "settle":
+                    store.settle()
+                case "reopen" | "rescan" | "rebuild" as how:
+                    store.reopen(summaries=how != "rescan", index=how != "rebuild")
+                    assert not store.journal.damage
+                case "leave" if len(log.stores) > 2:
+                    log.stores.remove(store)
+                    away.append(store)
+                case "takeover":
+                    log.take_over()
+        if len(log.stores) < 4 and rng.random() < 0.5:
+            sources = [*log.stores]
+            log.join(store := away.pop() if away else new_store())
+            log.backfill(store, sources)
+        check(rng.choice(log.stores), log)
+    for store in log.stores:
+        store.settle()
+        store.reopen(index=rng.random() < 0.5)
+        check(store, log)
+        assert spans_in(store, log)
+    assert problems_of(log, {str(k): store.frames(1, log.last) for k, store in enumerate(log.stores)}) == []
+
+
+def test_ten_times_the_messages_leave_a_few_bytes_for_each_change_of_sender(new_store):
+    log = Log([store := new_store()])
+    sizes = []
+    for rounds in (1, 9):
+        for _ in range(rounds):
+            for _ in range(600):
+                log.append(log.run(log.rng.choice(SESSIONS[:2]), log.rng.choice(SENDERS)))
+            fold_everything(log, store)
+        store.journal.close_segment(len(store.journal.closed_segments()) + 1)
+        log.append()
+        store.settle()
+        [(entries,)] = store.indexes.disk_index.database.execute("SELECT count(*) FROM parts")
+        sizes.append((sum(map(len, store.frames(1, log.last))), len(store.frames(1, log.last)), entries))
+    (_, _, early_entries), (late_bytes, late_frames, late_entries) = sizes
+    segments = len(store.journal.closed_segments())
+    assert late_bytes < 2 * 6000 + 1500 * segments
+    assert late_frames < 6 * segments
+    assert late_entries <= early_entries + 2
+    check(store, log)
+
+
+@pytest.mark.parametrize("is_at_restart", [False, True])
+def test_a_damaged_span_is_repaired_from_a_store_that_has_its_frames(new_store, is_at_restart):
+    log = Log([store := new_store(), other := new_store()])
+    write(log, 600)
+    fold_everything(log, store)
+    span = max(spans_in(store, log), key=lambda header: header.index - header.first)
+    segment, offset, _ = store.held.places[0].at(span.index)
+    with open(store.directory / f"journal-{segment:08d}.trl", "r+b") as file:
+        file.seek(offset + (8 if is_at_restart else 129))
+        file.write(b"\xff")
+    if is_at_restart:
+        store.reopen(summaries=False)
+        log.join(store)
+    else:
+        with pytest.raises(Corrupt):
+            store.frames(span.first, span.first)
+    assert store.held.state.lacks(0)[1] == span.index
+    log.backfill(store, [other])
+    store.settle()
+    store.reopen(summaries=False, index=False)
+    assert store.held.is_whole(0)
+    assert not store.journal.damage
+    assert problems_of(log, {"store": store.frames(1, log.last)}) == []
+
+
+def test_an_earlier_release_gets_a_frame_for_each_index_of_a_span(new_store):
+    log = Log([store := new_store()])
+    write(log, 600)
+    fold_everything(log, store)
+    span = max(spans_in(store, log), key=lambda header: header.index - header.first)
+    first, last = span.first + 1, span.index + 3
+    frames = read_without_spans(lambda: store.frames(first, last), first, last)
+    assert [(header.index, header.version) for header in (header_of(one, len(one)) for one in frames)] == [
+        (index, 1) for index in range(first, last + 1)
+    ]
+
+
+def test_a_copy_continues_inside_a_span_and_refuses_another_epoch(new_store):
+    log = Log([store := new_store(), dense := new_store()])
+    write(log, 600)
+    fold_everything(log, store)
+    middle = max(spans_in(store, log), key=lambda header: header.index - header.first).first + 1
+    follower = ChainFollower()
+    copied = [follower.take(frame, middle) for frame in dense.frames(1, middle)]
+    with pytest.raises(Corrupt):
+        ChainFollower(middle, follower.crc, log.epoch + 1).take(store.frames(middle + 1, middle + 1)[0], log.last)
+    copied += [follower.take(frame, log.last) for frame in store.frames(middle + 1, log.last)]
+    copy = new_store()
+    copy.journal.copy(copied)
+    copy.reopen()
+    assert not copy.journal.damage
+    check(copy, log)
+
+
+def test_verify_names_the_gaps_of_a_log_that_lacks_its_folds(new_store):
+    log = Log([store := new_store()])
+    write(log, 600)
+    fold_everything(log, store)
+    frames = store.frames(1, log.last)
+    end = next(
+        at for at, frame in enumerate(frames) if any(item[0] == FOLD for item in unpack_items(payload_of_records(frame)))
+    )
+    assert {"seq-gap", "n-gap"} <= {one.kind for one in problems_of(log, {"store": frames[:end]})}

@@ -174,7 +174,7 @@ def on_each(
 
 def adopt(data: Path, nodes: Sequence[RayNode]) -> None:
     """Copy the newest ClusterRecord and token from the other machines if this machine's copies are older or missing. Raises
-    `SettingsDiffer` if two machines have different systems in `data`."""
+    `SettingsDiffer` if two machines have different systems in `data`, or a backup and its original."""
     known = {host: system for host, system in on_each(nodes, system_in, str(data)).items() if system is not None}
     if not known:
         return
@@ -185,10 +185,27 @@ def adopt(data: Path, nodes: Sequence[RayNode]) -> None:
             raise SettingsDiffer(
                 f"{data} on {other} and on {host} hold different systems: name another directory with --data, or move one away"
             )
+    _check_backup_is_alone(data, known, nodes)
     own = system_in(str(data))
     if own is None or own.rank < newest.rank:
         restore_in_place(data)  # A backup's files must not change before they are checked.
         keep(str(data), newest)
+
+
+def _check_backup_is_alone(data: Path, known: Mapping[str, System], nodes: Sequence[RayNode]) -> None:
+    """Raise `SettingsDiffer` if one machine has a backup or its restored data, and another one has the original's stores.
+
+    Those stores have compacted their frames on the strength of later ones, which the restored logs will not have.
+    """
+    backups = [host for host, system in known.items() if system.record.places is None and system.record.changes]
+    for host, system in known.items():
+        if backups and system.record.places is not None:
+            stores = stores_on(system.record, data, nodes)
+            if stores.get(host) and (holder := next((one for one in backups if FOLDER in stores.get(one, ())), None)):
+                raise SettingsDiffer(
+                    f"{data} on {holder} is from a backup, and {data} on {host} still has the system's former stores: "
+                    "to restore the backup, move the former data away on all machines; otherwise move the backup away"
+                )
 
 
 def system_in(data: str) -> System | None:

@@ -35,10 +35,10 @@ _OF_A_RUN: Final = re.compile(rf"{FOLDER}/(manifest|journal|claim)-([0-9]{{10}}-
 
 
 class ChainEnd(NamedTuple):
-    """The last frame of a part of a log. Its CRC is None if the store no longer knew it."""
+    """The last frame of a part of a log."""
 
     frame: int = 0
-    crc: int | None = 0
+    crc: int = 0
     epoch: int = 0
 
 

@@ -2,25 +2,27 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError
-from trilogue.actors.protocol.format.compacted_frame import encode_at_location, header_of, is_compacted
+from trilogue.actors.protocol.format.compacted_frame import encode_at_location, is_compacted
 from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES, decode_header
+from trilogue.actors.protocol.format.spans import ChainFollower
 from trilogue.cluster.backups.manifest import ChainEnd, Manifest, Piece, checksum
 from trilogue.cluster.backups.places import Place, read_file
 
 
-def follow(end: ChainEnd, frame: bytes, upto: ChainEnd) -> tuple[ChainEnd, bytes]:
-    """Check that a store's frame continues the log after `end`. Return the new end, and the bytes that a piece holds.
+def follow(end: ChainEnd, frame: bytes, stop: ChainEnd | None) -> tuple[ChainEnd, bytes]:
+    """Check that a store's frame or span continues the log after `end`. Return the new end, and the bytes that a piece holds.
 
-    Those bytes do not depend on where the store keeps the frame. Raises `Corrupt` or `ProtocolError`.
+    A span is clipped at `stop`, and otherwise taken to its own end, because only there is its CRC known. The bytes do not
+    depend on where the store keeps the frame. Raises `Corrupt` or `ProtocolError`.
     """
-    header = header_of(frame, ANY_FRAME_BYTES)
-    if (header.index, header.prev_crc) != (end.frame + 1, end.crc):
-        raise Corrupt(f"frame {end.frame + 1} breaks the CRC chain")
-    stored = encode_at_location(frame, 0, 0) if is_compacted(frame) else frame
-    return ChainEnd(header.index, header.header_crc, header.epoch), stored
+    chain = ChainFollower(*end)
+    taken = chain.take(frame, sys.maxsize) if stop is None else chain.take(frame, stop.frame, stop.crc)
+    assert chain.crc is not None
+    return ChainEnd(chain.index, chain.crc, chain.epoch), encode_at_location(taken, 0, 0) if is_compacted(taken) else taken
 
 
 def read_piece(place: Place, piece: Piece) -> list[bytes]:

@@ -128,6 +128,29 @@ def test_a_backup_shrinks_when_the_stores_free_trimmed_messages(trilogue, back_u
         client.history("room", after=0)
 
 
+@pytest.mark.long
+def test_a_backup_shrinks_when_the_stores_fold_deleted_messages_and_still_knows_their_seqs(trilogue, back_up, tmp_path):
+    """The folded frames were in several pieces, so the pieces now begin and end inside a span."""
+    with started("data") as client:
+        for numbers in (range(1, 400), range(400, 800), range(800, 1200)):
+            for n in numbers:
+                client.write("gone", b"text", n=n)
+            first = back_up()
+        client.delete("gone")
+        sent = fill(client, "room", 1, 100)
+        eventually(lambda: back_up()["bytes_in_all"] < first["bytes_in_all"] / 20, DEADLINE_S, "the backup shrinks")
+        back_up("whole")
+    with started("data") as client:
+        sent += fill(client, "room", 1, 100)
+        back_up()
+    assert trilogue("verify", "--backup", "backup")["ok"]
+    assert trilogue("verify", "--backup", "whole")["ok"]
+    assert restored(trilogue, "backup") == sent
+    with started("restored") as client:
+        assert client.write("gone", b"text", n=1200).seq == 1200
+    assert trilogue("verify", "--data", "restored")["ok"]
+
+
 def test_a_round_that_reads_a_compacted_frame_is_followed_by_another_for_all_partitions(trilogue, back_up):
     """A message arrives in each partition whenever a piece is written."""
     sessions = [f"room {number}" for number in range(8)]

@@ -22,7 +22,7 @@ from trilogue.cluster.backups import manifest as names
 from trilogue.cluster.backups.manifest import APPS, LABEL, RECORD, TOKEN, ChainEnd, Manifest, Piece, checksum, run_of
 from trilogue.cluster.backups.places import Place, is_backup, read_file, read_manifest
 from trilogue.cluster.backups.restoring import BUILDING, BUILT
-from trilogue.cluster.files import PRIVATE_FILES
+from trilogue.cluster.files import PRIVATE_FILES, ClusterRecord
 
 IGNORE_FILES: Final = ".gitignore", ".rayignore"
 OF_A_FILE_SYSTEM: Final = frozenset({"lost+found", ".lock"})
@@ -34,11 +34,11 @@ _TEMPORARY: Final = re.compile(r"(.*/|)(?:\.(.+)\.[0-9a-f]{8}|_writing-(.+))")
 class Destination:
     """One run's access to a place. All methods block, and raise `DataError`."""
 
-    def __init__(self, place: Place, cluster: str, *, is_locked: bool) -> None:
-        """Claim the place for a backup of the system `cluster`."""
+    def __init__(self, place: Place, record: ClusterRecord, *, is_locked: bool) -> None:
+        """Claim the place for a backup of the system with this record."""
         self.place = place
         self.bytes_written = 0
-        self._cluster = cluster
+        self._cluster = record.cluster
         self._is_locked = is_locked
         self._numbers = count(1)
         self._unlisted: list[str] = []  # This run's files, until a manifest may list them.
@@ -47,7 +47,7 @@ class Destination:
         self._read_previous()  # A place that is refused gets no claim.
         self._run = names.next_run(self.files, secrets.token_hex(4))
         if LABEL not in self.files:
-            self._write(LABEL, names.label_of(cluster))
+            self._write(LABEL, names.label_of(record.cluster))
         self._add(names.claim_path(self._run), b"")
         self.files = place.files()
         self.previous = self._read_previous()
@@ -71,11 +71,14 @@ class Destination:
             raise WrongCluster(f"{self.place.name} holds the backup of another system: use another place")
 
     def _read_previous(self) -> Manifest | None:
-        if names.valid_manifest(self.files) is None:
+        if (path := names.valid_manifest(self.files)) is None:
             return None
         try:
             previous = read_manifest(self.place, self.files)
         except Corrupt as error:
+            self.files = self.place.files()
+            if names.valid_manifest(self.files) != path:  # A concurrent run has replaced it.
+                return self._read_previous()
             raise Corrupt(f"the backup in {self.place.name} cannot be continued: {error}; use another place") from None
         self._check_cluster(previous.record.cluster)
         return previous

@@ -74,7 +74,7 @@ class LogSource:
             if store.version < SINCE[MessageType.FRAME_CRC]:
                 return True  # Such a store reports no rewrites either, so all pieces are compared with its frames.
             crc, epoch = await store.request(MessageType.FRAME_CRC, self.log, end.frame)
-            return bool(epoch == end.epoch and (crc == end.crc or None in (crc, end.crc)))
+            return bool(epoch == end.epoch and crc in (end.crc, None))  # A frame inside a span has no CRC.
 
         return end.frame <= self._cut.ends[self.log] and (not end.frame or await self._with_store(compare))
 
@@ -84,21 +84,21 @@ class LogSource:
             return not end.frame
         frames = await self._with_store(lambda store: store.request(MessageType.FRAMES, self.log, end.frame, end.frame))
         markers = [marker for marker in map(marker_in, frames) if isinstance(marker, Inherited)]
-        return end.crc is None or all(end.crc in marker.crcs for marker in markers)
+        return all(end.crc in marker.crcs or 0 in marker.crcs for marker in markers)
 
-    async def frames(self, end: ChainEnd, upto: ChainEnd) -> AsyncIterator[tuple[ChainEnd, bytes]]:
-        """Yield the results of `follow` for the frames after `end`, up to `upto`."""
+    async def frames(self, end: ChainEnd, upto: int, stop: ChainEnd | None) -> AsyncIterator[tuple[ChainEnd, bytes]]:
+        """Yield the results of `follow` for the frames after `end`, at least up to the index `upto`."""
 
         async def page(store: Connection) -> list[tuple[ChainEnd, bytes]]:
             reached, taken = end, []
-            for frame in await store.request(MessageType.FRAMES, self.log, end.frame + 1, upto.frame):
-                reached, stored = follow(reached, frame, upto)
+            for frame in await store.request(MessageType.FRAMES, self.log, end.frame + 1, upto):
+                reached, stored = follow(reached, frame, stop)
                 taken.append((reached, stored))
             if not taken:
                 raise Unavailable(f"{self.store} lacks frame {end.frame + 1}")
             return taken
 
-        while end.frame < upto.frame:
+        while end.frame < upto:
             for one in await self._with_store(page):
                 end, _ = one
                 yield one

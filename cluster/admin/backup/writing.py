@@ -49,7 +49,8 @@ async def write_backup(system: LocatedSystem, place: Place, bars: Bars) -> dict[
     """Write a backup to `place`. Return the `--json` report. Raises `Unavailable` or `DataError`."""
     cut = await read_cut(system)
     with place.lock() as is_locked:
-        destination = await asyncio.to_thread(Destination, place, cut.record.cluster, is_locked=is_locked)
+        # Only pieces are written in a thread. Any other step would continue there after a cancellation, beside the cleanup.
+        destination = Destination(place, cut.record, is_locked=is_locked)
         with destination.cleaning_up():
             while True:
                 # This cut is later than the previous manifest, even if a concurrent run has just written that.
@@ -58,7 +59,7 @@ async def write_backup(system: LocatedSystem, place: Place, bars: Bars) -> dict[
                     await copy.run()
                     break
             manifest = await _manifest_of(copy, system)
-            copy.warnings.append(await asyncio.to_thread(destination.commit, manifest))
+            copy.warnings.append(destination.commit(manifest))
     copy.warnings.append(await note_backup(system, copy.cut))
     return {
         "to": place.name,
@@ -138,8 +139,8 @@ class _Copy:
         for group in sorted([*groups, *(range(at, at + 1) for at in changed)], key=lambda group: group.start):
             new += old[kept_from : group.start]
             last = old[group.stop - 1]
-            new += await self._copy(log, _end_of(new), last.end, last)
-            if None not in (_end_of(new).crc, last.end.crc) and _end_of(new).crc != last.end.crc:
+            new += await self._copy(log, _end_of(new), last)
+            if _end_of(new) != last.end:
                 raise self._set_back(log)
             kept_from = group.stop
         self.pieces[log] = new + old[kept_from:]
@@ -147,7 +148,7 @@ class _Copy:
     async def _copy_rounds(self) -> None:
         for _ in range(ROUNDS_MAX):
             for log, pieces in self.pieces.items():
-                pieces += await self._copy(log, _end_of(pieces), ChainEnd(self.cut.ends[log], None))
+                pieces += await self._copy(log, _end_of(pieces))
             if not self._has_read_compacted:
                 return
             self._has_read_compacted = False
@@ -156,18 +157,20 @@ class _Copy:
                 raise WrongCluster("another system has replaced the one that was being backed up")
             if self.cut.layout != before.layout:
                 raise Divided
-            if any(self.cut.ends[log] < end for log, end in before.ends.items()):
+            if any(self.cut.ends[log] < _end_of(pieces).frame for log, pieces in self.pieces.items()):
                 raise Unavailable("the system was set back during the backup: make it again")
         raise Unavailable("the logs are compacted faster than they can be copied: try again under less load")
 
-    async def _copy(self, log: int, after: ChainEnd, upto: ChainEnd, replaced: Piece | None = None) -> list[Piece]:
-        """Return new pieces with the frames after `after`, up to `upto`."""
+    async def _copy(self, log: int, after: ChainEnd, replaced: Piece | None = None) -> list[Piece]:
+        """Return new pieces with the frames after `after`, up to the end of `replaced`, or else up to the cut."""
+        stop = replaced.end if replaced is not None else None
+        upto = stop.frame if stop is not None else self.cut.ends[log]
         pieces: list[Piece] = []
         content = bytearray()
-        async for end, frame in self.sources[log].frames(after, upto):
+        async for end, frame in self.sources[log].frames(after, upto, stop):
             self._has_read_compacted |= is_compacted(frame)
             content += frame
-            if end.frame >= upto.frame or len(content) >= self._piece_bytes(replaced):
+            if end.frame >= upto or len(content) >= self._piece_bytes(replaced):
                 pieces.append(await asyncio.to_thread(self._destination.add_piece, bytes(content), end, replaced))
                 content.clear()
                 self._bars.advance(f"partition {partition_number(log)}", end.frame, self.cut.ends[log])

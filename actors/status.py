@@ -97,6 +97,7 @@ class SessionActorStatus(ProcessStatus):
     outdated_groups: NotRequired[list[str]]  # those with a worker of an earlier release
     blocking_calls: NotRequired[dict[str, list[BlockingCall]]]  # by group
     waiting_bytes: int
+    refuses_messages: NotRequired[str]  # names a full replica; the partition still serves reads and deletions
     floor: int
     retention_waits_for: NotRequired[list[str]]  # the stores that must be upgraded first
     retention_behind_s: NotRequired[int]  # how long the deletion of expired messages is overdue
@@ -199,6 +200,7 @@ class StoreStatus(ProcessStatus):
     damage: list[DamageStatus]
     clock_jump_s: float
     disk_bytes_free: int | None  # also None if space is unlimited
+    disk_bytes: NotRequired[int | None]  # the size of the disk, or the Redis server's `maxmemory`
     partitions: dict[int, StoredPartitionStatus]
 
 

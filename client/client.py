@@ -666,6 +666,7 @@ class Client:
         routes = Routes(found, self._find, limits, self._tasks)
         self._outbox.rights = lambda: routes.trust.rights
         links = Links(routes, self._outbox, self._tasks, self._tracker)
+        self._deadlines.trouble = lambda: links.trouble
         self._parts = ClientParts(links, self._outbox, self._file, sender, self._tasks, self._owner)
         self._parts.caller.stored = CommittedCalls(self._parts)
         await self._reach(routes)

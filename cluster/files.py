@@ -27,6 +27,7 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.config import NOBODY, Credentials, by_name, made_of
 from trilogue.actors.journal.media.redis_address import is_redis
+from trilogue.actors.journal.media.reserve_file import make_room_in
 from trilogue.actors.net.tokens import read_token
 from trilogue.actors.protocol.errors import (
     DirectoryUnusable,
@@ -485,6 +486,7 @@ def remove_run_files(run: RunFile) -> None:
 def write_whole(path: Path, content: bytes, mode: int = 0o644) -> None:
     """Write `content` to `path` atomically and durably. Raises `DirectoryUnusable`."""
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
+    make_room_in(path.parent)
     try:
         descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
         try:

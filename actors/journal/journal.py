@@ -40,7 +40,7 @@ from trilogue.actors.journal.control_records import (
     follows,
 )
 from trilogue.actors.journal.identity import no_space
-from trilogue.actors.journal.medium import Buffer, Identity, JournalBroken, JournalFull, Medium
+from trilogue.actors.journal.medium import Buffer, Identity, JournalBroken, JournalFull, Medium, Reserve
 from trilogue.actors.journal.scan import JournalTail, Scanner
 from trilogue.actors.journal.summary import summarise, summary_path
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
@@ -70,6 +70,7 @@ class Journal:
         """The byte ranges that were unreadable when the journal was opened."""
         self.released_in = scanner.released_in
         """The segment of each partition's latest release. The partition's frames in earlier segments are obsolete."""
+        self.reserve: Reserve | None = getattr(medium, "reserve", None)  # Only a running store's backend has one.
         self._medium = medium
         self._read_part: Callable[[int, int, int], bytes] = getattr(medium, "read_part", medium.read)  # `FilesMedium` only.
         self._fences = scanner.fences
@@ -366,6 +367,11 @@ class Journal:
     # ------------------------------------------------------------------ monitoring
 
     @property
+    def used_bytes(self) -> int:
+        """The size of all records."""
+        return self._older_bytes + self._offset - self.freed_bytes
+
+    @property
     def needs_polling(self) -> bool:
         """Whether the caller must poll `reason_to_end`: True if the journal is full or is on a remote server."""
         return self.full or self._medium.is_remote
@@ -381,7 +387,7 @@ class Journal:
             "store": self.identity.store,
             "incarnation": self.incarnation,
             "files": self._number,
-            "bytes": self._older_bytes + self._offset - self.freed_bytes,
+            "bytes": self.used_bytes,
             "freed_bytes": self.freed_bytes,
             "bytes_written": self.bytes_written,
             "fdatasyncs": self.fdatasyncs,

@@ -19,6 +19,7 @@ from typing import Protocol
 
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.invariants import InvariantBroken
+from trilogue.actors.protocol.replication.disk_space import DiskUsage
 from trilogue.actors.status import MediumStatus
 
 Buffer = bytes | memoryview
@@ -87,6 +88,16 @@ class Draft(Source, Protocol):
 
     def discard(self) -> None:
         """Delete the draft."""
+
+
+class Reserve(Protocol):
+    """Space that a full backend uses, so that messages can still be removed (``protocol.replication.disk_space``)."""
+
+    def maintain(self, segment_bytes: int, used_bytes: int, logs: int) -> DiskUsage | None:
+        """Adapt the reserve to a journal of this size, and return the backend's usage, or None if space is unlimited."""
+
+    def make_room(self) -> None:
+        """Ensure that a small write to another file in the store's directory succeeds now, if possible."""
 
 
 class Medium(Source, Protocol):

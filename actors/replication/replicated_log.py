@@ -36,6 +36,7 @@ from trilogue.actors.protocol.format.records import KINDS_SINCE, SEALED, Inherit
 from trilogue.actors.protocol.format.wire_messages import APPEND, HEARTBEAT, STORED, Code, MessageType, StoreView
 from trilogue.actors.protocol.layout import DIVISION_SINCE, Layout, Layouts, generation_of
 from trilogue.actors.protocol.register.voter_set import FOUNDERS, VoterSet, founders_of
+from trilogue.actors.protocol.replication.disk_space import SpaceReport
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 from trilogue.actors.protocol.replication.log_writer import LogWriter
 from trilogue.actors.protocol.replication.partition_record import Replica, births_of, decode_record, record_key
@@ -61,6 +62,7 @@ from trilogue.actors.protocol.timing.log_clock import ClockReading
 from trilogue.actors.protocol.timing.slow_syncs import FramePacer
 from trilogue.actors.replication.disk_watch import DiskWatch
 from trilogue.actors.replication.register_client import RegisterClient
+from trilogue.actors.replication.space_watch import SpaceWatch
 from trilogue.actors.replication.store_links import StoreLinks
 from trilogue.actors.replication.store_queries import read_clocks, where
 from trilogue.actors.replication.store_requests import StoreRequests, WriterIdentity
@@ -85,6 +87,9 @@ class LogOwner(Protocol):
 
     def log_waits(self, reason: str) -> None:
         """Record why acks are blocked. An empty `reason` means that they are no longer blocked."""
+
+    def log_space_changed(self) -> None:
+        """Handle a change of `ReplicatedLog.space`: a replica has become full, or all have room again."""
 
     def log_given_up(self, reason: str) -> None:
         """Handle a failed takeover, after which this process is a spare again."""
@@ -114,6 +119,7 @@ class ReplicatedLog:
         self._began_ms = self._awake.ms
         self._ordered = time.monotonic()
         self.pacer = FramePacer()
+        self.space = SpaceWatch(self._links, self._feed, lambda: owner.log_space_changed())
         self.partition = -1
         self.is_ending = False  # True once no more messages may be proposed, because the log is divided.
         self.writer = ""
@@ -412,6 +418,7 @@ class ReplicatedLog:
                 logger.info("the voter set of the metadata quorum is not known yet: %s", error)
 
     def _up(self, member: Replica) -> None:
+        self.space.connected(member.key)
         self._feed(self._store_up(member))
         self._note()
 
@@ -419,11 +426,13 @@ class ReplicatedLog:
         return StoreUpEvent(member, self._links.by_key[member.key].machine)
 
     def _lost(self, key: str) -> None:
+        self.space.lost(key)
         self._feed(StoreLostEvent(key))
         self._note()
 
     def _note(self) -> None:
         if self._attempt is not None:
+            self.space.review()
             self._owner.log_waits(self.why_waiting())
 
     # ------------------------------------------------------------------ the attempt
@@ -485,6 +494,7 @@ class ReplicatedLog:
 
     def _log_replicas(self, log: LogWriter) -> None:
         self._logged = log.record
+        self.space.follow(log)
         about.update(partition=self.partition, epoch=self.epoch)
         filling = "; older frames are being copied" if len(log.record.ranges) > 1 else ""
         logger.info("writes to %s%s", ", ".join(member.name for member in log.record.ranges[-1].members), filling)
@@ -595,6 +605,8 @@ class ReplicatedLog:
                 self._feed(FramesRefusedEvent(store, epoch, Code(code), text))
                 if code == Code.FULL:
                     self._links.drop(store, text)
+            case [MessageType.SPACE_LEFT, str(full_disk), int(window_bytes), int(used_bytes), int() | None as free_bytes]:
+                self.space.reported(store, SpaceReport(full_disk, window_bytes, used_bytes, free_bytes))
             case [MessageType.BAD_FRAMES, int()]:
                 if store not in self._backfilling:
                     self._backfilling.add(store)

@@ -166,6 +166,7 @@ class SessionActor:
             "outdated_groups": services.partition.feeds.outdated_groups if services else [],
             "blocking_calls": blocking_calls_in(services.partition) if services else {},
             "waiting_bytes": services.partition.sequencer.waiting_bytes if services else 0,
+            "refuses_messages": log.space.refusal,
             "floor": services.retention.floor if services else 0,
             "retention_waits_for": services.retention.waits_for if services else [],
             "retention_behind_s": services.retention.behind_s if services else 0,
@@ -255,6 +256,13 @@ class SessionActor:
             services.partition.cutter.schedule_cut()
             self._schedule_idle()
 
+    def log_space_changed(self) -> None:
+        """Tell all clients that a full replica stops new messages, or that there is room again."""
+        if self._services is not None:
+            for connection in self._server.connections:
+                self._greet(connection)
+            self._services.partition.cutter.schedule_cut()
+
     def log_committed(self, upto: int) -> None:
         """Pass a commit to the services. The frames of a takeover are committed before they exist."""
         if self._services is not None:
@@ -333,11 +341,12 @@ class SessionActor:
 
     def _greet(self, connection: Connection) -> None:
         partition = self._log.partition
-        if self._accepts_messages:
+        if self._accepts_messages and not self._log.space.refusal:
             limits = self._limits
             connection.send([MessageType.OPEN, partition, self._log.epoch, self._log.copies, limits.body_bytes_max])
         else:
-            connection.send([MessageType.WAITING, partition, self._waiting_text, self._services is not None])
+            reason = self._waiting_text or self._log.space.refusal
+            connection.send([MessageType.WAITING, partition, reason, self._services is not None])
             if self._successors is not None and connection.version >= DIVISION_SINCE:
                 connection.send([MessageType.DIVIDED, *self._successors])
 

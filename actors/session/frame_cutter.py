@@ -6,6 +6,9 @@
 2. Submissions queue while they wait for a frame or for a session lookup. If the queue exceeds `waiting_bytes_max`, the actor
    stops reading from clients until the queue has shrunk to half that limit.
 3. While a backup holds the partition (``backup_holds``), no frame is sent. The backup's connection is still read.
+4. The queue and the frames in flight each stay within the replicas' window (``protocol.replication.disk_space``). If a
+   replica becomes full while the queue is much longer, the process exits, because the queue would use up the reserve. Its
+   records are not acked, so their clients submit them to the next writer, which refuses them until there is room.
 """
 
 from __future__ import annotations
@@ -16,10 +19,11 @@ from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.format.records import pack_records
 from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.replication.disk_space import BACKLOG_WINDOWS
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.timing.slow_syncs import PACE_S_MIN
 from trilogue.actors.replication.replicated_log import ReplicatedLog
-from trilogue.actors.runtime.process import guarded
+from trilogue.actors.runtime.process import end_process, guarded
 from trilogue.actors.runtime.tasks import Timer
 
 
@@ -37,6 +41,7 @@ class FrameCutter:
         self._cut_is_due = False
         self._pace_timer = Timer(self._cut)
         self._held_by: set[Connection] = set()
+        self._has_checked_queue = False  # True once the queue was found to fit into a full replica's reserve.
 
     def cut_soon(self) -> None:
         """Send the waiting records in a frame: now if the log is idle, otherwise at the end of this event loop iteration."""
@@ -78,14 +83,30 @@ class FrameCutter:
         self._pace_timer.at(due_s)
         return False
 
+    def _may_cut_while_full(self) -> bool:
+        """Apply rule 4. Return False while the queue must wait for a store that may replace the full one."""
+        space = self._log.space
+        queued_bytes = self._sequencer.waiting_bytes + self._sequencer.parked_bytes
+        if self._has_checked_queue or queued_bytes <= BACKLOG_WINDOWS * space.window_bytes + self._limits.body_bytes_max:
+            self._has_checked_queue = True
+        elif not space.may_replace:
+            log = self._log
+            end_process(f"partition {log.partition}, epoch {log.epoch}: clients must resubmit its queue, as {space.refusal}")
+        return self._has_checked_queue
+
     def _cut_now(self) -> None:
         """Propose the frames that are due (rule 1), and pause or resume reading from clients (rule 2)."""
         self._cut_is_due = False
         sequencer = self._sequencer
         log = self._log
         pacer = log.pacer
-        while sequencer.is_frame_due(log.frames_under_way) or (pacer.pace_us and self._is_paced_frame_due()):
-            if self._held_by or not (index := log.next_index):
+        window_bytes = log.space.window_bytes
+        if not log.space.refusal:
+            self._has_checked_queue = False
+        elif not self._may_cut_while_full():
+            return
+        while sequencer.is_frame_due(in_flight := log.frames_under_way) or (pacer.pace_us and self._is_paced_frame_due()):
+            if self._held_by or in_flight * self._limits.frame_bytes_target >= window_bytes or not (index := log.next_index):
                 break
             records = sequencer.cut_frame(index)
             log.propose(pack_records(records), len(records))
@@ -93,12 +114,13 @@ class FrameCutter:
             if pacer.sync_us:
                 pacer.proposed(index, self._loop.time())
         queued_bytes = sequencer.waiting_bytes + sequencer.parked_bytes
-        if queued_bytes > self._limits.waiting_bytes_max and not self.is_paused:
+        queued_bytes_max = min(self._limits.waiting_bytes_max, window_bytes)
+        if queued_bytes > queued_bytes_max and not self.is_paused:
             self.is_paused = True
             for connection in self._server.connections:
                 if connection not in self._held_by:
                     connection.pause_reading()
-        elif self.is_paused and queued_bytes <= self._limits.waiting_bytes_max // 2:
+        elif self.is_paused and queued_bytes <= queued_bytes_max // 2:
             self.is_paused = False
             for connection in self._server.connections:
                 connection.resume_reading()

@@ -31,6 +31,7 @@ from trilogue.actors.protocol.format.spans import ChainFollower, expanded, span_
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.replication.replicated_log import ReplicatedLog
+from trilogue.actors.replication.space_watch import ASK_AGAIN_S
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.status import InheritanceStatus
 
@@ -142,6 +143,7 @@ class Inheritance:
                 self._problem = f"frame {log.last_index + 1} does not continue the copy: the old log was set back"
                 await asyncio.Event().wait()
             for payload, count in self._inherited(frame, range(log.last_index + 1, self._copied.index + 1), header):
+                await self._until_there_is_room()
                 await self._until(lambda: log.next_index > 0)
                 log.propose(payload, count)
             if isinstance(marker := marker_in(frame), Sealed) and marker.generation == self._layout.generation:
@@ -156,6 +158,13 @@ class Inheritance:
             return
         for index in indexes:
             yield self._filter.inherit(expanded(span, index), header.header_crc if index == header.index else 0)
+
+    async def _until_there_is_room(self) -> None:
+        """Keep the copy from using up a full store's reserve."""
+        while refusal := self._log.space.refusal:
+            self._problem = refusal
+            await asyncio.sleep(ASK_AGAIN_S)
+            self._problem = ""
 
     async def _until(self, condition: Callable[[], bool]) -> None:
         while not condition():

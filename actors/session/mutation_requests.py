@@ -78,7 +78,7 @@ class MutationRequests:
             self._relay(asker, mutation)
 
     def _relay(self, asker: _Asker, mutation: Mutation) -> None:
-        if not self._admit(asker, mutation.session):
+        if not self._admit(asker, mutation.session, adds_content=mutation.adds_content):
             return
         if mutation.action == DELETE and mutation.seq:
             if self._log.stores_too_old_for(CLEARED):  # Such a store would erase the whole run in which the deletion ends.
@@ -100,10 +100,10 @@ class MutationRequests:
         partition = self._partition
         placement = placement_of(arguments[0], partition.limits)
         asker = _Asker(connection, request)
-        if self._admit(asker, placement.session):
+        if self._admit(asker, placement.session, adds_content=True):
             self._run(partition.sequencer.place(asker, placement, partition.time.now_us()))
 
-    def _admit(self, asker: _Asker, session: str) -> bool:
+    def _admit(self, asker: _Asker, session: str, *, adds_content: bool) -> bool:
         """Return whether a mutation or placement of the session can be served here. If not, refuse the request."""
         connection, request = asker
         if not self._partition.owns(session):
@@ -111,6 +111,10 @@ class MutationRequests:
             return False
         if self._log.stores_version < SINCE[MessageType.RELAY]:  # older stores cannot read mutation records
             connection.refuse(request, Code.UNAVAILABLE, "the stores are down, or one is too old: upgrade all machines first")
+            return False
+        if adds_content and (refusal := self._log.space.refusal):
+            self._partition.counts.refusals[Code.FULL.name] += 1
+            connection.refuse(request, Code.FULL, refusal)
             return False
         connection.owes(1)
         return True

@@ -1,4 +1,7 @@
-"""Passes clients' runs (SUBMIT, WRITE) and abandoned numbers (GIVE_UP) to the sequencer, and sends its acks and refusals."""
+"""Passes clients' runs (SUBMIT, WRITE) and abandoned numbers (GIVE_UP) to the sequencer, and sends its acks and refusals.
+
+While a replica is full, all of them are refused temporarily (``protocol.replication.disk_space``).
+"""
 
 from __future__ import annotations
 
@@ -79,6 +82,9 @@ class Submissions:
 
     def _submit(self, connection: Connection, runs: list[Any], has_columns: bool) -> None:
         partition = self._partition
+        if partition.log.space.refusal:
+            self._refuse_as_full(connection, runs)
+            return
         sequencer = partition.sequencer
         submit = sequencer.submit_any if has_columns else sequencer.submit
         partition.counts.lookups += len(runs)
@@ -117,6 +123,10 @@ class Submissions:
 
     def _write(self, write: PendingWrite, runs: list[Any], has_columns: bool) -> None:
         partition = self._partition
+        if refusal := partition.log.space.refusal:
+            partition.counts.refusals[Code.FULL.name] += len(runs)
+            write.asker.refuse(write.request, Code.FULL, refusal)
+            return
         submit = partition.sequencer.submit_any if has_columns else partition.sequencer.submit
         partition.run_effects(submit(write, runs, partition.time.now_us()))
         partition.cutter.cut_soon()
@@ -129,10 +139,23 @@ class Submissions:
                 if not all(map(_is_abandoned_number, numbers)):
                     raise ProtocolError("an item of a GIVE_UP message has an unknown shape")
                 partition = self._partition
-                partition.handle(NumbersAbandonedEvent(connection, self._allowed(connection, numbers), partition.time.now_us()))
+                numbers = self._allowed(connection, numbers)
+                if partition.log.space.refusal:
+                    self._refuse_as_full(connection, numbers)
+                    return
+                partition.handle(NumbersAbandonedEvent(connection, numbers, partition.time.now_us()))
                 partition.cutter.schedule_cut()
             case _:
                 raise UnknownShape
+
+    def _refuse_as_full(self, connection: Connection, items: list[Any]) -> None:
+        """Refuse runs or GIVE_UP items that were sent before the client got WAITING."""
+        text = self._partition.log.space.refusal
+        refusals = [
+            RunRefusal(session, sender_id, n, len(columns[0]) if columns else 1, Code.FULL, text, n)
+            for session, sender_id, n, *columns in items
+        ]
+        self.refused(RefusedEffect(connection, refusals))
 
     def _allowed(self, connection: Connection, items: list[Any]) -> list[Any]:
         """Return the submitted runs or GIVE_UP items that the peer's rights allow, and send refusals for the rest."""

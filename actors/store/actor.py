@@ -5,8 +5,9 @@
 
 1. All pending writes share one `append` and one `fdatasync`, after which the responses are sent (``write_queue``).
 2. Reads run in a dedicated thread and see only committed frames.
-3. When the disk is full (or Redis is out of memory), the store refuses appends and fences but serves reads. Once space is
-   available, the process exits, and the restarted process reopens the journal.
+3. When the disk is nearly full (or Redis is out of memory), the store has its writers refuse new messages (``space_keeper``).
+   If even its reserve runs out, it refuses appends and fences but serves reads. Once space is available, the process then
+   exits, and the restarted process reopens the journal.
 4. If the journal cannot be opened, every request is refused and `status` gives the reason. The process exits when a retry may
    succeed (``opening``).
 5. The register's acceptor has its own file. The acceptor keeps serving while the journal is full or cannot be opened. Likewise,
@@ -67,6 +68,7 @@ from trilogue.actors.store.disk_meter import DiskMeter
 from trilogue.actors.store.opening import Watched, check_identity, lock_when_free, open_journal, watch_unusable_store
 from trilogue.actors.store.reader import READS, StoreReader, read_without_headers, read_without_spans
 from trilogue.actors.store.scrubber import FramesOnDisk, Scrubber
+from trilogue.actors.store.space_keeper import SpaceKeeper
 from trilogue.actors.store.write_queue import Batch, WriteQueue
 
 logger = logging.getLogger(__name__)
@@ -113,10 +115,12 @@ class StoreActor:
         self._reader: StoreReader | None = None
         self._scrubber: Scrubber | None = None
         self._meter: DiskMeter | None = None
+        self._space: SpaceKeeper | None = None
         self._clock = SteadyClock(wall_us(), boot_us(), config.limits)
         self._loop = asyncio.get_running_loop()
         self._settled: asyncio.Future[None] = self._loop.create_future()
         self._info: dict[str, Any] = {"role": "store", "name": config.name, "cluster": config.cluster_id, "pid": os.getpid()}
+        self._info["restore"] = config.restore_id
         self._server = Server(
             trust_of(config), self._info, guarded(self._on_message), lambda _: None, lambda *_: None, config.limits
         )
@@ -140,6 +144,8 @@ class StoreActor:
         for part in (self._queue, self._reader, self._indexes, self._acceptor, self._journal):
             if part is not None:
                 part.close()
+        if self._reader is not None:
+            self._reader.compactor.reset()  # Discards the draft of a running compaction.
         if self._lock is not None:
             self._lock.release()
 
@@ -169,6 +175,7 @@ class StoreActor:
             "damage": [{"segment": one.segment, "start": one.start, "end": one.end, "what": one.what} for one in damage],
             "clock_jump_s": round(self._clock.jump_us / 1_000_000, 1),
             "disk_bytes_free": journal.status()["bytes_free"] if journal is not None else None,
+            "disk_bytes": self._space.total_bytes if self._space is not None else None,
             "partitions": {
                 partition: {
                     "epoch": state.fence.epoch,
@@ -189,7 +196,11 @@ class StoreActor:
         if self._journal is None:
             return "opening its journal"
         what = "memory of its server" if self._config.url else "disk space"
-        return f"full: it serves reads only; free some {what}" if self._full else "open"
+        if self._full:
+            return f"full: it serves reads only; free some {what}"
+        if self._space is not None and self._space.is_full:
+            return f"full: it takes no new messages; delete or trim sessions, set a retention limit, or free some {what}"
+        return "open"
 
     # ------------------------------------------------------------------ opening
 
@@ -224,6 +235,8 @@ class StoreActor:
         self._scrubber = Scrubber(journal, frames, self._note_bad, self._limits, self._reader.answer)
         self._meter = DiskMeter(journal, self._server.counts, can_probe=not self._config.url)
         self._full = journal.full
+        self._space = SpaceKeeper(self._config, journal, self._held, self._reader.compactor)
+        self._space.check()
         settle_process()
         self._info.update(store=identity.store, incarnation=identity.incarnation)
         self._follow_layouts()
@@ -287,6 +300,8 @@ class StoreActor:
             if self._queue is not None and self._reader is not None:
                 self._queue.wait_if_hung()
                 self._queue.close_segment(self._reader.compactor.erases_upto)
+            if self._space is not None:
+                self._space.check()
             if self._acceptor is not None and (damage := self._acceptor.damage):
                 return damage
             if watched is not None and watched.needs_polling and (reason := await asyncio.to_thread(watched.reason_to_end)):
@@ -385,6 +400,8 @@ class StoreActor:
             connection.refuse(request, Code.UNAVAILABLE, f"{self._config.name} is not open: {self._state_text()}")
         elif message_type == MessageType.DISK and [*map(type, arguments)] == [bool] and self._meter is not None:
             respond_later(connection, request, partial(self._meter.report, *arguments))
+        elif message_type == MessageType.SPACE and self._space is not None:
+            self._space.serve(connection, request)
         elif message_type == MessageType.PARTITIONS:
             connection.reply(request, self._held.partitions())
         elif message_type in _ABOUT_A_PARTITION and [*map(type, arguments)] == [int] and self._accepts(*arguments):
@@ -439,6 +456,8 @@ class StoreActor:
         return [[[name, *seqs] for name, *seqs in sessions if not name.startswith(HIDDEN)], above]
 
     def _on_vote(self, connection: Connection, request: int, message_type: int, arguments: list[Any]) -> None:
+        if self._space is not None:
+            self._space.make_room()
         if self._acceptor is not None:
             self._acceptor.serve(connection, request, message_type, arguments)
         elif self._acceptor_problem is not None:
@@ -501,7 +520,8 @@ class StoreActor:
 
     def _decide(self, event: Event) -> None:
         queue = self._queue
-        if queue is None or self._full:
+        space = self._space
+        if queue is None or self._full or (space is not None and space.is_full and space.refuses(event)):
             self._refuse(event)
             return
         for effect in self._held.state.handle(event):
@@ -516,7 +536,8 @@ class StoreActor:
                 effect.source.send(effect.message)
 
     def _refuse(self, event: Event) -> None:
-        code = Code.FULL if self._full else Code.CORRUPT if isinstance(self._problem, Corrupt) else Code.UNAVAILABLE
+        is_full = self._queue is not None
+        code = Code.FULL if is_full else Code.CORRUPT if isinstance(self._problem, Corrupt) else Code.UNAVAILABLE
         text = f"{self._config.name} is not open: {self._state_text()}"
         if isinstance(event, AppendRequestEvent):
             event.source.send([MessageType.NOT_STORED, event.partition, event.epoch, int(code), text])
@@ -526,6 +547,8 @@ class StoreActor:
     def _synced(self, batch: Batch) -> None:
         self._server.counts.waited(batch.took_s)
         self._held.stored(batch.writes, batch.positions)
+        if self._space is not None:
+            self._space.wrote()
         if self._has_new_layouts and batch.has_records:
             self._has_new_layouts = False
             self._follow_layouts()

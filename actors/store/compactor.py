@@ -18,6 +18,8 @@ The compactor counts the reclaimable bytes of each segment. It runs in small ste
    may have become a replica again.
 6. The records that a fold covers are counted from their index entries. Those entries are deleted once the counts are saved.
    Compaction then removes the records (``folded_records``), and merges the emptied frames into spans.
+7. While the store is full, a much smaller gain is worthwhile, and the last segment is closed for it if necessary. A compaction
+   that has run out of space is repeated after `NO_SPACE_RETRY_S`.
 """
 
 from __future__ import annotations
@@ -36,6 +38,7 @@ from trilogue.actors.index.recent import TrimOrEdit
 from trilogue.actors.journal.compaction import AsSpan, LeftOf, Moves
 from trilogue.actors.journal.control_records import Position
 from trilogue.actors.journal.journal import Journal
+from trilogue.actors.journal.media.reserve_file import NO_SPACE
 from trilogue.actors.protocol.errors import Corrupt, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import compact_frame, is_compacted, items_of
 from trilogue.actors.protocol.format.records import BODIES, EDIT, EXPIRY, FIRST_SEQ, GONE, KEYED, KIND, RUN, SESSION, TrimmedRun
@@ -53,6 +56,8 @@ logger = logging.getLogger(__name__)
 
 GAIN_SHARE: Final = 4
 """A segment is compacted when 1 / GAIN_SHARE of its bytes are reclaimable."""
+URGENT_GAIN_SHARE: Final = 32
+NO_SPACE_RETRY_S: Final = 10.0
 GAIN_BYTES_MIN: Final = 128 * 1024
 """The minimum number of reclaimable bytes that justifies a compaction, unless they are half of the segment."""
 SMALL_GAIN_BYTES_MIN: Final = 4 * 1024
@@ -85,6 +90,8 @@ class Compactor:
         reason) for each damaged frame. `merged` gets a partition's new spans, and must pass them to `held.merge`."""
         self._merged = merged or held.merge
         self.segments_compacted = 0
+        self.is_urgent = False  # True while the store is full (rule 7).
+        self._retry_at_s: float | None = None
         self._journal = journal
         self._held = held
         self._places = held.places
@@ -243,7 +250,9 @@ class Compactor:
 
     def _steps(self, index: PartitionIndex, frames: range) -> Iterator[list[tuple[int, Position]]]:
         """Yield the indexes and positions of these frames, a few at a time. A span that ends after them is left out."""
-        held = (one for one in self._places[index.partition].among(frames) if one[0] in frames)
+        if (places := self._places.get(index.partition)) is None:  # A log is indexed on request, even before its first frame.
+            return
+        held = (one for one in places.among(frames) if one[0] in frames)
         while some := [*islice(held, STEP_FRAMES)]:
             yield some
 
@@ -432,6 +441,7 @@ class Compactor:
         damaged = self.damaged.intersection(closed)
         if damaged and all(map(self._held.is_whole, self._held.partitions())):
             return min(damaged)
+        self._make_room(len(closed) + 1)
         if (waiting := self.to_erase()) and monotonic() >= self._erase_at_s:
             self._erasing = waiting
             self._erase_at_s = monotonic() + self._erase_every_s
@@ -441,6 +451,17 @@ class Compactor:
         due = (one for one, gone in counts if gone >= self._gain_bytes(0))
         return next((one for one in due if self._is_worthwhile(one)), None)
 
+    def _make_room(self, last_segment: int) -> None:
+        """Apply rule 7."""
+        if self._retry_at_s is not None and monotonic() >= self._retry_at_s:
+            self._retry_at_s = None
+            while self._postponed:
+                segment, gone = self._postponed.popitem()
+                self._gone_bytes[segment] = (self._gone_bytes.get(segment, 0) + gone % HAS_ERASED) | (gone & HAS_ERASED)
+        gone = self._gone_bytes.get(last_segment, 0) % HAS_ERASED
+        if self.is_urgent and gone >= self._gain_bytes(self._journal.segment_bytes):
+            self._erasing = self._erasing | {last_segment}
+
     def _is_worthwhile(self, segment: int) -> bool:
         if segment not in self._sizes:
             self._sizes[segment] = self._journal.size_of(segment)
@@ -449,8 +470,9 @@ class Compactor:
 
     def _gain_bytes(self, size_bytes: int) -> int:
         """Return how many bytes must be reclaimable to make the compaction of a segment of this size worthwhile."""
+        share = URGENT_GAIN_SHARE if self.is_urgent else GAIN_SHARE
         least = min(GAIN_BYTES_MIN, max(SMALL_GAIN_BYTES_MIN, size_bytes // 2))
-        return min(max(least, size_bytes // GAIN_SHARE), self._journal.segment_bytes // GAIN_SHARE)
+        return min(max(least, size_bytes // share), self._journal.segment_bytes // GAIN_SHARE)
 
     # ------------------------------------------------------------------ one segment
 
@@ -494,6 +516,8 @@ class Compactor:
             compaction.give_up()
             self._postponed[segment] = gone_bytes
             self.damaged.discard(segment)
+            if isinstance(error, OSError) and error.errno in NO_SPACE:
+                self._retry_at_s = monotonic() + NO_SPACE_RETRY_S
             logger.warning("segment %d of the journal is not compacted: %s", segment, error)
             return
         except BaseException:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
+import shutil
 import uuid
 from collections.abc import Callable
 from pathlib import Path
@@ -22,8 +23,10 @@ from trilogue.actors.journal.identity import open_identity, try_lock
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.journal.media.files import FilesMedium
 from trilogue.actors.journal.media.redis_address import parse_redis_url
+from trilogue.actors.journal.media.reserve_file import ReserveFile
 from trilogue.actors.journal.medium import Identity
 from trilogue.actors.protocol.errors import DirectoryInUse, DirectoryUnusable, ServerUnusable, Unavailable
+from trilogue.actors.protocol.replication.disk_space import segment_bytes_on
 from trilogue.actors.runtime.locks import DirectoryLock
 from trilogue.actors.runtime.platforms import platform_problem
 from trilogue.actors.store.contents import StoreContents
@@ -53,6 +56,7 @@ async def lock_when_free(config: StoreConfig) -> DirectoryLock:
     """Lock the store's directory. Raises `DirectoryInUse` after `directory_lock_wait_ms`, or `DirectoryUnusable`."""
     if problem := platform_problem():
         raise DirectoryUnusable(problem)
+    ReserveFile(Path(config.directory)).make_room()  # Opening writes small files, and the disk may be full.
     loop = asyncio.get_running_loop()
     deadline = loop.time() + config.limits.directory_lock_wait_ms / 1000
     while True:
@@ -87,7 +91,9 @@ async def open_journal(
     Raises any other `DataError`, in which case nothing was changed.
     """
     if identity is not None:
-        medium = FilesMedium(Path(config.directory), config.limits.journal_file_bytes)
+        directory = Path(config.directory)
+        segment_bytes = segment_bytes_on(shutil.disk_usage(directory).total, config.limits.journal_file_bytes)
+        medium = FilesMedium(directory, segment_bytes, ReserveFile(directory))
         return await asyncio.to_thread(_open, config, medium, identity)
     while True:
         try:
@@ -123,6 +129,7 @@ def _open_redis(config: StoreConfig) -> tuple[Journal, StoreContents]:
         owner=uuid.uuid4().hex,
         jump=secrets.randbits(JUMP_BITS),
     )
+    medium.keep_reserve()
     try:
         return _open(config, medium, _identity(config, medium))
     except Unavailable as error:

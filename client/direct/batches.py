@@ -158,6 +158,8 @@ class Batches:
         queue = self._outbox.queues.get((session, sender))
         if queue is None or not queue.bodies:
             return
+        if self._links.trouble and all(n in queue.refusals for n in range(queue.first_n, queue.next_n)):
+            return  # These are given up, and never sent again. A full system logs that only after a deletion has made room.
         settled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._outbox.flush(settled, [queue])
         try:

@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 from itertools import count
 from math import isfinite
@@ -28,13 +29,14 @@ def check_deadline(deadline_s: float) -> None:
 class GiveUpRequest:
     """Tracks one message that is given up at its deadline or by `cancel`."""
 
-    __slots__ = ("is_durable", "place", "queue", "waiter", "was_submitted", "why")
+    __slots__ = ("is_durable", "place", "queue", "trouble", "waiter", "was_submitted", "why")
 
     def __init__(self, queue: SenderQueue, place: int, waiter: Waiter, why: str) -> None:
         self.queue = queue
         self.place = place
         self.waiter = waiter
         self.why = why
+        self.trouble = ""  # The client's problem at the deadline, if it had one.
         self.is_durable = False  # True once the outbox file records that the message was given up.
         self.was_submitted: bool | None = None  # Set when the message is given up: whether it had been submitted.
 
@@ -63,13 +65,14 @@ class GiveUpRequest:
         """Return the `GivenUp` error for the message's waiter."""
         known = "it may have been stored, once: read the session" if may_be_stored else "it is not stored, and never will be"
         text = f"a message of {self.queue.sender!r} in session {self.queue.session!r} {self.why}, and was given up: {known}"
-        return GivenUp(text, may_be_stored)
+        return GivenUp(f"{text}; {self.trouble}" if self.trouble else text, may_be_stored)
 
 
 class Deadlines:
     """Tracks the message deadlines of one client. They are not persisted, so after a crash all pending messages are sent."""
 
     def __init__(self, outbox: Outbox) -> None:
+        self.trouble: Callable[[], str] = str  # Returns why messages cannot be sent now, or "".
         self._outbox = outbox
         self._settle_s = outbox.limits.settle_ms / 1000
         self._due: list[tuple[float, int, GiveUpRequest]] = []
@@ -111,6 +114,7 @@ class Deadlines:
                 continue
             if request.was_submitted is None:
                 if request.n not in request.queue.refusals:
+                    request.trouble = self.trouble()
                     self._give_up(request)
                     heappush(self._due, (due + self._settle_s, next(self._order), request))
             elif request.is_durable:

@@ -104,8 +104,10 @@ class Balancer:
             return None
         try:
             status = await connection.request(MessageType.STATUS, timeout_ms=REPORT_TIMEOUT_MS)
-            if status["state"] != "open":
+            is_full = status["state"].startswith("full")  # Such a store can still release its leftovers.
+            if status["state"] != "open" and not is_full:
                 return None
+            free_bytes = 0 if is_full else status["disk_bytes_free"]
             return StoreReport(
                 machine=connection.machine,
                 zone=state.store_zones.get(name, connection.machine),
@@ -113,7 +115,7 @@ class Balancer:
                 logs=frozenset(int(log) for log, held in status["partitions"].items() if held["last_index"]),
                 damaged=frozenset(int(log) for log, _ in status["frames_bad"]),
                 used_bytes=int(status["journal"]["bytes"]),
-                free_bytes=None if status["disk_bytes_free"] is None else int(status["disk_bytes_free"]),
+                free_bytes=None if free_bytes is None else int(free_bytes),
             )
         except _NO_REPORT:
             return None

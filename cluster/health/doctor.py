@@ -25,7 +25,7 @@ from trilogue.cluster.status_types import AnyActorStatus
 from trilogue.cluster.terminal import size
 
 SYNC_SLOW_S, SYNC_TOO_FAST_S = 0.02, 0.000_01
-FREE_SHARE_MIN: Final = 0.05
+FREE_SHARE_MIN: Final = 0.15
 CERTIFICATE_DAYS_MIN: Final = 14
 OPEN_FILES_MIN: Final = 2 * DEFAULT_LIMITS.connections_max
 
@@ -68,6 +68,8 @@ async def examine_system(system: LocatedSystem) -> list[Finding]:
             findings.append(Finding("disk", store["name"], "not examined", str(error)))
             continue
         findings += of_disk(store["name"], facts)
+        if (actor := status["actors"].get(store["name"])) is not None and actor["role"] == "store" and actor["url"]:
+            findings += of_space("Redis memory", store["name"], actor["disk_bytes_free"], actor.get("disk_bytes"))
         if connection.machine not in machines:
             machines[connection.machine] = facts
             findings.append(of_clock(connection.machine, before_us, clock_us + round(store["clock_jump_s"] * 1e6), after_us))
@@ -85,9 +87,15 @@ def of_disk(where: str, facts: Mapping[str, Any]) -> Iterator[Finding]:
     elif median_s < SYNC_TOO_FAST_S:
         advice = "too fast for a real disk, so a power cut would lose data: avoid tmpfs and mounts that ignore fsync"
     yield Finding("fsync", where, f"{1000 * median_s:.2f} ms, at most {1000 * facts['syncs_s'][-1]:.2f}", advice)
-    is_short = facts["bytes_free"] < FREE_SHARE_MIN * facts["bytes"]
-    found = f"{size(facts['bytes_free'])} of {size(facts['bytes'])} are free"
-    yield Finding("disk", where, found, "add space, or limit retention: `trilogue up --keep-bytes SIZE`" if is_short else "")
+    yield from of_space("disk", where, facts["bytes_free"], facts["bytes"])
+
+
+def of_space(topic: str, where: str, free_bytes: int | None, total_bytes: int | None) -> Iterator[Finding]:
+    """Evaluate the free space of a disk or a Redis server, unless it is unlimited."""
+    if free_bytes is not None and total_bytes is not None:
+        advice = "add space, or limit retention: `trilogue up --keep-bytes SIZE`"
+        is_short = free_bytes < FREE_SHARE_MIN * total_bytes
+        yield Finding(topic, where, f"{size(free_bytes)} of {size(total_bytes)} are free", advice if is_short else "")
 
 
 def of_clock(where: str, before_us: int, clock_us: int, after_us: int) -> Finding:

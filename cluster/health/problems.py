@@ -31,6 +31,7 @@ def warnings_in_words(found: SystemStatus) -> list[str]:
             [
                 *warnings,
                 *retention,
+                *_full_partitions(found["actors"]),
                 copies_in_words(found),
                 division_in_words(found),
                 balance_in_words(found),
@@ -47,6 +48,7 @@ def problems_in_words(found: SystemStatus) -> list[str]:
     if (register["may_lose"] or 0) < 0:
         problems.append(f"the metadata quorum is {register_in_words(register, found['missing'])}")
     problems += (f"partition {one['partition']}: {one['state']}" for one in found["partitions"] if one["state"] != "open")
+    problems += _full_partitions(found["actors"])
     problems += (f"{one['name']}: {one['state']}" for one in found["stores"] if one["state"] != "open")
     if head := head_in_words(found):
         problems.append(head)
@@ -81,6 +83,17 @@ def _problems_of_writer(one: SessionActorStatus) -> Iterator[str]:
         yield f"partition {one['partition']} has {one['whole_copies']} of {one['copies_wanted']} copies{filling}"
     if one.get("is_paused"):
         yield f"partition {one['partition']} is throttling its clients: the stores cannot keep up"
+
+
+def _full_partitions(actors: Mapping[str, AnyActorStatus]) -> Iterator[str]:
+    """Describe the partitions that a full store stops, in one line for each such store."""
+    stopped: dict[str, list[int]] = {}
+    for one in session_actors_in(actors).values():
+        if refusal := one.get("refuses_messages"):
+            stopped.setdefault(refusal, []).append(one["partition"] or 0)
+    for refusal, numbers in stopped.items():
+        which = f"partition {numbers[0]} takes" if len(numbers) == 1 else f"partitions {str(sorted(numbers))[1:-1]} take"
+        yield f"{which} no new messages, because {refusal}"
 
 
 def retention_in_words(actors: Mapping[str, AnyActorStatus]) -> str:

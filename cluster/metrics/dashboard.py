@@ -186,6 +186,13 @@ ALERTS: Final = (
         "stores have been missing frames for an hour: see `trilogue logs --level warning`",
     ),
     Alert(
+        "DiskAlmostFull",
+        "min by (system, actor) (@disk_free_bytes / @disk_size_bytes) < 0.15",
+        "5m",
+        "warning",
+        "{actor} has less than 15% of its space left: add disk space, or `trilogue up --keep-bytes SIZE`",
+    ),
+    Alert(
         "DiskFullInADay",
         "min by (system, actor) (predict_linear(@disk_free_bytes[3h], 86400)) <= 0",
         "30m",

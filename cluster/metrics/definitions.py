@@ -131,6 +131,7 @@ OF_STORES: Final[tuple[Metric[StoreStatus], ...]] = (
     Metric("written_bytes_total", "Bytes appended to the store's log", _journal("bytes_written")),
     Metric("log_bytes", "Size of the store's log", _journal("bytes")),
     Metric("disk_free_bytes", "Free space on the store's disk or Redis server", lambda s: s["disk_bytes_free"]),
+    Metric("disk_size_bytes", "Size of the store's disk, or its Redis server's maxmemory", lambda s: s.get("disk_bytes")),
     Metric("damaged_frames", "Damaged frames not yet restored (a lower bound)", lambda s: len(s["frames_bad"])),
     Metric("filled_frames_total", "Frames backfilled from other stores", lambda s: s["frames_filled"]),
     Metric("clock_jump_seconds", "Size of the clock jump on the store's machine", lambda s: s["clock_jump_s"]),

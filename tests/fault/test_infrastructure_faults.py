@@ -82,9 +82,7 @@ def replace_with_the_spare(system: BareSystem, load: Load) -> None:
 
 
 def use_store_2_again(system: BareSystem) -> None:
-    """Restart store-2 once it has exited, and kill another replica, which only store-2 can replace."""
-    eventually(lambda: system.has_exited("store-2"), PATIENCE_S, "store-2 exits to reopen its journal")
-    system.restart("store-2")
+    """Wait until store-2 is open, and kill another replica, which only store-2 can replace."""
     system.until("store-2", state="open")
     system.kill("store-1")
     until_backfilled(system, "store-2", "store-3", SPARE_STORE)
@@ -124,6 +122,8 @@ def test_a_store_whose_redis_server_crashed_is_used_again_once_redis_is_back(new
             replace_with_the_spare(system, load)
 
             server.start()
+            eventually(lambda: system.has_exited("store-2"), PATIENCE_S, "store-2 exits to reopen its journal")
+            system.restart("store-2")
             use_store_2_again(system)
             assert system.until("store-2", state="open")["store"] == identity, "the server must have kept the store's data"
 

@@ -102,3 +102,21 @@ def test_a_store_reports_a_misconfigured_server_until_it_is_fixed(new_server: Ne
         eventually(lambda: "set `maxmemory-policy noeviction`" in state(system), WAIT_S, lambda: f"its line: {state(system)}")
         redis.Redis.from_url(server.url).config_set("maxmemory-policy", "noeviction")
         eventually(lambda: state(system) == "open", WAIT_S, lambda: f"it is open: {state(system)}")
+
+
+def test_a_full_redis_server_is_freed_by_a_deletion(new_server: NewServer, tmp_path: Path) -> None:
+    server = new_server(**DURABLE)
+    with BareSystem(tmp_path, stores=3, urls={"store-3": server.url}) as system:
+        system.start(*system.stores, "session-0")
+        system.take("session-0")
+        send(system, *(bytes([k]) * 1_000_000 for k in range(40)))
+        redis.Redis.from_url(server.url).config_set("maxmemory", "35mb")
+        system.until("session-0", refuses_messages=lambda text: "the Redis server of store-3 is full" in text)
+
+        async def delete() -> bool:
+            async with system.client("bob") as client:
+                return await client.delete("room")
+
+        assert asyncio.run(delete())
+        send(system, b"again")
+        assert read(system) == [b"again"]

@@ -23,7 +23,8 @@ from pathlib import Path
 from typing import Final
 
 from trilogue.actors.journal.identity import encode_identity, unusable
-from trilogue.actors.journal.medium import Buffer, Identity, JournalBroken, JournalFull
+from trilogue.actors.journal.media.reserve_file import ReserveFile
+from trilogue.actors.journal.medium import BLOCK_BYTES, Buffer, Identity, JournalBroken, JournalFull
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.platforms import check_platform
@@ -42,10 +43,16 @@ _NAME = re.compile(r"journal-([0-9]{8,})\.trl")
 
 
 class FilesMedium:
-    """The log in `directory`. Each append is one `pwritev` and one `fdatasync`."""
+    """The log in `directory`. Each append is one `pwritev` and one `fdatasync`.
 
-    def __init__(self, directory: Path, segment_bytes: int = DEFAULT_LIMITS.journal_file_bytes) -> None:
+    With a `reserve`, segments get shorter as the disk fills, and are then taken from the reserve, as drafts are.
+    """
+
+    def __init__(
+        self, directory: Path, segment_bytes: int = DEFAULT_LIMITS.journal_file_bytes, reserve: ReserveFile | None = None
+    ) -> None:
         check_platform()
+        self.reserve = reserve
         self.name = str(directory)
         self.directory = directory
         self.segment_bytes = segment_bytes
@@ -163,16 +170,28 @@ class FilesMedium:
             self._cut(end)
         if self.capacity < self.segment_bytes:
             try:
-                os.posix_fallocate(self._fd, self.capacity, self.segment_bytes - self.capacity)
+                self.capacity = self._extend()
             except OSError as error:
                 self._fail(error, f"cannot preallocate {self._path}", end)
             self._fdatasync()
-            self.capacity = self.segment_bytes
+
+    def _extend(self) -> int:
+        if self.reserve is not None:
+            return self.reserve.extend(self._fd, self.segment_bytes)
+        os.posix_fallocate(self._fd, self.capacity, self.segment_bytes - self.capacity)
+        return self.segment_bytes
+
+    def _preallocate(self, fd: int, needed_bytes: int) -> int:
+        size = max(self.segment_bytes, needed_bytes)
+        if self.reserve is not None:
+            return self.reserve.preallocate(fd, needed_bytes, size)
+        os.posix_fallocate(fd, 0, size)
+        return size
 
     def append(self, segment: int, offset: int, buffers: Sequence[Buffer], total: int, following: int = 0) -> None:
         """Append with one `pwritev` and one `fdatasync`. Creating a new file takes a few more syncs."""
         if segment != self._segment:
-            self._begin(segment, buffers, total, max(self.segment_bytes, total + following))
+            self._begin(segment, buffers, total, total + following)
             return
         try:
             _write_all(self._fd, buffers, total, offset)
@@ -204,7 +223,7 @@ class FilesMedium:
             raise JournalBroken(f"cannot truncate {self._path}: {error.strerror}; the store exits") from error
         self._fdatasync()
 
-    def _begin(self, segment: int, buffers: Sequence[Buffer], total: int, capacity: int) -> None:
+    def _begin(self, segment: int, buffers: Sequence[Buffer], total: int, needed_bytes: int) -> None:
         """Create a new segment file that starts with `buffers`. After `JournalFull`, the directory is unchanged."""
         path = segment_path(self.directory, segment)
         temporary = path.with_name(path.name + ".tmp")
@@ -212,7 +231,7 @@ class FilesMedium:
         fd = -1
         try:
             fd = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
-            os.posix_fallocate(fd, 0, capacity)
+            capacity = self._preallocate(fd, needed_bytes)
             _write_all(fd, buffers, total, 0)
             os.fsync(fd)
             os.rename(temporary, path)
@@ -236,7 +255,7 @@ class FilesMedium:
 
     def draft(self, segment: int) -> FileDraft:
         """Start a new version of the segment in a temporary file."""
-        return FileDraft(self.directory, segment, self._close_kept)
+        return FileDraft(self.directory, segment, self._close_kept, self.reserve)
 
     # ------------------------------------------------------------------ monitoring
 
@@ -263,19 +282,27 @@ class FilesMedium:
 class FileDraft:
     """A new version of a closed segment file. After a crash, either the old or the new version exists."""
 
-    def __init__(self, directory: Path, segment: int, replaced: Callable[[], None]) -> None:
+    def __init__(self, directory: Path, segment: int, replaced: Callable[[], None], reserve: ReserveFile | None) -> None:
         """`replaced` is called after the rename to close the old file's descriptors, so that its disk space is freed."""
         self._directory = directory
         self._replaced = replaced
+        self._reserve = reserve
+        self._allocated_bytes = 0
         self._path = segment_path(directory, segment)
         self._temporary = self._path.with_name(self._path.name + ".tmp")
         self._file = self._temporary.open("w+b")
         os.fchmod(self._file.fileno(), 0o600)
 
     def write(self, data: bytes) -> None:
+        if self._reserve is not None and (missing := self._file.tell() + len(data) - self._allocated_bytes) > 0:
+            size = max(missing, BLOCK_BYTES)
+            self._reserve.allocate(self._file.fileno(), self._allocated_bytes, size)
+            self._allocated_bytes += size
+            self._reserve.draft_bytes = self._allocated_bytes
         self._file.write(data)
 
     def finish(self, head: bytes) -> None:
+        self._file.truncate()
         self._file.seek(0)
         self._file.write(head)
         self._file.flush()
@@ -304,10 +331,17 @@ class FileDraft:
             sync_directory(self._directory)
         except OSError as error:
             raise JournalBroken(f"cannot sync the name of {self._path}: {error.strerror}; the store exits") from error
+        self._end()
 
     def discard(self) -> None:
-        self._file.close()
+        with contextlib.suppress(OSError):  # Closing writes the buffer, which fails again on a full disk.
+            self._file.close()
         self._temporary.unlink(missing_ok=True)
+        self._end()
+
+    def _end(self) -> None:
+        if self._reserve is not None:
+            self._reserve.end_draft()
 
 
 @lru_cache(maxsize=1024)  # Every record read needs a path, and building it takes twice as long as opening the file.

@@ -11,8 +11,8 @@ A store has these keys, all in one hash slot:
 2. A write returns once it is on the server's disk, because the server syncs before it responds. The sync settings can change at
    any time, so they are read with every write. If the URL asks for N replicas, WAITAOF also waits until N replicas have synced
    the write.
-3. If a script is refused because the server is out of memory, the store still serves reads (`JournalFull`). Any other failure
-   stops all writes (`JournalBroken`).
+3. If a script is refused because the server is out of memory, it is repeated beyond the server's limit, as far as the reserve
+   allows. After that, the store still serves reads (`JournalFull`). Any other failure stops all writes (`JournalBroken`).
 4. The server is checked every second. The process exits if the server was flushed, restored or made less durable, or if another
    process took ownership. The check uses each of the store's connections, so that the server does not close any of them as
    idle.
@@ -40,6 +40,7 @@ from trilogue.actors.journal.identity import encode_identity, unusable
 from trilogue.actors.journal.media.files import sync_directory
 from trilogue.actors.journal.media.memory_draft import MemoryDraft
 from trilogue.actors.journal.media.redis_address import WITNESS, RedisAddress, RedisClusterNode
+from trilogue.actors.journal.media.redis_reserve import RedisReserve
 from trilogue.actors.journal.media.redis_server import (
     GET_SYNC_SETTINGS,
     CheckedRedisServer,
@@ -208,6 +209,12 @@ class RedisMedium:
         reach = address, credentials, self._key.encode(), limits.redis_timeout_ms
         self._server = CheckedRedisServer.reach(*reach, known=known, opening=bool(owner))
         self._reads = _Reads(self._server, reach)
+        self.reserve: RedisReserve | None = None
+
+    def keep_reserve(self) -> None:
+        """Allow appends beyond the server's `maxmemory` (rule 3)."""
+        self.reserve = RedisReserve()
+        self.reserve.note(self._server.promise)
 
     # ------------------------------------------------------------------ the identity
 
@@ -313,7 +320,7 @@ class RedisMedium:
                 self._change(CUT, self._segment_key(segment), self._changes + 1, end)
                 self._changes += 1
         self.capacity = max(end, self.segment_bytes)
-        if not self._server.promise.has_room:
+        if self.reserve is None and not self._server.promise.has_room:
             raise self._full()
 
     def append(self, segment: int, offset: int, buffers: Sequence[Buffer], total: int, following: int = 0) -> None:
@@ -321,7 +328,13 @@ class RedisMedium:
         with self._appending:
             changes = self._changes + 1
             key = self._segment_key(segment)
-            self._change(APPEND, key, self._changes, offset, changes, segment, b"".join(buffers))
+            arguments = self._changes, offset, changes, segment, b"".join(buffers)
+            try:
+                self._change(APPEND, key, *arguments)
+            except JournalFull:
+                if self.reserve is None or not self.reserve.take(total):
+                    raise
+                self._change(_ALLOWED_WHEN_FULL + APPEND, key, *arguments)
             self._changes = changes
             if segment != self._segment:
                 self._segment = segment
@@ -427,6 +440,8 @@ class RedisMedium:
             self._keep_alive()
         except (Unavailable, ServerUnusable, RedisConnectionLost) as error:
             return str(error)
+        if self.reserve is not None:
+            self.reserve.note(self._reads.server.promise)
         if owner is None:
             return f"{self.name} was emptied: the data stored there is lost"
         if owner.decode(errors="replace") != self._owner:

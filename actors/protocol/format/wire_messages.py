@@ -244,6 +244,8 @@ class MessageType(IntEnum):
     # [id, probe] -> a `DiskReport` as an array, or None (``slow_disks``). If `probe` is true, a store without recent writes
     # measures its disk with a temporary file. Since version 10
     DISK = 210
+    # [id] -> None: send SPACE_LEFT before the response, and after each change. Since version 10
+    SPACE = 211
 
     # ---------------------------------------------------------------- a store to a SessionActor
 
@@ -254,6 +256,8 @@ class MessageType(IntEnum):
     NOT_STORED = 42
     # [partition]: some frames are corrupted. LACKS identifies them
     BAD_FRAMES = 43
+    # [full_disk, window_bytes, used_bytes, free_bytes or None]: a `SpaceReport` (``disk_space``). Since version 10
+    SPACE_LEFT = 212
 
     # ------------------------------------------------ a SessionActor to a store: reading. `upto` is the last committed frame
 
@@ -411,6 +415,7 @@ SINCE: Final = {
     MessageType.FRAME_CRC: 9,
     MessageType.DISK: 10,
     MessageType.FOLDS: 10,
+    MessageType.SPACE: 10,
     MessageType.DELETED: 9,
     MessageType.HEADS_AT: 9,
     MessageType.CONTEST: 10,
@@ -429,6 +434,9 @@ AWAIT_AGAIN_SINCE: Final = 10
 
 SLOW_SYNCS_SINCE: Final = 10
 """The first wire version in which STORED may have `sync_us`, and ACKED `pace_us`."""
+
+SPACE_SINCE: Final = 10
+"""The first wire version whose writers admit no new messages while a replica is full."""
 
 MOVES_SINCE: Final = 10
 """The first wire version with MOVE, RELEASE, ZONES and `RELEASE_BASE`."""

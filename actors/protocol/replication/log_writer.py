@@ -38,6 +38,7 @@ from trilogue.actors.protocol.format.records import Inherited, pack_records
 from trilogue.actors.protocol.format.wire_messages import RELEASE_BASE, Code, FenceResponse
 from trilogue.actors.protocol.invariants import require, violated
 from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.replication.disk_space import stores_to_do_without
 from trilogue.actors.protocol.replication.ensemble import (
     EnsembleChange,
     ReplicationOptions,
@@ -58,6 +59,7 @@ from trilogue.actors.protocol.replication.writer_events import (
     FramesCommittedEffect,
     FramesRefusedEvent,
     FramesStoredEvent,
+    FullDisksEvent,
     IdleEvent,
     JoinedEvent,
     MoveOrderedEvent,
@@ -135,6 +137,7 @@ class LogWriter:
         self._bad: dict[str, str] = {}  # {store that currently cannot be a replica: reason}
         self._pace = StallDetector(limits, silent)
         self._slow_disks: frozenset[str] = frozenset()
+        self._without_room: frozenset[str] = frozenset()
         self._met: set[str] = set()  # stores that have accepted this writer's fence or JOIN, or have disconnected
         self._now_ms = 0
         self._committed_at_tick = committed
@@ -198,17 +201,19 @@ class LogWriter:
     @property
     def problems(self) -> dict[str, str]:
         """{store key: description} for connected stores that are slow or unusable."""
-        return {**dict.fromkeys(sorted(self._slow), "it is slower than the others"), **self._bad}
+        slow = dict.fromkeys(sorted(self._slow), "it is slower than the others")
+        return {**slow, **dict.fromkeys(sorted(self._without_room), "it lacks space"), **self._bad}
 
     @property
     def _slow(self) -> set[str]:
-        return {*self._pace.stalled, *self._pace.trailing, *self._slow_disks}
+        """The stores that serve only if there is no better one. That includes those without room."""
+        return {*self._pace.stalled, *self._pace.trailing, *self._slow_disks, *self._without_room}
 
     @property
     def spares(self) -> list[str]:
         """The names of the stores that could become replicas."""
-        inside = {member.key for member in self.members}
-        return [member.name for key, member in self._up.items() if key not in inside and key not in self._bad]
+        unfit = {*(member.key for member in self.members), *self._bad, *self._without_room}
+        return [member.name for key, member in self._up.items() if key not in unfit]
 
     def handle(self, event: object) -> list[Effect]:
         """Process one event and return the resulting effects."""
@@ -227,6 +232,9 @@ class LogWriter:
                 return self._consider()
             case SlowDisksEvent(stores):
                 self._slow_disks = stores
+                return self._consider()
+            case FullDisksEvent(stores):
+                self._without_room = stores
                 return self._consider()
             case MoveOrderedEvent(source, target):
                 return self._on_move(source, target)
@@ -428,6 +436,9 @@ class LogWriter:
         if self.move is None or not self._can_continue(self.move):
             self.move = None
             failed = {member.key for member in members if self._is_gone(member)} | self._bad.keys()
+            if self._without_room:
+                working = [member.key for member in members if member.key not in failed]
+                failed |= stores_to_do_without(self._without_room, working, self._options.min_copies)
             settled = [key for key, ms in self._up_since_ms.items() if self._now_ms - ms >= self._limits.spread_after_ms]
             partial = [member.key for member in members if member not in self.record.ranges[0].members]
             avoided = self._avoided()

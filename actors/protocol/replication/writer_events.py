@@ -64,6 +64,12 @@ class SlowDisksEvent(NamedTuple):
     stores: frozenset[str]
 
 
+class FullDisksEvent(NamedTuple):
+    """These stores, and no others, should not be replicas because they lack space (``disk_space``)."""
+
+    stores: frozenset[str]
+
+
 class MoveOrderedEvent(NamedTuple):
     """The Supervisor wants the replica on the store named `source` to move to the store named `target`."""
 
@@ -188,6 +194,7 @@ Event = (
     | StoreLostEvent
     | OptionsChangedEvent
     | SlowDisksEvent
+    | FullDisksEvent
     | MoveOrderedEvent
     | ReleaseOrderedEvent
     | FencedEvent

@@ -108,6 +108,11 @@ class Mutation(NamedTuple):
         return len(self.body or b"") + len(self.headers)
 
     @property
+    def adds_content(self) -> bool:
+        """False if the mutation only reads or removes, so that a full system still serves it."""
+        return self.action == CREATE or self.closes or self.body is not None or bool(self.batch)
+
+    @property
     def erases_anything(self) -> bool:
         """True if the mutation may erase any message, even a trimmed one, whose body can still be on disk and in exports."""
         return self.of_anyone and self.body is None

@@ -139,7 +139,7 @@ class System:
         for name in (*self.stores, *self.sessions, SUPERVISOR, *self.clients):
             self.start(name)
 
-    def _medium(self, directory: Path, _segment_bytes: int = 0) -> Medium:
+    def _medium(self, directory: Path, _segment_bytes: int = 0, _reserve: object = None) -> Medium:
         """Replace a store's file backend. Each incarnation of the store gets a new instance."""
         medium = self._media.get(directory)
         if medium is None:

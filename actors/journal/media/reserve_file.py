@@ -1,0 +1,146 @@
+"""The file `reserve`, which holds disk space for freeing a full store (``protocol.replication.disk_space``). Rules:
+
+1. The file is allocated but never written, so no other program can take its space. It has no content, and may be deleted.
+2. The file shrinks only just before its space is used, and only by that much. It grows again as soon as there is room.
+3. SQLite and small files cannot allocate in advance. For them, the file gives up enough to keep `SLACK_BYTES` free. Regular
+   checks give up at most half of `METADATA_BYTES` in that way, because another program may take whatever is free.
+4. The file's size is its only state, so a process that must write `cluster.json` can shrink it too.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import shutil
+import threading
+from pathlib import Path
+from typing import Final
+
+from trilogue.actors.protocol.limits import KIB, MIB
+from trilogue.actors.protocol.replication.disk_space import METADATA_BYTES, DiskUsage, reserve_bytes
+
+FILE: Final = "reserve"
+NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
+SLACK_BYTES: Final = MIB
+SMALL_WRITE_BYTES: Final = 256 * KIB
+SHORT_SEGMENT_BYTES: Final = MIB
+ALLOCATION_TRIES: Final = 3
+
+
+class ReserveFile:
+    """The reserve of the store in `directory`. Thread-safe."""
+
+    def __init__(self, directory: Path) -> None:
+        self.draft_bytes = 0
+        """The space that a running compaction occupies. It counts as a part of the reserve."""
+        self._directory = directory
+        self._path = directory / FILE
+        self._wanted_bytes = 0
+        self._lock = threading.RLock()
+
+    def maintain(self, segment_bytes: int, used_bytes: int, logs: int) -> DiskUsage | None:
+        """Bring the file to its due size as far as possible. Return None if the file system reports no size."""
+        with self._lock:
+            try:
+                disk = shutil.disk_usage(self._directory)
+            except OSError:
+                return None
+            if not disk.total:
+                return None
+            self._wanted_bytes = reserve_bytes(disk.total, segment_bytes, used_bytes, logs)
+            held_bytes = self._held_bytes()
+            missing_bytes = self._wanted_bytes - self.draft_bytes - held_bytes
+            if missing_bytes < 0 and not self.draft_bytes:
+                self._shrink(-missing_bytes)
+            elif disk.free < SLACK_BYTES:
+                self._shrink(min(SLACK_BYTES - disk.free, METADATA_BYTES // 2 - missing_bytes))
+            elif not self._grow(min(missing_bytes, disk.free - SLACK_BYTES)):
+                return DiskUsage(disk.total, -missing_bytes)  # A quota is exhausted, which `disk.free` does not show.
+            return DiskUsage(disk.total, disk.free - missing_bytes)
+
+    def make_room(self) -> None:
+        """Ensure that a small write to another file succeeds now, if the reserve allows."""
+        with self._lock, contextlib.suppress(OSError):
+            self._shrink(SMALL_WRITE_BYTES - shutil.disk_usage(self._directory).free)
+
+    def preallocate(self, fd: int, needed_bytes: int, wanted_bytes: int) -> int:
+        """Allocate a segment file, and return its size. It gets less than `wanted_bytes` if space is short.
+
+        Raises `OSError` if not even the reserve has `needed_bytes`.
+        """
+        least = max(needed_bytes, min(wanted_bytes, SHORT_SEGMENT_BYTES))
+        size = min(wanted_bytes, shutil.disk_usage(self._directory).free // 4)
+        if size > least and _try_to_allocate(fd, 0, size):
+            return size
+        os.ftruncate(fd, 0)
+        self.allocate(fd, 0, least)
+        return least
+
+    def extend(self, fd: int, wanted_bytes: int) -> int:
+        """Enlarge a segment file towards `wanted_bytes` if that needs nothing from the reserve, and return its size."""
+        size = os.fstat(fd).st_size
+        more = min(wanted_bytes, shutil.disk_usage(self._directory).free // 4) - size
+        if more > 0:
+            _try_to_allocate(fd, size, more)
+        return os.fstat(fd).st_size
+
+    def allocate(self, fd: int, offset: int, size: int) -> None:
+        """Allocate a range of a file, from the reserve if the disk is full. Raises `OSError`."""
+        with self._lock:
+            for _ in range(ALLOCATION_TRIES):  # Another program may take the released space first.
+                if _try_to_allocate(fd, offset, size):
+                    return
+                self._shrink(min(size, self._held_bytes() - SLACK_BYTES))
+            os.posix_fallocate(fd, offset, size)
+
+    def end_draft(self) -> None:
+        """Take back the space that a compaction has used, before another program can take it."""
+        with self._lock, contextlib.suppress(OSError):
+            self.draft_bytes = 0
+            self._grow(min(self._wanted_bytes - self._held_bytes(), shutil.disk_usage(self._directory).free - SLACK_BYTES))
+
+    def _held_bytes(self) -> int:
+        try:
+            return self._path.stat().st_size
+        except OSError:
+            return 0
+
+    def _shrink(self, size: int) -> None:
+        if size > 0:
+            with contextlib.suppress(OSError):
+                os.truncate(self._path, max(0, self._held_bytes() - size))
+
+    def _grow(self, size: int) -> bool:
+        """Return False if there was no space. Other errors are left to the journal, which meets them too."""
+        if size > 0:
+            try:
+                fd = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600)
+                try:
+                    os.posix_fallocate(fd, self._held_bytes(), size)
+                finally:
+                    os.close(fd)
+            except OSError as error:
+                return error.errno not in NO_SPACE
+        return True
+
+
+def make_room_in(data: Path) -> None:
+    """Make room for a small file in a data directory, from the reserves of the stores on the same disk (rule 4)."""
+    with contextlib.suppress(OSError):
+        if shutil.disk_usage(data).free >= SMALL_WRITE_BYTES:
+            return
+        for path in data.glob(f"store-*/{FILE}"):
+            if path.stat().st_dev == data.stat().st_dev:
+                ReserveFile(path.parent).make_room()
+
+
+def _try_to_allocate(fd: int, offset: int, size: int) -> bool:
+    """Return False if there is no space. Raises any other `OSError`."""
+    try:
+        os.posix_fallocate(fd, offset, size)
+    except OSError as error:
+        if error.errno not in NO_SPACE:
+            raise
+        return False
+    return True

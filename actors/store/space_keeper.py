@@ -1,0 +1,91 @@
+"""Maintains a store's reserve, and tells the writers how much space is left (``protocol.replication.disk_space``)."""
+
+from __future__ import annotations
+
+import logging
+import socket
+
+from trilogue.actors.config import StoreConfig
+from trilogue.actors.journal.journal import Journal
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.protocol.format.wire_messages import SPACE_SINCE, MessageType
+from trilogue.actors.protocol.replication.disk_space import SpaceReport, is_full, window_bytes
+from trilogue.actors.protocol.storage.store_state import BackfillRequestEvent, Event
+from trilogue.actors.store.compactor import Compactor
+from trilogue.actors.store.contents import StoreContents
+
+logger = logging.getLogger(__name__)
+
+
+class SpaceKeeper:
+    """Serves the request SPACE, and hurries the compactor while the store is full."""
+
+    def __init__(self, config: StoreConfig, journal: Journal, held: StoreContents, compactor: Compactor) -> None:
+        self.is_full = False
+        self.total_bytes: int | None = None  # None if space is unlimited.
+        self._config = config
+        self._journal = journal
+        self._held = held
+        self._compactor = compactor
+        self._report = SpaceReport()
+        self._writers: set[Connection] = set()
+        self._segments = journal.closed_segments()
+
+    def serve(self, connection: Connection, request: int) -> None:
+        """Send a fresh report, and from now on each change."""
+        self.check()
+        self._writers.add(connection)
+        connection.send([MessageType.SPACE_LEFT, *self._report])
+        connection.reply(request, None)
+
+    def wrote(self) -> None:
+        """Check the space if a write has begun a segment. Other writes go to space that is already allocated."""
+        if self._journal.closed_segments() != self._segments:
+            self.check()
+
+    def check(self) -> None:
+        """Maintain the reserve, and report any change. Call this regularly."""
+        journal = self._journal
+        self._segments = journal.closed_segments()
+        self._writers = {writer for writer in self._writers if not writer.closed}
+        before = self._report
+        report = self._report = self._measure()
+        if bool(report.full_disk) != self.is_full:
+            self.is_full = not self.is_full
+            self._compactor.is_urgent = self.is_full
+            if self.is_full:
+                logger.error("takes no new messages: %s", report.full_disk)
+            else:
+                logger.info("has room for new messages again")
+        if (report.full_disk, report.window_bytes) != (before.full_disk, before.window_bytes):
+            for writer in self._writers:
+                writer.send([MessageType.SPACE_LEFT, *report])
+
+    def make_room(self) -> None:
+        """Ensure that the register can be written."""
+        if self._journal.reserve is not None:
+            self._journal.reserve.make_room()
+
+    def refuses(self, event: Event) -> bool:
+        """Return whether a full store must refuse the request, to protect its reserve."""
+        # A writer of an earlier release would keep admitting messages. It replaces a store that refuses it.
+        return isinstance(event, BackfillRequestEvent) or event.source.version < SPACE_SINCE
+
+    def _measure(self) -> SpaceReport:
+        journal = self._journal
+        if journal.reserve is None:
+            return SpaceReport()
+        used_bytes = journal.used_bytes
+        logs = len(self._held.partitions())
+        usage = journal.reserve.maintain(journal.segment_bytes, used_bytes, logs)
+        self.total_bytes = None if usage is None else usage.total_bytes
+        if usage is None:
+            return SpaceReport(used_bytes=used_bytes)
+        full_disk = self._describe() if is_full(usage, was_full=self.is_full) else ""
+        return SpaceReport(full_disk, window_bytes(usage, logs), used_bytes, max(0, usage.free_bytes))
+
+    def _describe(self) -> str:
+        config = self._config
+        if config.url:
+            return f"the Redis server of {config.name} is full ({self._journal.status().get('url')})"
+        return f"the disk of {config.name} is full ({config.directory} on {socket.gethostname()})"

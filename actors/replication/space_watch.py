@@ -1,6 +1,6 @@
 """Collects the stores' reports of their space for one writer (``protocol.replication.disk_space``).
 
-1. Each store is asked when it connects, before it is fenced. From then on it reports every change by itself.
+1. Each store is asked when it connects, before it is fenced. From then on it reports every change automatically.
 2. While a replica is full, all stores are asked regularly. No replica is replaced before the first such round has ended,
    because a spare store on the same disk may not have noticed yet that it is full too.
 """

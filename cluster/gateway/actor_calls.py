@@ -37,6 +37,7 @@ from trilogue.actors.protocol.errors import (
 )
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.replication.disk_space import full_disk_in
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.sequencing.mutations import APPEND, LOOK, Mutation
 from trilogue.actors.protocol.sequencing.restricted_calls import is_call, name_refusal, only_calls_text
@@ -81,7 +82,8 @@ WAIT_S_MAX: Final = 240.0
 CHECK_PARSINGS: Final = 16
 """Checking and encoding arguments takes up to this many times as long as parsing them."""
 _EXPECTED_ERRORS: Final = frozenset(map(name_of, (TerminalError, InvalidArguments)))
-_UNKNOWN: Final = "the system does not answer. The call may still run: repeat it only with the same Idempotency-Key"
+_MAY_RUN: Final = "The call may still run: repeat it only with the same Idempotency-Key"
+_UNKNOWN: Final = f"the system does not answer. {_MAY_RUN}"
 
 
 class _Target(NamedTuple):
@@ -272,6 +274,9 @@ class ActorRoutes:
         except Overloaded:
             return problem(429, "this gateway has too many calls that are not stored yet: send it again", RETRY_SOON)
         except (Unavailable, ClientClosed) as error:
+            is_stored = isinstance(error, CallTimeout) and error.seq is not None
+            if not is_stored and (full_disk := full_disk_in(str(error))):
+                return problem(503, f"{full_disk}. {_MAY_RUN}", RETRY_SOON)
             if isinstance(error, CallTimeout) and late is not None:
                 return late(error.seq)
             logger.warning("a call has failed: %s", error)  # Only log the error: it may contain internal addresses.

@@ -48,6 +48,7 @@ from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE
 from trilogue.actors.protocol.format.records import messages_of
 from trilogue.actors.protocol.ids import POSITIONS, check_session
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
+from trilogue.actors.protocol.replication.disk_space import full_disk_in
 from trilogue.actors.protocol.retention_policy import policy_as_json
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, Mutation, MutationOutcome, MutationResult
@@ -719,4 +720,5 @@ def _error_response(error: TrilogueError) -> HttpResponse:
         detail = "a part of the system is too old for this request: finish its upgrade first"
         return problem(501, detail, kind=ProblemType.UPGRADE_NEEDED)
     logger.warning("a request has failed: %s", error)  # The error may contain internal addresses, so it is only logged.
-    return problem(503, "the system does not answer. A message may be stored: send it again, with the same number", RETRY_SOON)
+    cause = full_disk_in(str(error)) or "the system does not answer"
+    return problem(503, f"{cause}. A message may be stored: send it again, with the same number", RETRY_SOON)

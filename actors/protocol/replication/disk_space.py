@@ -13,6 +13,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
@@ -28,6 +29,7 @@ WINDOW_BYTES_MIN: Final = MIB
 WINDOW_BYTES_MAX: Final = 1024 * MIB
 BACKLOG_WINDOWS: Final = 3
 """A writer may still write a queue of this many windows to a full store."""
+_FULL_DISK: Final = re.compile(r"(the (?:disk|Redis server) of store-\d+ is full) \((?:.{1,4096}? on ([\w.-]+)\))?")
 
 
 class DiskUsage(NamedTuple):
@@ -44,6 +46,14 @@ class SpaceReport(NamedTuple):
     window_bytes: int = WINDOW_BYTES_MAX
     used_bytes: int = 0
     free_bytes: int | None = None
+
+
+def full_disk_in(error: str) -> str:
+    """Return the store and the machine of the `full_disk` in an error's text, without paths or addresses, or "" if none."""
+    if (found := _FULL_DISK.search(error)) is None:
+        return ""
+    store, machine = found.groups()
+    return f"{store} (on {machine})" if machine else store
 
 
 def segment_bytes_on(total_bytes: int, wanted_bytes: int) -> int:

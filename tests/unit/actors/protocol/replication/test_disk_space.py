@@ -7,6 +7,7 @@ import pytest
 from trilogue.actors.protocol.replication.disk_space import (
     DiskUsage,
     SpaceReport,
+    full_disk_in,
     is_full,
     reserve_bytes,
     segment_bytes_on,
@@ -22,6 +23,18 @@ FULL = SpaceReport("the disk is full", MIB, 100 * GIB, 0)
 
 def with_room(free_bytes: int | None) -> SpaceReport:
     return SpaceReport("", GIB, 0, free_bytes)
+
+
+@pytest.mark.parametrize(
+    ("error", "shown"),
+    [
+        ("it waits: the disk of store-2 is full (/srv/a (b)/store-2 on db-1): trim", "the disk of store-2 is full (on db-1)"),
+        ("the Redis server of store-3 is full (redis://10.0.0.3:6379/0): trim", "the Redis server of store-3 is full"),
+        ("cannot reach 10.0.0.3:7001", ""),
+    ],
+)
+def test_web_users_learn_of_a_full_disk_without_its_path_or_address(error: str, shown: str) -> None:
+    assert full_disk_in(error) == shown
 
 
 def test_an_empty_store_has_a_small_reserve() -> None:

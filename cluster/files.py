@@ -54,6 +54,8 @@ SUPERVISOR, STANDBY = SUPERVISORS
 RECORD_FORMAT: Final = 6
 DIVIDED_FORMAT: Final = 7
 """The format once a division has begun. It has the same fields, but an earlier release must not open such data."""
+BACKUP_FORMAT: Final = 8
+"""The format in a backup that has a manifest (``backups``). It too has the same fields, and keeps earlier releases out."""
 RUN_FORMAT: Final = 1
 NO_NAME: Final = "default"
 PROGRAM: Final = "program"
@@ -270,7 +272,7 @@ def read_record(data: Path) -> ClusterRecord | None:
     """Read a data directory's ClusterRecord, or return None if the directory holds no system. A record of an earlier format is
     converted in memory; the file is not changed. Raises `DirectoryUnusable` or `NewerFormat`."""
     path = data / "cluster.json"
-    found = _read_json(path, DIVIDED_FORMAT)
+    found = _read_json(path, BACKUP_FORMAT)
     if found is None:
         return None
     version, fields = found
@@ -334,8 +336,13 @@ def fields_of(record: ClusterRecord) -> dict[str, Any]:
 def write_record(data: Path, record: ClusterRecord) -> None:
     """Write the record to the data directory. Raises `DirectoryUnusable`."""
     _hide_from_uploads(data)
-    version = DIVIDED_FORMAT if record.divisions else RECORD_FORMAT
-    _write_json(data / "cluster.json", {"format": version, **fields_of(record), "written_by": RELEASE})
+    write_whole(data / "cluster.json", record_text(record).encode())
+
+
+def record_text(record: ClusterRecord, *, in_backup: bool = False) -> str:
+    """Return the content of cluster.json."""
+    version = BACKUP_FORMAT if in_backup else DIVIDED_FORMAT if record.divisions else RECORD_FORMAT
+    return json.dumps({"format": version, **fields_of(record), "written_by": RELEASE}, indent=1) + "\n"
 
 
 def _hide_from_uploads(data: Path) -> None:

@@ -35,7 +35,7 @@ from trilogue.actors.protocol.errors import (
 )
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.text_files import read_text
-from trilogue.cluster.backups.manifest import FOLDER, IS_BACKUP
+from trilogue.cluster.backups.manifest import FOLDER
 from trilogue.cluster.backups.places import Directory
 from trilogue.cluster.backups.restoring import restore_in_place
 from trilogue.cluster.config.placement import RayNode, homes_for, machine_name, own_directory
@@ -211,10 +211,7 @@ def _check_backup_is_alone(data: Path, known: Mapping[str, System], nodes: Seque
 def system_in(data: str) -> System | None:
     """Read the record and token from this machine's data directory, or return None if it holds no system."""
     record, token = read_record(Path(data)), Path(data) / "token"
-    if record is None or not token.exists():
-        return None
-    later = {name: value for name, value in record.later.items() if name != IS_BACKUP}
-    return System(record._replace(later=later), read_text(token).strip())
+    return System(record, read_text(token).strip()) if record is not None and token.exists() else None
 
 
 def keep(data: str, system: System) -> None:

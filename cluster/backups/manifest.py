@@ -5,8 +5,7 @@
     store-1/manifest-RUN.json     the manifest. If there are several, that of the highest run is valid
     store-1/journal-RUN-N.frames  a *piece*: consecutive frames of one log. It never changes
     store-1/claim-RUN             empty: this run has begun (``admin.backup.destination``)
-    store-1/store.json            names the system, in a format that makes earlier releases refuse the directory
-    cluster.json, token, apps.json    *copies* of what the manifest contains, for commands that read a data directory
+    cluster.json, token, apps.json   *copies* of what the manifest contains, for commands that read a data directory
 
 RUN is a counter and a random suffix, so no two runs write the same piece or manifest. Writing the manifest is the one step
 that replaces the previous backup.
@@ -14,23 +13,20 @@ that replaces the previous backup.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 from collections.abc import Iterable
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
-from zlib import crc32
 
 from trilogue.actors.protocol.errors import Corrupt, NewerFormat
 from trilogue.actors.release import RELEASE
-from trilogue.cluster.files import DIVIDED_FORMAT, RECORD_FORMAT, ClusterRecord, fields_of, record_of, store_name
+from trilogue.cluster.files import BACKUP_FORMAT, ClusterRecord, record_of, record_text, store_name
 
 FORMAT: Final = 1
 FOLDER: Final = store_name(1)
-RECORD, TOKEN, APPS, LABEL = "cluster.json", "token", "apps.json", f"{FOLDER}/store.json"
-IS_BACKUP: Final = "is_backup"
-"""A key in the copy of the record, which identifies a backup whose folder is lost."""
-LABEL_FORMAT: Final = 1000
+RECORD, TOKEN, APPS = "cluster.json", "token", "apps.json"
 _OF_A_RUN: Final = re.compile(rf"{FOLDER}/(manifest|journal|claim)-([0-9]{{10}}-[0-9a-f]{{8}})(\.json|-[0-9]+\.frames|)")
 
 
@@ -134,29 +130,19 @@ def _log_of(fields: dict[str, Any]) -> LogCopy:
     return LogCopy(**{**{key: fields[key] for key in LogCopy._fields}, "pieces": pieces})
 
 
-def record_text(record: ClusterRecord) -> str:
-    """Return the content of `RECORD`."""
-    version = DIVIDED_FORMAT if record.divisions else RECORD_FORMAT
-    return json.dumps({"format": version, **fields_of(record), "written_by": RELEASE}, indent=1) + "\n"
-
-
-def label_of(cluster: str) -> bytes:
-    """Return the content of `LABEL`. It has the checksum of a store's identity, so a store reads its format."""
-    fields = {"backup_of": cluster, "format": LABEL_FORMAT}
-    return json.dumps({**fields, "crc32": crc32(json.dumps(fields).encode())}).encode()
-
-
-def labelled_cluster(label: bytes | None) -> str | None:
-    """Return the system that the content of `LABEL` names, or None if that is not an intact label."""
-    found = re.search(rb'"backup_of": "([^"]*)"', label or b"")
-    cluster = found[1].decode(errors="replace") if found else ""
-    return cluster if label == label_of(cluster) else None
-
-
-def copies_of(files: dict[str, str], cluster: str) -> dict[str, bytes]:
+def copies_of(manifest: Manifest) -> dict[str, bytes]:
     """Return the content of each copy."""
-    record = json.dumps({**json.loads(files[RECORD]), IS_BACKUP: True}, indent=1)
-    return {LABEL: label_of(cluster), **{path: text.encode() for path, text in files.items()}, RECORD: record.encode()}
+    texts = {**manifest.files, RECORD: record_text(manifest.record, in_backup=True)}
+    return {path: text.encode() for path, text in texts.items()}
+
+
+def backed_up_cluster(content: bytes | None) -> str | None:
+    """Return the system that the content of `RECORD` names, or None if that is not the record in a backup."""
+    with contextlib.suppress(ValueError, RecursionError):
+        match json.loads(content or b""):
+            case {"format": int(version), "cluster": str(cluster)} if version == BACKUP_FORMAT:
+                return cluster
+    return None
 
 
 # ---------------------------------------------------------------------- names

@@ -13,12 +13,10 @@ from trilogue.actors.protocol.errors import Corrupt, DirectoryInUse, DirectoryUn
 from trilogue.actors.runtime.locks import holder_of, lock_directory
 from trilogue.cluster.backups.manifest import (
     FOLDER,
-    IS_BACKUP,
-    LABEL,
     RECORD,
     Manifest,
+    backed_up_cluster,
     decode_manifest,
-    labelled_cluster,
     run_of,
     valid_manifest,
 )
@@ -115,11 +113,7 @@ def read_file(place: Place, path: str) -> bytes | None:
 
 def is_backup(place: Place, files: dict[str, int]) -> bool:
     """Return whether the place has a backup with a manifest, or any part of one. Earlier releases wrote no manifests."""
-    return (
-        any(map(run_of, files))
-        or (LABEL in files and labelled_cluster(read_file(place, LABEL)) is not None)
-        or (RECORD in files and f'"{IS_BACKUP}": true'.encode() in (read_file(place, RECORD) or b""))
-    )
+    return any(map(run_of, files)) or (RECORD in files and backed_up_cluster(read_file(place, RECORD)) is not None)
 
 
 def read_manifest(place: Place, files: dict[str, int]) -> Manifest:

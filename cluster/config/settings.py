@@ -36,7 +36,6 @@ from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.text_files import read_text
 from trilogue.client.addresses import host_problem, shown_address
 from trilogue.client.paths import absolute_data_path
-from trilogue.cluster.backups.restoring import restore_in_place
 from trilogue.cluster.config.keep_rules import Keep, options_text, parse_rules
 from trilogue.cluster.config.omitted_rules import with_rules, without_expired
 from trilogue.cluster.config.partitions import check_growth, partitions_for
@@ -270,18 +269,22 @@ def _is_ipv6(text: str) -> bool:
 def open_data(settings: Settings, nodes: int | None = None) -> tuple[ClusterRecord, str]:
     """Return the ClusterRecord in `settings.data` with the settings applied, and the system's token.
 
-    For a new directory, the record and the token are created. A backup becomes live data. `nodes` is the number of Ray nodes,
-    or None if not yet known. That number determines the store count for new data.
+    For a new directory, the record and the token are created. `nodes` is the number of Ray nodes, or None if not yet known.
+    That number determines the store count for new data.
 
-    Raises `DataError`, `InvalidSettings`, or `SettingsDiffer` if an immutable setting differs.
+    Raises `DirectoryUnusable`, `NewerFormat`, `InvalidSettings`, or `SettingsDiffer` if an immutable setting differs.
     """
     make_directory(settings.data)
-    restore_in_place(settings.data, lambda record: _apply(settings, record, 1))
     record = without_expired(read_record(settings.data) or _create(settings), wall_us() // 1_000_000)
     record = _apply(settings, record, 1 if nodes is None or settings.spread is False else nodes)
     if nodes is not None:
         record = apply_spread(record, settings.spread, nodes)
     return record, _token(settings.data)
+
+
+def check_applicable(settings: Settings, record: ClusterRecord) -> None:
+    """Raise `InvalidSettings` or `SettingsDiffer` if data with this record cannot start with the settings."""
+    _apply(settings, record, 1)
 
 
 def system_name(settings: Settings) -> str:

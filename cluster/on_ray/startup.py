@@ -33,11 +33,12 @@ from trilogue.actors.runtime.locks import DirectoryLock
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.actors.status import StoreStatus
 from trilogue.cluster import files
+from trilogue.cluster.backups.restoring import restore_in_place
 from trilogue.cluster.config.partitions import partitions_for
 from trilogue.cluster.config.placement import RayNode, check_on, homes_for, own_directory, plan, spot_warning
 from trilogue.cluster.config.ports import check_host, choose_ports, listening
 from trilogue.cluster.config.quantities import SettingsWarning, warn
-from trilogue.cluster.config.settings import Settings, open_data, redis_credentials, split_listen
+from trilogue.cluster.config.settings import Settings, check_applicable, open_data, redis_credentials, split_listen
 from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, Desired, RayRun, RunFile, store_names
 from trilogue.cluster.locate import LocatedSystem, first_responding_address, stop_workers, wait_for
 from trilogue.cluster.machines import System, check_tls, find_stores, keep, living_nodes, note, on_each, others, sharing
@@ -174,11 +175,12 @@ def _advice_for(running: RunFile) -> str:
 def check_free(settings: Settings) -> None:
     """Raise if a running system uses the data, or if an address, a directory or a Redis server is unusable.
 
-    Also cleans up after a dead system, and migrates data of an earlier release. Only this machine is checked: stores on other
-    machines check their own directories when they start.
+    Also cleans up after a dead system, restores a backup in place, and migrates data of an earlier release. Only this machine
+    is checked: stores on other machines check their own directories when they start.
     """
     if (known := find_alive(settings.data)) is not None:
         raise DirectoryInUse(f"{settings.data} is in use by the running system at {known.addresses[0]}: {_advice_for(known)}")
+    restore_in_place(settings.data, lambda record: _check_for_backup(settings, record))
     record, _ = open_data(settings)
     if record.unmigrated:
         from trilogue.cluster.on_ray.migration import migrate_data
@@ -196,6 +198,12 @@ def check_free(settings: Settings) -> None:
     for directory in (Path(own_directory(record, name, settings.data)) for name in store_names(record)):
         if directory.is_dir():
             _lock_when_free(directory, settings.allow_tmpfs, DEFAULT_LIMITS.directory_lock_wait_ms).release()
+
+
+def _check_for_backup(settings: Settings, record: ClusterRecord) -> None:
+    """Raise for the usual mistakes in the settings, while the directory is still a backup."""
+    check_applicable(settings, record)
+    _check_disk(settings)
 
 
 def _check_servers(settings: Settings, record: ClusterRecord) -> None:

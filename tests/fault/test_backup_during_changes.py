@@ -11,6 +11,7 @@ from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
 from trilogue.client import SyncClient
 from trilogue.cluster import launch
+from trilogue.cluster.admin.backup.restore import verify_place
 from trilogue.cluster.admin.backup.writing import open_place, write_backup
 from trilogue.cluster.locate import locate
 from trilogue.cluster.terminal import run
@@ -27,6 +28,7 @@ def back_up(system: LocalSystem, disturb) -> dict:
         bars = SimpleNamespace(advance=lambda *_: pending and thread.submit(pending.pop()).result())
         report = run(write_backup(locate(None, system.data), open_place(str(system.root / "backup")), bars))
     assert not pending
+    assert verify_place(open_place(report["to"]), bars)["problems"] == []
     return report
 
 
@@ -51,7 +53,6 @@ def test_a_backup_continues_when_the_stores_restart_and_when_partitions_are_adde
     with LocalSystem(2) as system:
         fill()
         assert len(back_up(system, kill_stores)["partitions"]) == 2
-        assert system.run("verify", "--data", str(system.root / "backup")).returncode == 0
         fill()
         assert len(back_up(system, divide)["partitions"]) == 4
         with (

@@ -11,7 +11,7 @@ import pytest
 
 from local_system.waiting import eventually
 from s3_server import PREFIX
-from trilogue.client import Corrupt, DirectoryUnusable, HistoryTrimmed, SyncClient
+from trilogue.client import Corrupt, DirectoryUnusable, HistoryTrimmed, SettingsDiffer, SyncClient
 from trilogue.cluster import launch
 from trilogue.cluster.admin.backup import writing
 from trilogue.cluster.backups import restoring
@@ -216,7 +216,7 @@ def test_verify_restore_and_a_start_name_any_missing_or_damaged_file(trilogue, b
         fill(client, "room", 300)
         back_up()
     paths = [path.relative_to(tmp_path / "backup") for path in contents(tmp_path / "backup") if "ignore" not in path.name]
-    assert len(paths) >= 7
+    assert len(paths) >= 6
     for path in paths:
         copy = shutil.copytree("backup", tmp_path / "copy")
         harm(copy / path)
@@ -336,6 +336,15 @@ def test_a_system_that_was_restored_from_a_backup_continues_it(trilogue, back_up
         sent += fill(client, "room", 3)
         back_up(data="second")
     assert restored(trilogue, "backup") == sent
+
+
+def test_a_start_with_wrong_settings_leaves_a_backup_as_it_is(back_up, tmp_path):
+    with started("data", partitions=2):
+        back_up()
+    before = contents(tmp_path / "backup")
+    with pytest.raises(SettingsDiffer), started("backup", partitions=3):
+        pass
+    assert contents(tmp_path / "backup") == before
 
 
 def test_restore_refuses_wrong_directories(trilogue, back_up):

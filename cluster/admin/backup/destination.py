@@ -19,14 +19,14 @@ from typing import Final
 
 from trilogue.actors.protocol.errors import Corrupt, DirectoryInUse, TrilogueError, WrongCluster
 from trilogue.cluster.backups import manifest as names
-from trilogue.cluster.backups.manifest import APPS, LABEL, RECORD, TOKEN, ChainEnd, Manifest, Piece, checksum, run_of
+from trilogue.cluster.backups.manifest import APPS, RECORD, TOKEN, ChainEnd, Manifest, Piece, checksum, run_of
 from trilogue.cluster.backups.places import Place, is_backup, read_file, read_manifest
 from trilogue.cluster.backups.restoring import BUILDING, BUILT
-from trilogue.cluster.files import PRIVATE_FILES, ClusterRecord
+from trilogue.cluster.files import PRIVATE_FILES, ClusterRecord, record_text
 
 IGNORE_FILES: Final = ".gitignore", ".rayignore"
 OF_A_FILE_SYSTEM: Final = frozenset({"lost+found", ".lock"})
-_OWN: Final = frozenset({RECORD, TOKEN, APPS, LABEL, *IGNORE_FILES})
+_OWN: Final = frozenset({RECORD, TOKEN, APPS, *IGNORE_FILES})
 _OF_A_REFUSED_START: Final = frozenset({BUILDING, "logs"})
 _TEMPORARY: Final = re.compile(r"(.*/|)(?:\.(.+)\.[0-9a-f]{8}|_writing-(.+))")
 
@@ -46,8 +46,8 @@ class Destination:
         self._check_ownership()
         self._read_previous()  # A place that is refused gets no claim.
         self._run = names.next_run(self.files, secrets.token_hex(4))
-        if LABEL not in self.files:
-            self._write(LABEL, names.label_of(record.cluster))
+        if RECORD not in self.files:  # This marks the place as the system's, even if the run is interrupted.
+            self._write(RECORD, record_text(record, in_backup=True).encode())
         self._add(names.claim_path(self._run), b"")
         self.files = place.files()
         self.previous = self._read_previous()
@@ -63,8 +63,8 @@ class Destination:
             raise DirectoryInUse(f"{name} is not empty: it holds {what}, and a backup needs a place of its own")
         if foreign := [path for path in present if not (run_of(path) or path in _OWN or path in _OF_A_REFUSED_START)]:
             raise DirectoryInUse(f"{name} holds {min(foreign)}, which is no part of a backup: move it, or use another place")
-        if LABEL in present:
-            self._check_cluster(names.labelled_cluster(read_file(self.place, LABEL)) or self._cluster)
+        if RECORD in present:
+            self._check_cluster(names.backed_up_cluster(read_file(self.place, RECORD)) or self._cluster)
 
     def _check_cluster(self, cluster: str) -> None:
         if cluster != self._cluster:
@@ -98,9 +98,10 @@ class Destination:
 
     def commit(self, manifest: Manifest) -> str:
         """Make `manifest` the valid one, and remove what it replaces. Return a warning, or ""."""
-        copies = names.copies_of(manifest.files, self._cluster)
+        copies = names.copies_of(manifest)
         found = {path: read_file(self.place, path) for path in copies}
-        for path in [path for path in copies if found[path] is None]:
+        is_first = self._is_locked and self.previous is None
+        for path in [path for path in copies if is_first or found[path] is None]:
             self._write(path, copies[path])
             found[path] = copies[path]
         if self._is_locked:  # Otherwise a concurrent run may replace the copies. A restore never uses them.

@@ -10,7 +10,7 @@ from trilogue.actors.protocol.errors import Corrupt, DirectoryInUse, DirectoryUn
 from trilogue.cluster.admin.backup.destination import OF_A_FILE_SYSTEM
 from trilogue.cluster.admin.verify.backup_files import verify_backup
 from trilogue.cluster.admin.verify.stopped_system import verify_down
-from trilogue.cluster.backups.manifest import APPS, FOLDER, LABEL, RECORD, TOKEN, valid_manifest
+from trilogue.cluster.backups.manifest import APPS, FOLDER, RECORD, TOKEN, valid_manifest
 from trilogue.cluster.backups.places import Directory, Place, is_backup
 from trilogue.cluster.backups.restoring import BUILDING, building, unpack, whole_manifest
 from trilogue.cluster.files import make_directory, read_record, sync
@@ -73,7 +73,7 @@ def _copy_earlier(place: Place, files: dict[str, int], data: Path, bars: Bars) -
     if record is None or record.places is not None:
         up = shell_command_line("up", "--data", place.name)
         raise DirectoryUnusable(f"{place.name} is a system's data directory, not a backup: `{up}` starts it")
-    if missing := [path for path in (TOKEN, LABEL, f"{FOLDER}/register.db") if path not in files]:
+    if missing := [path for path in (TOKEN, f"{FOLDER}/store.json", f"{FOLDER}/register.db") if path not in files]:
         raise Corrupt(f"the backup in {place.name} is not whole: {missing[0]} is missing")
     make_directory(data / FOLDER)
     paths = [path for path in files if path in (TOKEN, APPS) or path.startswith(f"{FOLDER}/")]

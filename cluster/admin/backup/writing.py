@@ -27,9 +27,9 @@ from trilogue.cluster.admin.backup.log_source import Divided, LogSource
 from trilogue.cluster.admin.backup.planning import PIECE_BYTES_MAX, merges, piece_bytes, touched
 from trilogue.cluster.admin.backup_cut import Cut, read_cut
 from trilogue.cluster.admin.last_backup import note_backup
-from trilogue.cluster.backups.manifest import APPS, RECORD, TOKEN, ChainEnd, LogCopy, Manifest, Piece, record_text
+from trilogue.cluster.backups.manifest import APPS, RECORD, TOKEN, ChainEnd, LogCopy, Manifest, Piece
 from trilogue.cluster.backups.places import Directory, Place, read_file
-from trilogue.cluster.files import MEMORY_DEFAULT
+from trilogue.cluster.files import MEMORY_DEFAULT, ClusterRecord, record_text
 from trilogue.cluster.locate import LocatedSystem, connection_to
 from trilogue.cluster.terminal import Bars
 
@@ -50,7 +50,7 @@ async def write_backup(system: LocatedSystem, place: Place, bars: Bars) -> dict[
     cut = await read_cut(system)
     with place.lock() as is_locked:
         # Only pieces are written in a thread. Any other step would continue there after a cancellation, beside the cleanup.
-        destination = Destination(place, cut.record, is_locked=is_locked)
+        destination = Destination(place, _record_of(cut), is_locked=is_locked)
         with destination.cleaning_up():
             while True:
                 # This cut is later than the previous manifest, even if a concurrent run has just written that.
@@ -186,13 +186,18 @@ def _end_of(pieces: Sequence[Piece]) -> ChainEnd:
     return pieces[-1].end if pieces else ChainEnd()
 
 
-async def _manifest_of(copy: _Copy, system: LocatedSystem) -> Manifest:
-    cut = copy.cut
+def _record_of(cut: Cut) -> ClusterRecord:
+    """Return the record of a system that is restored from this cut. It has no machines yet."""
     cut_at_s = time.time() - (time.monotonic() - cut.read_at_s)
     record = cut.record._replace(places=None, urls=(), drained=(), gone=(), on=(), cpus=0, memory=MEMORY_DEFAULT)
     record = record._replace(backed_up_ms=int(cut_at_s * 1000))
     if record.layouts.beside is not None:  # The backup has only the logs that serve.
         record = record.with_layouts(record.layouts.ended())
+    return record
+
+
+async def _manifest_of(copy: _Copy, system: LocatedSystem) -> Manifest:
+    cut, record = copy.cut, _record_of(copy.cut)
     files = {RECORD: record_text(record), TOKEN: "\n".join(system.trust.tokens()) + "\n"}
     if apps := await _read_apps(system, cut, copy.warnings):
         files[APPS] = apps
@@ -200,7 +205,7 @@ async def _manifest_of(copy: _Copy, system: LocatedSystem) -> Manifest:
         LogCopy(log, tuple(copy.pieces[log]), partition["epoch"], source.store, source.rewrites)
         for (log, source), partition in zip(copy.sources.items(), cut.status["partitions"], strict=True)
     )
-    made_at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(cut_at_s))
+    made_at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(record.backed_up_ms / 1000))
     return Manifest(made_at, files, {}, cut.status["register"]["charter"], cut.doubt, logs)
 
 

@@ -1,6 +1,6 @@
 """Holds back a partition's new frames while a backup reads the ends of all logs (``protocol.replication.cuts``).
 
-A hold ends when the backup says so, when its connection closes, or when its lease expires. Meanwhile, submissions wait in the
+A hold ends on the request of the backup, when its connection closes, or when its lease expires. Meanwhile, submissions wait in the
 sequencer, frames in flight are still committed, and reads are served.
 """
 

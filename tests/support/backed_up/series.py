@@ -1,0 +1,154 @@
+"""Backs up a busy bank again and again, with or without a fault, and restores and audits the result each time."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import psutil
+
+from local_system.campaign import seed_of_this_run
+from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
+from local_system.waiting import eventually
+from trilogue.cluster.locate import locate
+from trilogue.cluster.status import gather
+
+RETENTION = "filler-*=last:2"
+TRILOGUE, PROGRAMS = "trilogue.cluster", "backed_up.programs"
+
+
+def _has_connected(process: subprocess.Popen[bytes]) -> bool:
+    return process.poll() is not None or bool(psutil.Process(process.pid).net_connections("tcp"))
+
+
+class Series(contextlib.ExitStack):
+    """A bank's load and its two workers, in front of a running system, and the backups of that system in one place."""
+
+    def __init__(self, system: LocalSystem, place: str) -> None:
+        super().__init__()
+        print(f"TRILOGUE_FAULT_SEED={(seed := seed_of_this_run())}")
+        self._system, self._place, self._dice = system, place, Random(seed)
+        self._progress = system.root / "relayed"
+        self._relayed_before = 0  # The relay's value before the last complete backup.
+        self._shortest_s = 3.0  # The shortest time for which a backup was connected.
+
+    def begin(self) -> None:
+        """Start the bank, and wait until it is busy."""
+        self._workers = [self._start_program("worker") for _ in range(2)]
+        self._load = self._start_program("load", self._progress)
+        self._await_progress()
+
+    def back_up(self, victim: str = "") -> None:
+        """Make a backup and audit it. Meanwhile, kill a "writer", "store", "supervisor" or "worker", or the "backup" itself."""
+        relayed = self._await_progress()
+        pid = self._pid_of(victim) if victim in ("writer", "store", "supervisor") else 0
+        backup = self._start_backup()
+        eventually(lambda: _has_connected(backup), COMMAND_TIMEOUT_S, "the backup has started")
+        began = time.monotonic()
+        if victim:
+            time.sleep(self._dice.uniform(0, self._shortest_s / 2))
+            print(f"killing: {victim}; the backup {'runs' if backup.poll() is None else 'has ended'}")
+        if pid:
+            self._system.signal(pid, signal.SIGKILL)
+        elif victim == "worker":
+            self._workers.pop(0).kill()
+            self._workers.append(self._start_program("worker"))
+        elif victim == "backup":
+            backup.kill()
+            backup.wait()
+            self._await_progress()
+            self._audit()
+            backup = self._start_backup()
+        self._finish(backup, relayed)
+        self._shortest_s = min(self._shortest_s, time.monotonic() - began)
+        self._audit()
+
+    def back_up_while_dividing(self, partitions: int) -> None:
+        """Begin a backup together with a division, and more backups until that has ended."""
+        division = self._start(TRILOGUE, "up", "--partitions", partitions, "--data", self._system.data)
+        eventually(
+            lambda: "division" in self._status() or division.poll() is not None, COMMAND_TIMEOUT_S, "the division begins"
+        )
+        restored = []
+        while not restored or division.poll() is None:
+            relayed = self._relayed()
+            self._finish(self._start_backup(), relayed)
+            restored.append((self._restore(f"restored-{len(restored)}"), relayed))
+        assert division.returncode == 0
+        assert len(self._status()["partitions"]) == partitions
+        for data, relayed in restored:
+            self._audit_restored(data, relayed)
+
+    def has_compacted(self) -> bool:
+        """Return whether a store's journal is smaller than all that was written to it."""
+        journals = (one.get("journal") for one in self._status()["actors"].values())
+        return any(one["bytes"] < one["bytes_written"] for one in journals if one)
+
+    def _start(self, module: str, *arguments: object, **options: Any) -> subprocess.Popen[bytes]:
+        command = [sys.executable, "-m", module, *map(str, arguments)]
+        process = self.enter_context(subprocess.Popen(command, **{"env": self._system.environment, **options}))
+        self.callback(process.kill)
+        return process
+
+    def _start_program(self, *arguments: object) -> subprocess.Popen[bytes]:
+        known = locate(None, self._system.data)
+        location = {"TRILOGUE_ADDRESS": ",".join(known.addresses), "TRILOGUE_TOKEN_FILE": known.token_file}
+        return self._start(PROGRAMS, *arguments, env={**self._system.environment, **location})
+
+    def _status(self) -> dict[str, Any]:
+        return dict(asyncio.run(gather(locate(None, self._system.data))))
+
+    def _relayed(self) -> int:
+        assert [one.args for one in (self._load, *self._workers) if one.poll() is not None] == []
+        return int(self._progress.read_text()) if self._progress.exists() else 0
+
+    def _await_progress(self) -> int:
+        before = self._relayed()
+        eventually(lambda: self._relayed() > before + 1, COMMAND_TIMEOUT_S, "the bank works")
+        return self._relayed()
+
+    def _pid_of(self, victim: str) -> int:
+        system, partition = self._system, self._dice.randrange(self._system.partitions)
+        owner = eventually(
+            lambda: system.is_well() and not system.lacks() and system.owner_of(partition),
+            COMMAND_TIMEOUT_S,
+            "all has recovered",
+        )
+        return system.pid_of({"writer": owner["name"], "store": owner["members"][0]}.get(victim, victim))
+
+    def _start_backup(self) -> subprocess.Popen[bytes]:
+        return self._start(
+            TRILOGUE, "backup", "--to", self._place, "--data", self._system.data, "--json", stdout=subprocess.PIPE
+        )
+
+    def _finish(self, backup: subprocess.Popen[bytes], relayed_before: int) -> None:
+        report, _ = backup.communicate(timeout=COMMAND_TIMEOUT_S)
+        assert backup.returncode == 0, report
+        assert [one for one in json.loads(report)["warnings"] if "erased" not in one] == []  # Busy stores erase slowly.
+        self._relayed_before = relayed_before
+
+    def _restore(self, name: str) -> Path:
+        data = self._system.root / name
+        assert self._start(TRILOGUE, "restore", self._place, "--data", data).wait(COMMAND_TIMEOUT_S) == 0
+        return data
+
+    def _audit(self) -> None:
+        self._load.send_signal(signal.SIGSTOP)  # This leaves the processors to the audit.
+        self._audit_restored(self._restore("restored"), self._relayed_before)
+        self._load.send_signal(signal.SIGCONT)
+
+    def _audit_restored(self, data: Path, relayed_before: int) -> None:
+        environment = {**self._system.environment, "XDG_STATE_HOME": str(self._system.root / "state-of-the-audit")}
+        audit = self._start(PROGRAMS, "audit", data, relayed_before, env=environment, stderr=subprocess.PIPE)
+        _, anomalies = audit.communicate(timeout=COMMAND_TIMEOUT_S)
+        assert audit.returncode == 0, anomalies.decode()
+        shutil.rmtree(data)

@@ -33,7 +33,7 @@ class SessionFolds:
         found = [entry for entry in self._unflushed(session) if (entry.after_frame, entry.upto_frame) < bound]
         if (flushed := self._disk.below(self._partition, session, bound)) is not None:
             found.append(flushed)
-        return max(found, default=None)
+        return max(found, key=lambda entry: (entry.after_frame, entry.upto_frame), default=None)
 
     def senders(self, session: str, count: int) -> dict[str, int]:
         """Return the session's folded senders with their last folded numbers: all of them, or at least `count`."""

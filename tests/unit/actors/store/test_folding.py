@@ -182,6 +182,17 @@ def test_ten_times_the_messages_leave_a_few_bytes_for_each_change_of_sender(new_
     check(store, log)
 
 
+def test_a_store_answers_while_a_flush_has_put_its_folds_both_on_disk_and_in_memory(new_store):
+    log = Log([store := new_store()])
+    write(log, 400)
+    log.expire(log.last)
+    assert log.fold(store)
+    store.ask(MessageType.STATES, log.last, [])
+    unflushed = [(name, folds[-1]) for name, folds in store.indexes.of(0).recent.folds.items()]
+    assert [*store.indexes.disk_index.folds.write(0, unflushed)]
+    check(store, log)
+
+
 @pytest.mark.parametrize("is_at_restart", [False, True])
 def test_a_damaged_span_is_repaired_from_a_store_that_has_its_frames(new_store, is_at_restart):
     log = Log([store := new_store(), other := new_store()])

@@ -251,16 +251,20 @@ class StoreReader:
         raise ProtocolError(f"a read {message_type} of unknown shape")
 
     def _erase_now(self, partition: int, upto: int, segments: list[int] | None) -> list[int] | None:
-        """Build the first item of the ERASE_NOW response."""
-        if not upto:
-            return []
+        """Build the first item of the ERASE_NOW response. The request does some of the work, because a busy store paces it."""
+
+        def erase(*_: object) -> list[int] | None:
+            deadline = monotonic() + STATES_SLICE_S
+            left = self.compactor.hasten_erasures(partition, upto, segments, deadline)
+            if left != []:
+                self.compactor.work(deadline)
+                self._awaited.add(partition)  # This wakes an idle store.
+            return left
+
         try:
-            self._ask(partition, upto, lambda *_: None)
+            left: list[int] | None = self._ask(partition, upto, erase) if upto else []
         except Unavailable:
             return None
-        left = self.compactor.hasten_erasures(partition, upto, segments, monotonic() + STATES_SLICE_S)
-        if left != []:
-            self._awaited.add(partition)  # This wakes an idle store.
         return left
 
     def keep_warm(self, partition: int, warm: bool) -> None:

@@ -67,7 +67,7 @@ def restore_in_place(data: Path, check: Callable[[ClusterRecord], object] = lamb
 
 
 def whole_manifest(place: Place, files: dict[str, int]) -> Manifest:
-    """Return the manifest, if all files that it lists are there. Raises `Corrupt`, which names the others."""
+    """Return the manifest, if all files that it lists exist. Raises `Corrupt`, which names the others."""
     try:
         manifest = read_manifest(place, files)
     except Corrupt as error:

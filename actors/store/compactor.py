@@ -109,6 +109,7 @@ class Compactor:
         self._counting: dict[int, Iterator[None]] = {}  # The count in progress for each partition.
         self.dropped: set[int] = set()
         self.rewrites = Rewrites()
+        self._hastened: set[int] = set()  # The segments for which a backup awaits a compaction that has not begun yet.
         self._jobs_done = 0
         self._noted: tuple[int, int] | None = None  # (jobs done, newest index segment) when the counts were last saved
         self._job: Generator[None] | None = None
@@ -138,9 +139,11 @@ class Compactor:
         counted_upto, _ = self._counted.get(partition, (0, None))
         if counted_upto < upto or partition in self._counting:
             return None
-        left = [segment for segment in self.to_erase() if segments is None or segment in segments]
-        self._erasing = self._erasing.union(left)
-        return left
+        # A repeated request ignores later erasures, or it might never end. It only retries the compactions that have failed.
+        counts = [*self._postponed.items(), *(self._gone_bytes.items() if segments is None else ())]
+        self._hastened.update(one for one, gone in counts if gone & HAS_ERASED and (segments is None or one in segments))
+        self._erasing = self._erasing | self._hastened
+        return [segment for segment in self._erasing if segments is None or segment in segments]
 
     def work(self, deadline: float) -> bool:
         """Work until the deadline, and return True if more work remains."""
@@ -478,10 +481,11 @@ class Compactor:
 
     def _compact(self, segment: int) -> Generator[None]:
         gone_bytes = self._gone_bytes.pop(segment, 0) | (self._postponed.pop(segment, 0) & HAS_ERASED)
+        self._hastened.discard(segment)
         if gone_bytes & HAS_ERASED:
             self._erasing = self._erasing | {segment}
         yield from self._rewrite(segment, gone_bytes)
-        self._erasing = self._erasing - {segment}
+        self._erasing = (self._erasing - {segment}) | self._hastened
 
     def _rewrite(self, segment: int, gone_bytes: int) -> Generator[None]:
         journal = self._journal

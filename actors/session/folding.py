@@ -4,7 +4,7 @@
 2. The writer asks again only when those are committed. So each fold continues the session's previous one.
 3. Sweeps take at most 1 / `REST_FACTOR` of the time, apart from the pages that have yielded folds. An unchanged log is swept
    only every `IDLE_ROUNDS_MAX` rounds, because its keys expire.
-4. Nothing is folded while a store of an earlier release is in use.
+4. Nothing is folded while a store of an earlier release is in use, or while the disks are full. Folds would use up their reserve.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Folding:
             took_s = self._clock() - began_s
             if not folds:
                 futile_s += took_s
-            elif log.allow_record(FOLD):
+            elif not log.space.refusal and log.allow_record(FOLD):
                 records = (Fold._make(item)._replace(stored_at_us=time.now_us()) for item in folds)
                 await asyncio.gather(*map(self._partition.append, records))
             else:

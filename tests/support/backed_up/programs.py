@@ -49,7 +49,8 @@ async def load(progress: Path) -> None:
         for number in count():
             await client.send(f"filler-{number % 8}", os.urandom(FILLER_BYTES))
             if number == 8:  # This closes the first segment, which retention then has compacted again and again.
-                await client.delete("filler-0")
+                await client.send("doomed", os.urandom(FILLER_BYTES))
+                await client.delete("doomed")
             await asyncio.sleep(FILLER_PAUSE_S)
 
     async with Client("load") as client:

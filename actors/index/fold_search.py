@@ -104,8 +104,8 @@ class FoldSearch:
         records: list[RecordLocation] = []
         count = 0
         for location in self._index.entries_from(session, first_seq):
-            if location.frame_index <= after_frame:
-                continue
+            if location.frame_index <= after_frame or (newest and not records and not location.messages):
+                continue  # The newest fold has all records before its run that stays.
             if location.first_seq != first_seq:
                 return [], False  # A lost frame has taken a fold with it.
             if (first_seq := first_seq + location.messages) > first_available:
@@ -139,5 +139,12 @@ class FoldSearch:
 
 
 def _may_stay(records: list[RecordLocation], at: int) -> bool:
-    """Return whether a fold can end before this record: it must be a run, and its session's first record in its frame."""
-    return at > 0 and records[at].messages > 0 and records[at].frame_index > records[at - 1].frame_index
+    """Return whether a fold can end before this record: it must be its session's first run in a frame, but not in the first."""
+    if not records[at].messages:
+        return False
+    for earlier in range(at - 1, -1, -1):
+        if records[earlier].frame_index < records[at].frame_index:
+            return True
+        if records[earlier].messages:
+            break
+    return False

@@ -4,8 +4,9 @@
    trimmed, and their keys have expired. A late retry still gets its original seq (G5).
 2. The writer logs a fold like any record, so it is replicated, backfilled, backed up and divided with the frames it covers.
    A store could not make one for itself: a backfill could then combine one store's emptied frames with another's that lack it.
-3. The session's next record after `upto_frame` is a trimmed run that begins at the seq `before`. That run stays, so a pattern
-   reader that has missed folded messages still meets a gap, and the index still has the session.
+3. The session's next run after `upto_frame` is trimmed, and begins at the seq `before`. That run stays, so a pattern reader
+   that has missed folded messages still meets a gap, and the index still has the session. The fold also restates the skips and
+   aliases that precede the run in its frame, such as the one that begins each frame of an import.
 4. A fold with the same `after_frame` and a higher `upto_frame` supersedes the earlier one. Once a fold is full, the next one
    begins where it ends.
 5. Each store then removes the covered records, whenever it compacts their frames. An `Omitted` record takes their place. It

@@ -161,6 +161,20 @@ def test_stores_that_fold_at_different_times_give_the_answers_of_the_whole_log(n
     assert problems_of(log, {str(k): store.frames(1, log.last) for k, store in enumerate(log.stores)}) == []
 
 
+def test_a_session_is_folded_although_each_of_its_frames_begins_with_a_skip(new_store):
+    """An import writes such frames."""
+    log = Log([store := new_store()])
+    for _ in range(3):
+        for _ in range(200):
+            log.append(log.skip(SESSIONS[0], SENDERS[0]), log.run(SESSIONS[0], log.rng.choice(SENDERS)))
+        fold_everything(log, store)
+        check(store, log)
+        store.reopen(index=False)
+        check(store, log)
+    assert len(store.frames(1, log.last)) < 300
+    assert problems_of(log, {"store": store.frames(1, log.last)}) == []
+
+
 def test_ten_times_the_messages_leave_a_few_bytes_for_each_change_of_sender(new_store):
     log = Log([store := new_store()])
     sizes = []

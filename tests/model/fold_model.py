@@ -37,7 +37,7 @@ RULES = {
     "always a placeholder": ("store", "A frame that loses no message gets a placeholder too."),
     "wait to answer": ("store", "An index answers only once it has reached the highest `by` that it has seen."),
     "wait to fold": ("store", "The same holds for computing a fold."),
-    "repair waits": ("store", "A repaired frame's `by` counts, although the index has passed that frame."),
+    "repair waits": ("store", "An index stops answering when a frame that it has passed is repaired with a higher `by`."),
     "another round": ("backup", "A backup ends only after a round that has copied no compacted frame."),
     "keep the name": ("child", "The first run of a session with a long name stays."),
     "serve before folding": ("child", "A child computes no fold before it has its parent's whole log."),
@@ -78,7 +78,7 @@ class Fold(NamedTuple):
 
 class Omitted(NamedTuple):
     messages: int
-    by: int
+    by: int  # The frame up to which the store had indexed: the product's `known_upto`.
 
 
 Record = Numbered | Trim | Other | Fold | Omitted

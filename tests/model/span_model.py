@@ -4,7 +4,10 @@ A store rejoins a log at its last frame. It has older frames, which may belong t
 restore has abandoned. `explore` visits every reachable state of that store, while it is backfilled newest first, merges frames,
 and loses one piece to damage. Peers return whole frames or any spans, and may by mistake return those of the abandoned history.
 
-A frame's CRC is modelled as its history and number, so equal CRCs mean equal logs up to that frame.
+A frame's CRC is modelled as its history and number, so equal CRCs mean equal logs up to that frame. Epochs change here
+only when the log is set back, so a mark's epoch stands for the product's count of restores and rescues.
+
+The product does not enforce the rules in `ASSUMED`. The model shows what an operator risks by breaking them.
 """
 
 from __future__ import annotations
@@ -29,10 +32,12 @@ RULES = {
     "current peers": "Frames that both histories share are backfilled only from replicas of the current one.",
     "clip": "Backfill replaces only the frames that the store lacks.",
     "same epoch": "An older frame ends the backfill inside a span only if it has the span's epoch.",
-    "distrust old folds": "A store keeps no older frames if one has a `by` above the last frame on which the logs agree.",
     "marks have epochs": "Inside a span, a mark's epoch is compared.",
-    "new epoch": "A log that was set back continues with an epoch that the abandoned history cannot have used.",
-    "positions in one frame": "A pattern reader's position counts only the messages of the next frame.",
+    "keep counts": "A span keeps the message counts of its last frames, because a reader's position counts across frames.",
+}
+ASSUMED = {
+    "new epoch": "A log that was set back continues with a new epoch. Restoring one backup twice breaks this.",
+    "distrust old folds": "A store keeps no older frames if one has a `by` above the last frame on which the logs agree.",
 }
 
 Crc = tuple[str, int]
@@ -75,7 +80,7 @@ class Model:
     """Generates the possible steps of the store. It and its peers obey every rule except `left_out`."""
 
     def __init__(self, left_out: str) -> None:
-        self._follows = {rule: rule != left_out for rule in RULES}
+        self._follows = {rule: rule != left_out for rule in RULES | ASSUMED}
         # No comparison can reveal that a shared frame was folded in the abandoned history.
         stale = [piece for piece in self._pieces("abandoned") if piece.last > SHARED or not self._follows["current peers"]]
         self._offers = [*self._pieces("current"), *stale]
@@ -188,10 +193,12 @@ class Model:
         """A reader that has passed some messages of a group of frames must get exactly the other messages of the live frame."""
         first, last = COMMITTED_TOGETHER
         for read in range((last - first + 1) * MESSAGES_PER_FRAME):
-            frames, passed = divmod(read, MESSAGES_PER_FRAME) if self._follows["positions in one frame"] else (0, read)
+            passed = read
             for piece in chain:
-                if first + frames <= piece.last < LIVE_FRAME:  # A span does not know how many messages each frame had.
-                    passed = 0 if piece.first < piece.last else max(0, passed - MESSAGES_PER_FRAME)
+                if first <= piece.last < LIVE_FRAME:
+                    has_counts = piece.first == piece.last or self._follows["keep counts"]
+                    frames = piece.last + 1 - max(first, piece.first)
+                    passed = max(0, passed - frames * MESSAGES_PER_FRAME) if has_counts else 0
             if passed != max(0, read - (LIVE_FRAME - first) * MESSAGES_PER_FRAME):
                 raise Violation(f"wrong: a reader that has read {read} messages skips {passed} of the live frame")
 

@@ -32,7 +32,7 @@ def test_a_store_that_is_backfilled_with_spans_gets_the_current_log_and_judges_m
     assert {len(one.chain) for one in whole} == {*range(4, span_model.FRAMES + 1)}
 
 
-@pytest.mark.parametrize("rule", span_model.RULES)
+@pytest.mark.parametrize("rule", span_model.RULES | span_model.ASSUMED)
 def test_the_model_of_spans_fails_when_any_one_rule_is_left_out(rule: str) -> None:
     with pytest.raises(Violation):
         span_model.explore(rule)

@@ -31,7 +31,7 @@
     edits     (segment, session, revision) -> seq, and the edit's location (`EditEntry`)
     counted   one row: the compactor's counts of reclaimable bytes (``manager``)
 
-The module ``folds`` has two further tables.
+The module ``folds`` has further tables.
 """
 
 from __future__ import annotations
@@ -663,10 +663,10 @@ class DiskIndexWriter:
             self._disk_index.folds.forget(partition)
         self._take_out(gone)
 
-    def purge(self, partition: int, session: str, fold: FoldEntry) -> None:
+    def purge(self, partition: int, session: str, fold: FoldEntry, journal_segments: set[int]) -> None:
         """Delete the entries that a pending fold covers."""
         segments = [segment.id for segment in self._disk_index.segments if segment.partition == partition]
-        self._disk_index.folds.purge(partition, session, fold, segments)
+        self._disk_index.folds.purge(partition, session, fold, segments, journal_segments)
         self._has_swept = True
 
     def note_counted(self, values: bytes) -> None:

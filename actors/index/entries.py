@@ -130,6 +130,10 @@ class IndexPart(NamedTuple):
                 high = middle
         return max(0, low - 1)
 
+    def frames_between(self, first: int, before: int) -> list[int]:
+        """Return the frame of each entry whose first seq is at least `first` and below `before`."""
+        return [frame_index for seq, _, frame_index, *_ in _ENTRY.iter_unpack(self.entries) if first <= seq < before]
+
     def places(self) -> Iterator[RecordLocation]:
         """Unpack all entries."""
         return map(self.place, range(len(self)))

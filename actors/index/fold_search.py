@@ -10,8 +10,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
-from itertools import islice
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import msgpack
@@ -32,7 +31,7 @@ RECORDS_AT_ONCE: Final = 8192
 KNOWN_SENDERS_MAX: Final = 4096
 """The sender of each record is read from the journal if a session has more unfolded senders."""
 PAGE_BYTES_MAX: Final = 256 * 1024
-NAMES_AT_ONCE: Final = 256
+NAMES_AT_ONCE: Final = 32
 
 
 class FoldSearch:
@@ -59,23 +58,26 @@ class FoldSearch:
         """Return the folds of some sessions from the name `start` on, and the name at which to continue, or None."""
         folds: list[Fold] = []
         size_bytes = 0
-        names = self._names(start)
-        for session in names:
+        for session in self._names(start):
             fold, has_more = self._fold(session)
             if fold is not None:
                 folds.append(fold)
                 size_bytes += len(fold.packed) + 4 * len(session)
             if has_more or size_bytes >= PAGE_BYTES_MAX or not self._has_time():
                 return [folds, session if has_more else just_after(session)]
-        return [folds, just_after(names[-1]) if len(names) == NAMES_AT_ONCE else None]
+        return [folds, None]
 
-    def _names(self, start: str) -> list[str]:
-        """Return the next names of sessions that may have deleted messages."""
+    def _names(self, start: str) -> Iterator[str]:
+        """Yield the names of the sessions that may have deleted messages."""
         index = self._index
         if index.watermarks.floor or index.watermarks.expiries:
-            return [name for name, _ in islice(index.names_between(start, ABOVE_ALL_NAMES), NAMES_AT_ONCE)]
-        first = [start] if start and index.trimmed(start) else []
-        return [*first, *(name for name, _ in index.trimmed_sessions(start, NAMES_AT_ONCE))][:NAMES_AT_ONCE]
+            yield from (name for name, _ in index.names_between(start, ABOVE_ALL_NAMES))
+            return
+        if start and index.trimmed(start):
+            yield start
+        while trimmed := [name for name, _ in index.trimmed_sessions(start, NAMES_AT_ONCE)]:
+            yield from trimmed
+            start = trimmed[-1]
 
     def _fold(self, session: str) -> tuple[Fold | None, bool]:
         """Return the session's next fold, if it is worth logging, and whether another one may follow at once."""

@@ -7,6 +7,8 @@
 
     folds         (partition, session, after_frame, upto_frame) -> the other fields of `FoldEntry`, and is_pending
     fold_senders  (partition, session, sender_id, first_n) -> last_n, and the after_frame of the fold with these numbers
+    fold_remains  (partition, session, journal_segment): the segment still has records whose entries are purged. A later deletion
+                  of the session must erase their bodies
 """
 
 from __future__ import annotations
@@ -31,6 +33,9 @@ _SCHEMA: Final = (
     "CREATE TABLE fold_senders (partition INTEGER NOT NULL, session TEXT NOT NULL, sender_id TEXT NOT NULL,"
     " first_n INTEGER NOT NULL, last_n INTEGER NOT NULL, after_frame INTEGER NOT NULL, crc INTEGER NOT NULL,"
     " PRIMARY KEY (partition, session, sender_id, first_n)) STRICT, WITHOUT ROWID",
+    "CREATE TABLE fold_remains (partition INTEGER NOT NULL, session TEXT NOT NULL, journal_segment INTEGER NOT NULL,"
+    " PRIMARY KEY (partition, session, journal_segment)) STRICT, WITHOUT ROWID",
+    "CREATE INDEX remains_by_segment ON fold_remains (journal_segment)",
     f"PRAGMA user_version = {FORMAT_WITH_FOLDS}",
 )
 _FOLDS: Final = "SELECT session, after_frame, upto_frame, before, frame, start, size, record_crc, crc FROM folds"
@@ -100,6 +105,11 @@ class DiskFolds:
         rows = self._senders(_NUMBERS, partition, session, *wanted)
         return [after_frame for one, after_frame in rows if one.last_n >= wanted.first_n]
 
+    def journal_segments(self, partition: int, session: str) -> list[int]:
+        """Return the journal segments that may still have records of the session whose entries are purged."""
+        query = "SELECT journal_segment FROM fold_remains WHERE partition = ? AND session = ?"
+        return [one for (one,) in self._database.execute(query, (partition, session))] if self._has_tables else []
+
     def _folds(self, query: str, partition: int, *arguments: Any) -> list[tuple[str, FoldEntry]]:
         return [(session, FoldEntry(*values)) for session, *values in self._rows(query, partition, (), arguments)]
 
@@ -144,7 +154,9 @@ class DiskFolds:
         self._database.executemany("REPLACE INTO fold_senders VALUES (?, ?, ?, ?, ?, ?, ?)", rows)
         return 1 + len(rows)
 
-    def purge(self, partition: int, session: str, entry: FoldEntry, segments: Sequence[int]) -> None:
+    def purge(
+        self, partition: int, session: str, entry: FoldEntry, segments: Sequence[int], journal_segments: set[int]
+    ) -> None:
         """Delete what a pending fold covers in these index segments, and the folds that it supersedes."""
         execute = self._database.execute
         ids = ", ".join(map(str, segments))
@@ -153,6 +165,8 @@ class DiskFolds:
         values = {"partition": partition, "session": session, "before": entry.before}
         values |= {"after": entry.after_frame, "upto": entry.upto_frame}
         with transaction(self._database):
+            remains = [(partition, session, one) for one in journal_segments]
+            self._database.executemany("INSERT OR IGNORE INTO fold_remains VALUES (?, ?, ?)", remains)
             for statement in _COVERED:
                 execute(statement.format(own), values)
             # `fold_senders` describes the newest fold with this `after_frame`. An earlier one leaves the senders to that.
@@ -163,9 +177,14 @@ class DiskFolds:
             execute(f"DELETE FROM folds WHERE {its} AND upto_frame < :upto", values)
             execute(f"UPDATE folds SET is_pending = 0 WHERE {its} AND upto_frame = :upto", values)
 
+    def compacted(self, journal_segment: int) -> None:
+        """Note that a journal segment has lost its covered records."""
+        if self._has_tables:
+            self._database.execute("DELETE FROM fold_remains WHERE journal_segment = ?", (journal_segment,))
+
     def forget(self, partition: int) -> None:
         """Remove the partition's folds."""
         if partition in self.partitions:
-            for table in ("fold_senders", "folds"):
+            for table in ("fold_remains", "fold_senders", "folds"):
                 self._database.execute(f"DELETE FROM {table} WHERE partition = ?", (partition,))
             self.partitions.discard(partition)

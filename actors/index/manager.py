@@ -236,12 +236,20 @@ class IndexManager:
             return True
         return False
 
-    def purge(self, partition: int, session: str, fold: FoldEntry) -> bool:
-        """Delete the entries that a pending fold covers, and return True. Return False if the disk is full."""
+    def purge(self, partition: int, session: str, fold: FoldEntry, journal_segments: set[int]) -> bool:
+        """Delete the entries that a pending fold covers, and note the journal segments that have those records instead.
+
+        Return False if the disk is full.
+        """
         with contextlib.suppress(sqlite3.OperationalError):
-            self._segments.purge(partition, session, fold)
+            self._segments.purge(partition, session, fold, journal_segments)
             return True
         return False
+
+    def compacted(self, journal_segment: int) -> None:
+        """Note that a journal segment no longer has the records whose entries were purged."""
+        with contextlib.suppress(sqlite3.OperationalError):
+            self.disk_index.folds.compacted(journal_segment)
 
     def counted(self) -> tuple[dict[int, tuple[int, Watermarks]], dict[int, int]]:
         """Return the compactor's counts saved by `note_counted`, omitting those that no longer match the journal (rule 5)."""

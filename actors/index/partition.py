@@ -665,17 +665,29 @@ class PartitionIndex:
         """Return (name, first untrimmed seq) for up to `count` trimmed sessions on disk whose names sort after `after`."""
         return self._disk_index.trimmed_sessions(self.partition, after, count)
 
-    def gone_records(
-        self, session: str, first: int, before: int, count: int, floor: int | None = None
-    ) -> tuple[list[tuple[int, int]], int]:
+    def frames_of(self, session: str, first: int, before: int) -> tuple[list[int], int]:
+        """Return the frames of some of the session's records with the seqs from `first` to `before - 1`, one for each record.
+
+        Also return the seq at which the next call should start, or 0 if no records remain.
+        """
+        frames: list[int] = []
+        for part in self._parts_from(session, first - 1, None):
+            frames += part.frames_between(first, before)
+            if part.last_seq + 1 >= before:
+                break
+            if len(frames) >= EDITS_AT_ONCE:
+                return frames, part.last_seq + 1
+        return frames, 0
+
+    def gone_records(self, session: str, first: int, before: int, count: int) -> tuple[list[tuple[int, int]], int]:
         """Find up to `count` of the session's records that were removed by trimming the seqs from `first` to `before - 1`.
 
         Return a list of their (frame index, uncompacted size), and the seq at which the next call should start. That seq is 0
-        if no records remain. Records in the frames up to `floor`, by default the session's watermark, are left out.
+        if no records remain.
         """
         found: list[tuple[int, int]] = []
         locations = list(islice(self._locations_from(session, first), count))
-        floor = self.watermarks.floor_of(session) if floor is None else floor
+        floor = self.watermarks.floor_of(session)
         for location in locations:
             first = location.first_seq + location.messages
             if first > before:

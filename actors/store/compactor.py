@@ -44,6 +44,7 @@ from trilogue.actors.protocol.format.compacted_frame import compact_frame, is_co
 from trilogue.actors.protocol.format.records import BODIES, EDIT, EXPIRY, FIRST_SEQ, GONE, KEYED, KIND, RUN, SESSION, TrimmedRun
 from trilogue.actors.protocol.format.spans import Link, Span, span_of
 from trilogue.actors.protocol.format.watermarks import NO_WATERMARKS, Watermarks
+from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.timing.log_clock import expiry_cutoff_us
 from trilogue.actors.runtime.clocks import wall_us
@@ -262,15 +263,18 @@ class Compactor:
     def _count_expired(self, index: PartitionIndex, frames: list[int], earlier: Watermarks, now: Watermarks) -> Iterator[None]:
         """Count the bytes that became reclaimable when the watermarks of the retention rules advanced over these frames.
 
-        If a rule keeps a session's newest k messages, each message in these frames frees the message k seqs before it.
+        If a rule keeps a session's newest k messages, each message in these frames frees the message k seqs before it. Apart
+        from that, the frames of a segment that is already due need not be decoded.
         """
         rules_of, counted_of = cache(now.rules_of), cache(earlier.rules_of)
         displaced: dict[str, tuple[int, int]] = {}  # session -> its removed seqs, as a half-open range
+        keeps_last = any(rule.kept and not rule.pattern.startswith(RESERVED) for rules in now.expiries for rule in rules)
         read_bytes = 0
         for frame_index in frames:
             if (position := self._places[index.partition].at(frame_index)) is None:
                 continue
-            for item, size in self._records(position):
+            is_due = self._gone_bytes.get(position.segment, 0) % HAS_ERASED >= self._journal.segment_bytes // GAIN_SHARE
+            for item, size in self._records(position, only_with=RESERVED.encode() if is_due and not keeps_last else b""):
                 if item[KIND] == EXPIRY and index.has_folds:
                     self._note(position, size + REMAINS_BYTES)
                 if item[KIND] not in (RUN, KEYED, GONE, EDIT):
@@ -293,8 +297,8 @@ class Compactor:
                 yield from self._count_session(index, session, first, before)
             yield
 
-    def _records(self, position: Position) -> list[tuple[list[Any], int]]:
-        """Return (record, size) for each record in a frame.
+    def _records(self, position: Position, only_with: bytes) -> list[tuple[list[Any], int]]:
+        """Return (record, size) for each record in a frame, or [] if the frame does not contain the bytes `only_with`.
 
         If the frame is unreadable, return [] and leave it to the scrubber to report the damage.
         """
@@ -302,7 +306,7 @@ class Compactor:
             frame = self._journal.read(position)
         except (Corrupt, Unavailable):
             return []
-        return [(item, size) for item, _, size in items_of(frame)]
+        return [(item, size) for item, _, size in items_of(frame)] if only_with in frame else []
 
     def _count_filled(self, index: PartitionIndex, segments: set[int]) -> Iterator[None]:
         """Flag those of these segments to which backfill may have brought erased bodies."""
@@ -337,6 +341,10 @@ class Compactor:
 
     def _count_deletion(self, index: PartitionIndex, session: str, segments: Container[int]) -> Iterator[None]:
         """If the session was deleted, flag each of `segments` that still contains one of the deleted bodies."""
+        if index.has_folds and index.deleted_upto(session):
+            for segment in self._indexes.disk_index.folds.journal_segments(index.partition, session):
+                if segment in segments:
+                    self._gone_bytes[segment] = self._gone_bytes.get(segment, 0) | HAS_ERASED
         return self._flag(index, index.frames_of_deleted(session), segments)
 
     def _count_edit(
@@ -393,34 +401,36 @@ class Compactor:
     def _take_folds(self, index: PartitionIndex, folds: list[tuple[str, FoldEntry]]) -> Generator[None]:
         """Count what these folds free, and delete the entries that they cover (rule 6). On a full disk, wait for a flush."""
         upto = self._indexes.disk_index.newest(index.partition)
+        found = []
         for session, fold in folds:
-            yield from self._count_fold(index, session, fold)
+            found.append((yield from self._count_fold(index, session, fold)))
         is_saved = self._save_counts()
-        for session, fold in folds:
+        for (session, fold), segments in zip(folds, found, strict=True):
             if self._indexes.indexes.get(index.partition) is not index:
                 return
-            if not (is_saved and self._indexes.purge(index.partition, session, fold)):
+            if not (is_saved and self._indexes.purge(index.partition, session, fold, segments)):
                 self._folded_in[index.partition] = upto.upto if upto is not None else 0
                 return
             yield
 
-    def _count_fold(self, index: PartitionIndex, session: str, fold: FoldEntry) -> Iterator[None]:
-        places = self._places[index.partition]
+    def _count_fold(self, index: PartitionIndex, session: str, fold: FoldEntry) -> Generator[None, None, set[int]]:
+        """Count what a fold frees, and return the segments that have its records."""
+        at = self._places[index.partition].at
         previous = index.folds.newest(session, (fold.after_frame, fold.upto_frame))
-        if previous is not None and previous.after_frame == fold.after_frame and (position := places.at(previous.frame_index)):
+        if previous is not None and previous.after_frame == fold.after_frame and (position := at(previous.frame_index)):
             self._note(position, previous.size + REMAINS_BYTES)
         first = previous.before if previous is not None else 1
-        may_erase = index.deleted_upto(session) or index.last_edited(session)
-        for location in index.replacements(session, first, fold.before):
-            if (position := places.at(location.frame_index)) is not None:
-                self._note(position, min(2 * REMAINS_BYTES, position.size))
-            yield from self._flag(index, [location.frame_index], ALL_SEGMENTS)
-        while first:
-            records, first = index.gone_records(session, first, fold.before, STEP_FRAMES, floor=0)
-            for frame_index, _ in records:
-                if (position := places.at(frame_index)) is not None:
-                    self._note(position, min(REMAINS_BYTES, position.size))
-            yield from self._flag(index, [frame_index for frame_index, _ in records if may_erase], ALL_SEGMENTS)
+        frames = [one.frame_index for one in index.replacements(session, first, fold.before)]
+        segments: set[int] = set()
+        while frames or first:
+            for position in filter(None, map(at, frames[-STEP_FRAMES:])):
+                self._note(position, min(REMAINS_BYTES, position.size))
+                segments.add(position.segment)
+            del frames[-STEP_FRAMES:]
+            if first and not frames:
+                frames, first = index.frames_of(session, first, fold.before)
+            yield
+        return segments
 
     def _note(self, position: Position, size: int) -> None:
         self._gone_bytes[position.segment] = self._gone_bytes.get(position.segment, 0) + size
@@ -537,6 +547,7 @@ class Compactor:
         self._sizes.pop(segment, None)
         journal.freed_bytes += compaction.freed_bytes
         self.segments_compacted += 1
+        self._indexes.compacted(segment)
         self.rewrites.took_place(segment)
         self._compacted(segment)
         done = "erased messages are gone from it" if erases else f"{compaction.freed_bytes} bytes were freed"

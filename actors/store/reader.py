@@ -93,7 +93,7 @@ ASKED_SLICE_S = 0.25
 STATES_SLICE_S = 0.05
 """The maximum time that one request may spend looking up sessions (70 µs each) or reading records. When the time is up, the
 response is cut short."""
-FOLDS_SLICE_S = 0.01
+FOLDS_SLICE_S = 0.02
 COMPACTS_EVERY_SLICES = 16
 EXPANDED_FRAMES_MAX = 4096
 READ_AHEAD_BYTES = 256 * 1024

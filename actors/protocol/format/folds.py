@@ -16,6 +16,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -140,21 +141,32 @@ class FoldedNumbers:
                 seq += size
 
 
+@dataclass(slots=True)
+class _Omission:
+    """An `Omitted` record that is still growing."""
+
+    messages: int = 0
+    known_upto: int = 0
+    stored_at_us: int = 0
+
+    def packed(self) -> bytes:
+        return pack_records([*Omitted(OMITTED, [self.messages], self.known_upto, self.stored_at_us)])
+
+
 def without_covered(frame: bytes, is_covered: Callable[[list[Any]], bool], known_upto: int) -> bytes:
     """Return the frame without the records that `is_covered` selects (rule 5), or the same frame if there are none."""
     records = [(item, offset, size, is_covered(item)) for item, offset, size in items_of(frame)]
     if not any(is_dropped for *_, is_dropped in records):
         return frame
     view = memoryview(frame)
-    parts: list[bytes | memoryview | Omitted] = []
+    parts: list[bytes | memoryview | _Omission] = []
 
     def omit(messages: int, stored_at_us: int, known: int = known_upto) -> None:
-        if parts and isinstance(last := parts[-1], Omitted):
-            parts.pop()
-            messages += sum(last.messages)
-            known = max(known, last.known_upto)
-            stored_at_us = max(stored_at_us, last.stored_at_us)
-        parts.append(Omitted(OMITTED, [messages], known, stored_at_us))
+        if not parts or not isinstance(last := parts[-1], _Omission):
+            parts.append(last := _Omission())
+        last.messages += messages
+        last.known_upto = max(known, last.known_upto)
+        last.stored_at_us = stored_at_us or last.stored_at_us
 
     # An inherited frame says before which runs messages have gone to other logs. Those counts become `Omitted` records too.
     elsewhere: dict[int, int] = {}
@@ -178,4 +190,4 @@ def without_covered(frame: bytes, is_covered: Callable[[list[Any]], bool], known
             parts.append(view[offset : offset + size])
     if elsewhere:
         omit(sum(elsewhere.values()), stored_at_of(item))
-    return with_records(frame, [pack_records([*part]) if isinstance(part, Omitted) else part for part in parts])
+    return with_records(frame, [part.packed() if isinstance(part, _Omission) else part for part in parts])

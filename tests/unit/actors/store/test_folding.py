@@ -7,7 +7,7 @@ from sizes import full_size
 from trilogue.actors.protocol.delivery.pattern_pages import Gap
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.format.compacted_frame import header_of, payload_of_records
-from trilogue.actors.protocol.format.records import FOLD, Alias, Run, Skip, unpack_items
+from trilogue.actors.protocol.format.records import FOLD, REVISED, Alias, Run, Skip, unpack_items
 from trilogue.actors.protocol.format.spans import ChainFollower
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.store.reader import read_without_spans
@@ -205,6 +205,26 @@ def test_a_store_answers_while_a_flush_has_put_its_folds_both_on_disk_and_in_mem
     unflushed = [(name, folds[-1]) for name, folds in store.indexes.of(0).recent.folds.items()]
     assert [*store.indexes.disk_index.folds.write(0, unflushed)]
     check(store, log)
+
+
+def test_a_deletion_erases_folded_bodies_that_were_too_few_to_compact(new_store):
+    log = Log([store := new_store()])
+    for k in range(600):
+        log.append(log.run("kept" if k % 50 else "trimmed", SENDERS[0]))
+    log.append(log.trim("trimmed", 13))
+    log.append()
+    store.settle()
+    assert log.fold(store) == 1
+    store.settle()
+
+    def has_text():
+        return any(b"trimmed 2 " in path.read_bytes() for path in store.directory.glob("journal-*.trl"))
+
+    assert has_text()
+    log.append(log.skip("trimmed", SENDERS[0]), log.trim("trimmed", 13), (REVISED, "trimmed", ["", False, 12, 1, 1], 700))
+    log.append()
+    store.settle()
+    assert not has_text()
 
 
 @pytest.mark.parametrize("is_at_restart", [False, True])

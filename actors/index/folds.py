@@ -7,8 +7,8 @@
 
     folds         (partition, session, after_frame, upto_frame) -> the other fields of `FoldEntry`, and is_pending
     fold_senders  (partition, session, sender_id, first_n) -> last_n, and the after_frame of the fold with these numbers
-    fold_remains  (partition, session, journal_segment): the segment still has records whose entries are purged. A later deletion
-                  of the session must erase their bodies
+    fold_remains  (partition, session, journal_segment): the segment still has records whose entries are purged. A later
+                  deletion of the session must erase their bodies
 """
 
 from __future__ import annotations

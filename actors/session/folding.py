@@ -4,7 +4,7 @@
 2. The writer asks again only when those are committed. So each fold continues the session's previous one.
 3. Sweeps take at most 1 / `REST_FACTOR` of the time, apart from the pages that have yielded folds. An unchanged log is swept
    only every `IDLE_ROUNDS_MAX` rounds, because its keys expire.
-4. Nothing is folded while a store of an earlier release is in use, or while the disks are full. Folds would use up their reserve.
+4. Nothing is folded while a store of an earlier release is in use, or while the disks are full. Folds would use the reserve.
 """
 
 from __future__ import annotations

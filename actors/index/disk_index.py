@@ -654,6 +654,7 @@ class DiskIndexWriter:
         while self._is_sparse():
             self._database.execute(f"PRAGMA incremental_vacuum({SHRUNK_PAGES})").fetchall()
             yield
+        self._database.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()  # Only a checkpoint truncates the file.
 
     def forget(self, partition: int) -> None:
         """Remove all segments of the partition."""

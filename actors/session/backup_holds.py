@@ -1,7 +1,7 @@
 """Holds back a partition's new frames while a backup reads the ends of all logs (``protocol.replication.cuts``).
 
-A hold ends on the request of the backup, when its connection closes, or when its lease expires. Meanwhile, submissions wait in the
-sequencer, frames in flight are still committed, and reads are served.
+A hold ends on the request of the backup, when its connection closes, or when its lease expires. Meanwhile, submissions wait in
+the sequencer, frames in flight are still committed, and reads are served.
 """
 
 from __future__ import annotations

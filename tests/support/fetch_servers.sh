@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Put redis-server, valkey-server (7.2 and newer: WAITAOF), prometheus, promtool, chromium, openapi-python-client and the
+# Put redis-server, valkey-server (7.2 and newer: WAITAOF), prometheus, promtool, chromium, nginx, openapi-python-client and the
 # conformance suite of Durable Streams into the environment given ($1, default .venv).
 #
 # The Makefile calls it. The packages are the distribution's own, fetched and checked by apt-get with lists of its own, and unpacked into
@@ -25,7 +25,7 @@ generator=$venv/openapi_generator
 } || echo "no openapi-python-client. Tests that need it will be skipped; \`make servers\` tries again" >&2
 
 wanted=()
-for server in redis-server valkey-server prometheus promtool chromium; do have "$server" || wanted+=("$server"); done
+for server in redis-server valkey-server prometheus promtool chromium nginx; do have "$server" || wanted+=("$server"); done
 [ ${#wanted[@]} -gt 0 ] || exit 0
 
 missing() {
@@ -50,14 +50,15 @@ options=(
 update() { timeout 120 apt-get "${options[@]}" update >"$home/apt/update.log" 2>&1; }
 offered() { apt-cache "${options[@]}" madison "$1" 2>/dev/null | grep -q .; }
 wrap() {
-    local program libraries
-    program=$(compgen -G "$home/*/usr/bin/$1" | head -1)
+    local program libraries folder=bin version=--version
+    [ "$1" != nginx ] || { folder=sbin; version=-v; }
+    program=$(compgen -G "$home/*/usr/$folder/$1" | head -1)
     [ -n "$program" ] || return 1
-    libraries=$(find "${program%/usr/bin/*}" -name '*.so*' -printf '%h\n' | sort -u | paste -sd:)
+    libraries=$(find "${program%/usr/$folder/*}" -name '*.so*' -printf '%h\n' | sort -u | paste -sd:)
     [ "$1" != chromium ] || program=${program%/bin/*}/lib/chromium/chromium  # its launcher script hard-codes /usr
     printf '#!/bin/sh\nLD_LIBRARY_PATH="%s" exec "%s" "$@"\n' "$libraries" "$program" >"$venv/bin/$1"
     chmod +x "$venv/bin/$1"
-    "$venv/bin/$1" --version >/dev/null 2>&1 || { rm -f "$venv/bin/$1"; return 1; }
+    "$venv/bin/$1" "$version" >/dev/null 2>&1 || { rm -f "$venv/bin/$1"; return 1; }
 }
 
 update || missing "apt-get could not read its sources"

@@ -1,4 +1,4 @@
-"""Serves SUBSCRIBE, CREDIT and UNSUBSCRIBE, and delivers committed runs, as ``protocol.delivery.fan_out`` directs.
+"""Serves SUBSCRIBE, CREDIT, UNSUBSCRIBE and SIGNAL, and delivers committed runs, as ``protocol.delivery.fan_out`` directs.
 
 A subscription that is behind catches up by reading stored messages, one *page* at a time. Rules:
 
@@ -11,6 +11,8 @@ A subscription that is behind catches up by reading stored messages, one *page* 
 4. While a socket's send buffer is full, its subscriptions get no live deliveries. Once the buffer drains, they catch up by
    reading pages.
 5. A client that is too old for headers gets the runs without them. The credit that was charged for the headers is refunded.
+6. A signal goes once to each connection that subscribes to its session, unless that socket's send buffer is full. Only gateways
+   use signals, so connections with a restricted token get none.
 """
 
 from __future__ import annotations
@@ -42,7 +44,8 @@ from trilogue.actors.protocol.delivery.fan_out import (
 from trilogue.actors.protocol.errors import InvalidRange, ProtocolError, Unavailable, UsageError
 from trilogue.actors.protocol.format.headers import HEADERS_SINCE
 from trilogue.actors.protocol.format.records import SESSION, Run, message_count, run_of, unpack_record, without_headers
-from trilogue.actors.protocol.format.wire_messages import DELIVER, SINCE, Code, MessageType
+from trilogue.actors.protocol.format.wire_messages import DELIVER, SIGNAL_BYTES_MAX, SINCE, Code, MessageType
+from trilogue.actors.protocol.ids import check_sender
 from trilogue.actors.protocol.limits import LAGGING_PLACES_MAX
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.open_partition import OpenPartition
@@ -109,6 +112,20 @@ class Readers:
         match message:
             case [_, int(number)]:
                 self.forget(connection, number)
+            case _:
+                raise UnknownShape
+
+    def signal(self, connection: Connection, request: int, arguments: list[Any]) -> None:
+        """Serve SIGNAL (rule 6)."""
+        match arguments:
+            case [str(session), str(sender), bytes(value)] if len(value) <= SIGNAL_BYTES_MAX:
+                self._partition.check_session(session)
+                packed = pack_item([MessageType.SIGNALLED, session, check_sender(sender), value])
+                for reader in dict.fromkeys(source for source, _ in self._subscriptions.followers(session)):
+                    assert isinstance(reader, Connection)
+                    if reader.writable and reader.rights is None and reader.version >= SINCE[MessageType.SIGNAL]:
+                        reader.send_packed(packed)
+                connection.reply(request, None)
             case _:
                 raise UnknownShape
 

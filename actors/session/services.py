@@ -97,6 +97,7 @@ class PartitionServices:
                 MessageType.HOLDERS: self._reads.holders,
                 MessageType.TRIM: self._reads.trim,
                 MessageType.SUBSCRIBE: self.readers.subscribe,
+                MessageType.SIGNAL: self.readers.signal,
                 MessageType.LIST: self._search.list_sessions,
                 MessageType.SEEK: self._search.seek,
                 MessageType.FOLLOW: self._followers.follow,

@@ -133,6 +133,13 @@ class MessageType(IntEnum):
     # [id, `Placement`] -> `MutationResult`, both as arrays: append imported messages (``placements``). Since version 7
     PLACE = 130
 
+    # ---------------------------------------------------------------- signals, which are not stored. Since version 10
+
+    # [id, session, sender, value] -> None: a gateway asks a SessionActor to pass the value to the session's subscribers
+    SIGNAL = 250
+    # [session, sender, value]: a SessionActor passes a signal on, once for each connection
+    SIGNALLED = 251
+
     # ---------------------------------------------------------------- calls to durable actors. Since version 7
 
     # [{actor class: group}]: a client wants the results of its calls to these classes (``result_waiters``)
@@ -426,6 +433,7 @@ SINCE: Final = {
     MessageType.ERASE_NOW: 10,
     MessageType.REWRITTEN: 10,
     MessageType.APPS: 10,
+    MessageType.SIGNAL: 10,
 }
 """Requests that older peers do not support, with the wire version that introduced each."""
 
@@ -453,6 +461,9 @@ LARGE_BODIES_SINCE: Final = 6
 Older stores can handle such bodies, but an older SessionActor cannot. It refuses a run with a large body, and closes the
 connection if a mutation has one.
 """
+
+SIGNAL_BYTES_MAX: Final = 1024
+"""The maximum size of the value in SIGNAL."""
 
 REPEATED_KEY: Final = 2
 """The `duplicate` value in ACKED for a reused idempotency key. The other values are True (a retry) and False (a new run)."""

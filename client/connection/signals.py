@@ -1,0 +1,24 @@
+"""Signals: small values that a SessionActor passes to the gateways that subscribe to a session. Rules:
+
+1. A signal has no seq and is not stored. It may be lost, and after a lost connection it may arrive twice.
+2. A signal is outdated soon, so it is not sent after `SIGNAL_WAIT_S`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.client.connection.links import Links, Signal
+from trilogue.client.connection.queries import needs
+
+SIGNAL_WAIT_S: Final = 2.0
+
+_check_version = needs(MessageType.SIGNAL, "signals")
+
+
+async def send_signal(links: Links, signal: Signal) -> None:
+    """Return when the session's SessionActor has passed the signal on. Raises `Unavailable` or `VersionMismatch`."""
+    deadline = asyncio.get_running_loop().time() + SIGNAL_WAIT_S
+    await links.ask(signal.session, lambda _: None, MessageType.SIGNAL, *signal, check=_check_version, deadline=deadline)

@@ -1,0 +1,188 @@
+// The public interface of trilogue's JavaScript client. A *room* is a session that the member was granted, or has joined.
+
+export type Json = null | boolean | number | string | Json[] | { [key: string]: Json }
+
+export interface Options {
+  /** The gateway's root, including any prefix. In a browser it may be relative. */
+  url: string | URL
+  /** Returns a token. It is called before the token expires, and after a 401. Omit it for a gateway without a key. */
+  getToken?: () => string | Promise<string>
+  /** The member's name. By default it is the token's `sub`, or "anonymous". Pass it to start offline without a token. */
+  member?: string
+  /** By default IndexedDB where it exists, and otherwise memory. */
+  storage?: "indexeddb" | "memory" | Storage
+}
+
+/** Opens the storage and starts to synchronize. It does not wait for the gateway, so it works offline. */
+export function connect(options: Options): Promise<Client>
+
+export interface Client {
+  readonly member: string
+  /** The state of the stream, which all tabs share. It becomes "online" once the list of rooms is complete. */
+  readonly state: State
+
+  /** Returns the stored rooms, the most recently active first. */
+  rooms(): Promise<Room[]>
+  /** Returns one stored room, or null. */
+  room(name: string): Promise<Room | null>
+  /**
+   * Returns the newest `limit` messages (50) with a seq below `before`, in order and without gaps. It fetches those that
+   * the storage lacks, and rejects if it cannot. A session that is not a room is read from the gateway, and is not stored.
+   *
+   * With `stored`, it returns at once what the storage has of that range, which may have gaps. The rest is fetched in the
+   * background, and a "change" event follows.
+   */
+  messages(room: string, range?: { before?: number; limit?: number; stored?: boolean }): Promise<Message[]>
+
+  /**
+   * Saves a JSON value in the outbox, and resolves to its id. It is then stored exactly once, after the earlier ones for its
+   * room, or it is refused. With `create`, a missing session is created.
+   */
+  send(room: string, value: unknown, options?: { create?: boolean }): Promise<string>
+  /** Calls a durable actor through the outbox, at most once, and resolves to the result. Rejects if the call fails. */
+  call(actorClass: string, id: string, method: string, args?: Record<string, unknown>): Promise<any>
+  /** Returns the waiting and the refused messages and calls, oldest first. */
+  outbox(): Promise<Entry[]>
+  /** Sends a refused entry again. A message is still stored only once. A call runs as a new call. */
+  retry(id: string): Promise<void>
+  /** Removes an entry from the outbox. If an attempt has begun, it may still take effect. */
+  discard(id: string): Promise<void>
+
+  /** Makes a readable session one of the member's rooms, on all devices. It works offline. A refusal is an "error" event. */
+  join(room: string): Promise<void>
+  /** Raises the member's read position, by default to the room's end. It works offline. */
+  read(room: string, seq?: number): Promise<void>
+
+  // These five need a connection. They make one attempt, and reject with a `TrilogueError`.
+
+  /** Creates a JSON session, unless it exists. It does not join it. */
+  create(room: string): Promise<void>
+  /** Undoes `join`. A granted room stays until its grant is revoked. */
+  leave(room: string): Promise<void>
+  edit(room: string, seq: number, value: unknown): Promise<void>
+  erase(room: string, seq: number): Promise<void>
+  /** Requests another route with the member's token, such as `request("GET", "v1/sessions")`, and resolves to its JSON. */
+  request(method: string, path: string, value?: unknown): Promise<any>
+
+  /** Passes a small JSON value to the room's current readers. It is neither stored nor retried. */
+  signal(room: string, value: unknown): Promise<void>
+  /** Call it at each keystroke. Others see the member typing until 6 s after the last signal, a message, or `false`. */
+  typing(room: string, isTyping?: boolean): void
+  /** Shows the member as present until `false` or `close()`, or for 30 s after the connection is lost. */
+  presence(room: string, isPresent?: boolean): void
+  /** Returns the other members who are typing or present, sorted by name. */
+  activity(room: string): { typing: string[]; present: string[] }
+
+  /** Adds a listener, and returns a function that removes it. Every tab gets every event, except "error". */
+  on<Name extends keyof Events>(event: Name, listener: (detail: Events[Name]) => void): () => void
+  /** Resolves once the client is online, and the gateway has stored or refused all messages, calls, joins and read positions. */
+  synced(): Promise<void>
+  /** Asks for a new token, opens a new stream, and retries at once. Use it after a sign-in. */
+  reconnect(): void
+  /** Stops the client. The outbox stays in the storage. With `forget`, the rooms and their messages are deleted from it. */
+  close(options?: { forget?: boolean }): Promise<void>
+}
+
+/** "busy" means that the gateway answers with 429 or 5xx. The client retries in every state except "closed". */
+export type State = "connecting" | "online" | "offline" | "busy" | "unauthorized" | "closed"
+
+export interface Events {
+  /** These rooms, their messages or their outbox entries have changed. It is empty if only calls have. */
+  change: { rooms: string[] }
+  /** Each message that a room gets after this client first saw the room: once, in order, and without gaps. */
+  message: Message
+  /** An entry has left the outbox: a message is stored at `seq`, or a call has returned `result`. */
+  delivered: { id: string; seq?: number; result?: any }
+  /** An entry has got a `problem`. It stays in the outbox until `retry` or `discard`, unless `call` has rejected with it. */
+  refused: Entry
+  state: State
+  signal: { room: string; sender: string; value: any }
+  /** The result of `activity(room)` has changed. */
+  activity: { room: string }
+  /** The server was restored or replaced. Rooms are loaded again, and own messages that it lacks are refused as "lost". */
+  reset: Record<string, never>
+  /** A failure in the background, such as a refused join or a full storage. Without a listener, it goes to the console. */
+  error: Error
+}
+
+export interface Room {
+  name: string
+  /** The seqs that the gateway has. `firstSeq` is above `lastSeq` if it has none. */
+  firstSeq: number
+  lastSeq: number
+  /** The last seq that the member has read. */
+  position: number
+  /** The number of later messages from others. */
+  unread: number
+  write: boolean
+  /** True from `join` until the gateway has described the room. */
+  joining: boolean
+  last: (Message & { shortened?: boolean }) | null
+}
+
+export interface Message {
+  room: string
+  seq: number
+  sender: string
+  /** Unix milliseconds. */
+  at: number
+  /** The first of `values`, or undefined if the message is erased or binary. */
+  value: any
+  /** Other clients can put several values into one message. */
+  values: any[]
+  /** What `send` returned, if this library sent the message. */
+  id?: string
+  edit?: "replaced" | "erased"
+  headers?: Record<string, string>
+  base64?: string
+}
+
+export interface Entry {
+  id: string
+  /** When it was saved, in Unix milliseconds. */
+  at: number
+  /** A message has a `room`, and a call has a `call`. */
+  room?: string
+  call?: { actorClass: string; id: string; method: string }
+  /** The message, or the call's arguments. */
+  value: any
+  /** Why it is no longer sent. */
+  problem?: Problem
+}
+
+export interface Problem {
+  /**
+   * The gateway's problem type without its prefix, such as "forbidden", or one of the client's own: "offline", "closed",
+   * "discarded", "outbox-full", "lost", and "uncertain" for a call that may have run, but whose key or result has expired.
+   */
+  type: string
+  /** The HTTP status, or 0. */
+  status: number
+  message: string
+  /** The exception that an actor's method raised. */
+  error?: { type: string; message: string }
+}
+
+export class TrilogueError extends Error implements Problem {
+  constructor(problem: Problem)
+  type: string
+  status: number
+  error?: { type: string; message: string }
+}
+
+/** A sorted table of text, for one member of one gateway. Keys are ASCII, and are compared by their bytes. */
+export interface Storage {
+  /**
+   * Runs `work`, commits all of its writes or none, and resolves to its result. A client runs one transaction at a time.
+   * In the mode "durable", the commit must survive a power cut.
+   */
+  transaction<Result>(work: (table: Table) => Promise<Result>, mode: "read" | "write" | "durable"): Promise<Result>
+}
+
+/** Ranges include both ends. */
+export interface Table {
+  /** Returns the values in the order of their keys. */
+  read(from: string, to: string): string[] | Promise<string[]>
+  write(key: string, value: string): unknown
+  remove(from: string, to: string): unknown
+}

@@ -26,7 +26,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from trilogue.actors.net.connection import Connection, Refused
-from trilogue.actors.net.framing import pack_item, pack_items
+from trilogue.actors.net.framing import pack, pack_item, pack_items
 from trilogue.actors.protocol.delivery.fan_out import (
     CreditEvent,
     Deliver,
@@ -120,7 +120,7 @@ class Readers:
         match arguments:
             case [str(session), str(sender), bytes(value)] if len(value) <= SIGNAL_BYTES_MAX:
                 self._partition.check_session(session)
-                packed = pack_item([MessageType.SIGNALLED, session, check_sender(sender), value])
+                packed = pack([MessageType.SIGNALLED, session, check_sender(sender), value])
                 for reader in dict.fromkeys(source for source, _ in self._subscriptions.followers(session)):
                     assert isinstance(reader, Connection)
                     if reader.writable and reader.rights is None and reader.version >= SINCE[MessageType.SIGNAL]:

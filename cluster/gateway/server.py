@@ -7,6 +7,8 @@
 4. A connection carries one request at a time. If a second request is pipelined, the connection closes after the first response.
 5. An `Upgrade` header is ignored. It would make the parser skip the body, so the request is parsed again without the header.
 6. With TLS, a connection in its handshake counts as one that has not sent its headers yet.
+7. Closing a socket with unread input resets it, and the client may lose the response. So a connection whose client may still be
+   sending *lingers*: it discards input until the client closes, is silent for `LINGER_SILENT_S`, or has taken `http_body_ms`.
 """
 
 from __future__ import annotations
@@ -19,7 +21,8 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from http import HTTPStatus
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, cast
 
 import httptools
 import uvicorn
@@ -34,7 +37,9 @@ from trilogue.cluster.gateway.https import Certificate, TlsLayer
 from trilogue.cluster.gateway.responses import problem
 from trilogue.cluster.gateway.routing import Gateway
 
-FILES_SPARED = 256  # file descriptors reserved for connections to the system
+FILES_SPARED = 256  # file descriptors reserved for connections to the system, and for lingering ones
+LINGERING_SPARE = 64  # how far lingering connections may exceed the connection limit
+LINGER_SILENT_S = 5
 
 
 def check_host(host: str, has_keys: bool) -> None:
@@ -107,6 +112,7 @@ async def serve(
     finally:
         gateway.end_streams()
         await server.shutdown([listener])
+        tracker.limit_lingering(0)
         await gateway.close()
 
 
@@ -122,6 +128,12 @@ class HttpConnectionTracker:
         self.limits, self.connections_max = limits, connections_max
         self.idle: dict[HttpConnection, None] = {}  # connections without a request in progress, oldest first
         self.deadline_s: dict[HttpConnection, float] = {}  # deadlines of incomplete requests
+        self.lingering: dict[HttpConnection, float] = {}  # the deadlines of rule 7, oldest first
+
+    def limit_lingering(self, most: int) -> None:
+        """Close the oldest lingering connections, until at most `most` remain."""
+        while len(self.lingering) > max(most, 0):
+            next(iter(self.lingering)).close()
 
     def sweep(self, now_s: float) -> None:
         """Close connections whose request missed its deadline. Delays caused by the gateway do not count."""
@@ -130,6 +142,9 @@ class HttpConnectionTracker:
                 self.deadline_s[connection] = now_s + self.limits.http_body_ms / 1000
             elif deadline_s < now_s:
                 connection.refuse(408, "the request came too slowly: send it again, at once")
+        for connection, deadline_s in [*self.lingering.items()]:
+            if min(deadline_s, connection.heard_s + LINGER_SILENT_S) < now_s:
+                connection.close()
 
 
 class HttpConnection(HttpToolsProtocol):
@@ -138,6 +153,7 @@ class HttpConnection(HttpToolsProtocol):
     def __init__(self, tracker: HttpConnectionTracker, **arguments: Any) -> None:
         super().__init__(**arguments)
         self._tracker = tracker
+        self.heard_s = 0.0  # while it lingers: when it last received input
         self._head_bytes = 0  # header bytes received since the last body chunk
         self._ignores_input = self._has_head = False
         self._head_without_upgrade = b""
@@ -152,20 +168,60 @@ class HttpConnection(HttpToolsProtocol):
 
     def refuse(self, status: int, detail: str) -> None:
         """Close the connection. If no response has started yet, send this error first."""
-        if not (self._has_head and self.cycle.response_started) and not self.transport.is_closing():
-            _, headers, body = problem(status, detail, (b"connection", b"close"))
-            lines = [f"HTTP/1.1 {status} {HTTPStatus(status).phrase}".encode(), *map(b": ".join, headers)]
-            self.transport.write(b"\r\n".join([*lines, b"content-length: %d" % len(body), b"", body]))
+        if self in self._tracker.lingering:
+            return
+        if (self._has_head and self.cycle.response_started) or self.transport.is_closing():
+            self.close()
+            return
+        _, headers, body = problem(status, detail, (b"connection", b"close"))
+        lines = [f"HTTP/1.1 {status} {HTTPStatus(status).phrase}".encode(), *map(b": ".join, headers)]
+        self.transport.write(b"\r\n".join([*lines, b"content-length: %d" % len(body), b"", body]))
+        if self.transport is self._below_tls:
+            self.close()
+        else:
+            self._linger()
+
+    def _linger_after_response(self) -> None:
+        """Have uvicorn call `_end_response` where it would close the socket."""
+        transport = SimpleNamespace(write=self.transport.write, is_closing=self.transport.is_closing, close=self._end_response)
+        self.cycle.transport = cast(asyncio.Transport, transport)
+
+    def _end_response(self) -> None:
+        if self._has_head or self._ignores_input:
+            self._linger()
+        else:
+            self.transport.close()
+
+    def _linger(self) -> None:
+        """Stop sending, and apply rule 7."""
+        if self.transport.is_closing() or self in self._tracker.lingering:
+            return
         self.forget()
-        self._close()
+        self._unset_keepalive_if_required()
+        self._ignores_input = True
+        if self.cycle is not None and not self.cycle.response_complete:
+            self.cycle.disconnected = True
+            self.cycle.message_event.set()
+        self.heard_s = self.loop.time()
+        self._tracker.lingering[self] = self.heard_s + self._tracker.limits.http_body_ms / 1000
+        self.flow.resume_reading()
+        if self.transport.can_write_eof():
+            with contextlib.suppress(OSError):  # The client may have reset the connection.
+                self.transport.write_eof()
+        self._limit_lingering()
+
+    def _limit_lingering(self) -> None:
+        self._tracker.limit_lingering(self._tracker.connections_max + LINGERING_SPARE - len(self.connections))
 
     def shutdown(self) -> None:
         if self.cycle is None or self.cycle.response_complete:
-            self._close()
+            self.close()
         else:
             super().shutdown()
 
-    def _close(self) -> None:
+    def close(self) -> None:
+        """Close the connection at once."""
+        self.forget()
         if not self.transport.is_closing():
             self.transport.close()
         # TLS would keep the socket until the client confirms the close, which an idle client never does.
@@ -177,6 +233,7 @@ class HttpConnection(HttpToolsProtocol):
         self.connections.discard(self)
         self._tracker.idle.pop(self, None)
         self._tracker.deadline_s.pop(self, None)
+        self._tracker.lingering.pop(self, None)
 
     def _expect_head(self) -> None:
         self._tracker.deadline_s.setdefault(self, self.loop.time() + self._tracker.limits.http_head_ms / 1000)
@@ -197,12 +254,17 @@ class HttpConnection(HttpToolsProtocol):
         self._expect_head()
         if len(self.connections) > self._tracker.connections_max:
             next(iter(self._tracker.idle)).refuse(429, "this gateway has too many connections: try again")
+        self._limit_lingering()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.forget()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
+        if self in self._tracker.lingering:
+            self.heard_s = self.loop.time()
+            self._discard(len(data))
+            return
         self._expect_head()
         self._head_bytes += len(data)
         if not self._ignores_input:
@@ -229,6 +291,7 @@ class HttpConnection(HttpToolsProtocol):
     def on_message_begin(self) -> None:
         if self.cycle is not None and not self.cycle.response_complete:
             self._ignores_input, self.cycle.keep_alive = True, False
+            self._linger_after_response()
             raise ProtocolError("a request arrived before the previous response")  # Raising stops the parser.
         self._expect_head()
         super().on_message_begin()
@@ -246,16 +309,23 @@ class HttpConnection(HttpToolsProtocol):
             self._head_without_upgrade = b"\r\n".join([first, *fields, b"", b""])
             return
         super().on_headers_complete()
+        if not self.cycle.keep_alive:
+            self._linger_after_response()
         self._has_head, self._head_bytes = True, 0
         self._tracker.idle.pop(self, None)
         self._tracker.deadline_s[self] = self.loop.time() + limits.http_body_ms / 1000
 
     def on_body(self, body: bytes) -> None:
         self._head_bytes = 0
-        if self.cycle.response_complete and not self.flow.read_paused:
-            self.flow.pause_reading()
-            self.loop.call_later(len(body) / self._tracker.limits.http_refused_bytes_per_s, self._resume_reading)
+        if self.cycle.response_complete:
+            self._discard(len(body))
         super().on_body(body)
+
+    def _discard(self, size_bytes: int) -> None:
+        """Pause reading for as long as this much discarded input may take."""
+        if not self.flow.read_paused:
+            self.flow.pause_reading()
+            self.loop.call_later(size_bytes / self._tracker.limits.http_refused_bytes_per_s, self._resume_reading)
 
     def _resume_reading(self) -> None:
         if not self.transport.is_closing():
@@ -271,6 +341,8 @@ class HttpConnection(HttpToolsProtocol):
         super().on_message_complete()
 
     def on_response_complete(self) -> None:
+        if self in self._tracker.lingering:
+            return
         if not self.transport.is_closing():
             self._tracker.idle[self] = None
         super().on_response_complete()

@@ -3,7 +3,8 @@
 1. A glob means what it means to `fnmatch.fnmatchcase`, and no glob is refused.
 2. `re` is fastest for short globs. But it takes milliseconds to compile one wide character range, and it tries a glob at each
    position of a name. So it gets only globs for which both costs are small.
-3. Many plain names and prefixes need only a set and a binary search. All other globs share one `Automaton`.
+3. Many plain names and prefixes need only a set and a binary search. They may have escapes, such as `[*]`. All other globs
+   share one `Automaton`.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ _CODE_END: Final = 0x110000
 _BIT_BITS: Final = 32
 _TOKEN: Final = re.compile(r"\[!?+\]?+[^\]]*+\]|.", re.DOTALL)
 _CLASS_ITEM: Final = re.compile(r"(.)(?:-(.))?", re.DOTALL)
-_PLAIN: Final = re.compile(r"[^*?\[]*+\*?")
+_PLAIN: Final = re.compile(r"(?:[^*?\[]++|\[[*?\[]\])*+\*?")
+_ESCAPED: Final = re.compile(r"\[(.)\]")
 
 Predicate = Callable[[str], object]
 
@@ -59,7 +61,29 @@ def compile_globs(patterns: Sequence[str]) -> Globs:
 
 def are_cheap(patterns: Sequence[str]) -> bool:
     """Return whether the patterns need no `Automaton`."""
-    return _suit_regex([one for one in patterns if not _PLAIN.fullmatch(one)])
+    return _suit_regex(not_plain(patterns))
+
+
+def not_plain(patterns: Sequence[str]) -> list[str]:
+    """Return the patterns that are neither a name nor a prefix (rule 3)."""
+    return [one for one in patterns if not _PLAIN.fullmatch(one)] if _has_specials("".join(patterns)) else []
+
+
+def literal_parts(pattern: str) -> list[str]:
+    """Split a glob at each token that matches several texts. A glob that matches only one name gives that name alone."""
+    if not _has_specials(pattern):
+        return [pattern]
+    parts = [""]
+    for token in tokens_of(pattern):
+        if token in ("*", "?") or len(token) > len("[x]"):
+            parts.append("")
+        else:
+            parts[-1] += token[len(token) // 2]
+    return parts
+
+
+def _has_specials(text: str) -> bool:
+    return "*" in text or "?" in text or "[" in text
 
 
 def tokens_of(pattern: str) -> list[str]:
@@ -88,14 +112,16 @@ def codes_of(token: str) -> list[int]:
 
 
 def _if_cheap(patterns: Sequence[str]) -> Predicate | None:
+    if not _has_specials("".join(patterns)):
+        return frozenset(patterns).__contains__
     if _suit_regex(patterns):
         return _regex(patterns)
-    if not _suit_regex(others := [one for one in patterns if not _PLAIN.fullmatch(one)]):
+    if not _suit_regex(others := not_plain(patterns)):
         return None
     plain = {*patterns}.difference(others)
-    names = {one for one in plain if not one.endswith("*")}
+    names = {_unescaped(one) for one in plain if not one.endswith("*")}
     prefixes: list[str] = []  # None begins with another, so only the last one up to a name can match it.
-    for prefix in sorted(one[:-1] for one in plain - names):
+    for prefix in sorted(_unescaped(one[:-1]) for one in plain if one.endswith("*")):
         if not (prefixes and prefix.startswith(prefixes[-1])):
             prefixes.append(prefix)
     matches_other = _regex(others)
@@ -105,6 +131,10 @@ def _if_cheap(patterns: Sequence[str]) -> Predicate | None:
         return name in names or (end > 0 and name.startswith(prefixes[end - 1])) or matches_other(name)
 
     return matches_any
+
+
+def _unescaped(plain: str) -> str:
+    return _ESCAPED.sub(r"\1", plain) if "[" in plain else plain
 
 
 def _suit_regex(patterns: Sequence[str]) -> bool:

@@ -2,7 +2,8 @@
 
 1. A request carries the reader's position, so nothing is queued per reader. If the feed no longer reaches back to that
    position, the reader reads from a store.
-2. A request waits until a commit has a matching message. Meanwhile, its position advances past other commits.
+2. A request waits until a commit has a matching message. Other commits do not wake it, and it skips them without a look at
+   the feed (``pattern_index``).
 3. A newer writer may have removed messages that are still in this writer's feed. The feed is therefore served only while this
    writer holds the cache lease (rule 5 of ``message_cache``), or right after the stores have confirmed its epoch.
 4. A restricted token gets only the sessions that it may read, and is charged for the time that its pages take to build.
@@ -18,16 +19,25 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
+from collections.abc import Iterator
 from functools import partial
 from time import thread_time
 from typing import Any
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import respond_later
-from trilogue.actors.protocol.delivery.pattern_pages import PageBuilder, PageQuery
+from trilogue.actors.protocol.delivery.pattern_index import PatternIndex
+from trilogue.actors.protocol.delivery.pattern_pages import LARGE_FILTERS_SINCE, FilterKey, PageBuilder, PageQuery, is_large
 from trilogue.actors.protocol.errors import InvalidRange, Unavailable
 from trilogue.actors.protocol.format.marks import Mark
+from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, KIND, SESSION, TRIM
 from trilogue.actors.protocol.format.wire_messages import SINCE, Code, MessageType
+from trilogue.actors.protocol.sequencing.sequencer_events import (
+    Effect,
+    ReadableEffect,
+    RecordCommittedEffect,
+    RevisionChangedEffect,
+)
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.log_marks import LogMarks
 from trilogue.actors.session.open_partition import OpenPartition
@@ -43,18 +53,32 @@ class _Turns:
     """A queue of requests that need the event loop. It pauses for `pause_ratio` times its work, or at least `PAUSE_S`."""
 
     def __init__(self, pause_ratio: float) -> None:
-        self.worked_s = 0.0
+        self._worked_s = 0.0
         self._pause_ratio = pause_ratio
         self._lock = asyncio.Lock()
 
     async def wait(self) -> None:
-        """Return when the caller may work until its next `await`. It must then add its time to `worked_s`."""
-        if self.worked_s < TURN_S and not self._lock.locked():
+        """Return when the caller may work until its next `await`. It must then call `charge`."""
+        if self._worked_s < TURN_S and not self._lock.locked():
             return
         async with self._lock:
-            if self.worked_s >= TURN_S:
-                await asyncio.sleep(max(PAUSE_S, self.worked_s * self._pause_ratio))
-                self.worked_s = 0.0
+            if self._worked_s >= TURN_S:
+                await asyncio.sleep(max(PAUSE_S, self._worked_s * self._pause_ratio))
+                self._worked_s = 0.0
+
+    def charge(self, connection: Connection, began_s: float) -> None:
+        """Count the thread's time since `began_s` against this queue, and against the connection's rate limits."""
+        connection.spend(0, worked_s := thread_time() - began_s)
+        self._worked_s += worked_s
+
+
+def _extended_sessions(effects: list[Effect]) -> Iterator[str]:
+    """Yield the sessions to which a commit has added messages or a gap."""
+    for effect in effects:
+        if isinstance(effect, ReadableEffect):
+            yield from [run[SESSION] for run in effect.runs]
+        elif isinstance(effect, RevisionChangedEffect) and effect.is_gap:
+            yield effect.session
 
 
 class Followers:
@@ -66,7 +90,7 @@ class Followers:
         self._log = partition.log
         self._marks = LogMarks(partition.log)
         self._loop = asyncio.get_running_loop()
-        self._commit = asyncio.Event()
+        self._index = PatternIndex[asyncio.Event](partition.log.committed)
         self._turns = _Turns(0)
         self._costly_turns = _Turns(100 / self._limits.principal_time_percent - 1)
         self._requests = Counter[object]()  # by the token's name, or by connection for the system's own token
@@ -79,10 +103,15 @@ class Followers:
         known = Mark.of(*marked) if marked else None
         rights = connection.rights
         asker = rights.name if rights is not None else connection
-        query = PageQuery.of(item).bounded(self._limits.history_bytes_max, rights.read if rights is not None else None)
+        asked = PageQuery.of(item)
+        query = asked.bounded(self._limits.history_bytes_max, rights.read if rights is not None else None)
         most = rights.subscriptions_max if rights is not None else self._limits.subscriptions_per_connection_max
         if 0 < self._log.stores_version < SINCE[MessageType.SCAN]:
             connection.refuse(request, Code.TOO_OLD, "a store is too old to follow a pattern: upgrade trilogue on all machines")
+        elif any(map(is_large, asked.filters)) and self._log.stores_older_than(LARGE_FILTERS_SINCE):
+            connection.refuse(
+                request, Code.TOO_OLD, "a store is too old for so many patterns: upgrade trilogue on all machines"
+            )
         elif self._requests[asker] >= most:
             connection.refuse(request, Code.OVERLOADED, f"{most} pattern readers wait already: close some of them")
         else:
@@ -102,10 +131,16 @@ class Followers:
         await self._marks.check(known)
         return await self._marks.at(self._partition.last_frame_with_records if frame is None else frame)
 
-    def wake(self) -> None:
-        """Let the waiting requests check the feed."""
-        self._commit.set()
-        self._commit.clear()
+    def committed(self, upto: int, effects: list[Effect]) -> None:
+        """Wake the requests that a commit concerns, and report its revisions to the feed. Call this for every commit."""
+        feeds = self._partition.feeds
+        for effect in effects if feeds.is_kept else ():
+            if isinstance(effect, RevisionChangedEffect):
+                feeds.revised(upto, effect.session, is_gap=effect.is_gap)
+            elif isinstance(effect, RecordCommittedEffect) and effect.record[KIND] in (TRIM, FLOOR, EXPIRY):
+                feeds.revised(upto, effect.record[SESSION] if effect.record[KIND] == TRIM else None)
+        for woken in self._index.committed(upto, _extended_sessions(effects), self._partition.now_ms()):
+            woken.set()
 
     async def _respond(self, connection: Connection, request: int, query: PageQuery, known: Mark | None, asker: object) -> None:
         try:
@@ -127,26 +162,35 @@ class Followers:
         """Wait for a page with entries, for at most `feed_wait_ms`. Return None if the reader must ask a store."""
         partition = self._partition
         turns = self._turns if query.is_cheap else self._costly_turns
-        may_serve = await self._await_turn(connection, query.position.frame, turns)
         deadline = self._loop.time() + self._limits.feed_wait_ms / 1000
-        began_s = thread_time()
+        filters = query.key
         builder = PageBuilder(query, lambda: thread_time() < began_s + SLICE_S)
         while True:
+            builder.pass_over(self._index.skip(filters, builder.position))
+            may_serve = await self._await_turn(connection, builder.position.frame, turns)
+            began_s = thread_time()
             if builder.position.frame >= partition.sequencer.last_cut:
                 builder.pass_over(self._log.committed)
             is_served = partition.feeds.fill(builder, self._log.committed, partition.now_ms(), may_serve=may_serve)
-            connection.spend(0, worked_s := thread_time() - began_s)
-            turns.worked_s += worked_s
+            turns.charge(connection, began_s)
             if not is_served:
                 return builder.page if builder.position != query.position else None
             is_behind = builder.position.frame < self._log.committed
             if builder.entries or is_behind or connection.closed or self._loop.time() >= deadline:
                 return builder.page
+            await self._await_hit(connection, filters, turns, deadline)
+
+    async def _await_hit(self, connection: Connection, filters: FilterKey, turns: _Turns, deadline: float) -> None:
+        """Wait until a commit may have a matching message, or until the deadline."""
+        began_s = thread_time()
+        self._index.add(filters, woken := asyncio.Event())
+        turns.charge(connection, began_s)
+        try:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(deadline):
-                    await self._commit.wait()
-            may_serve = await self._await_turn(connection, builder.position.frame, turns)
-            began_s = thread_time()
+                    await woken.wait()
+        finally:
+            self._index.remove(filters, woken, self._partition.now_ms())
 
     async def _await_turn(self, connection: Connection, frame: int, turns: _Turns) -> bool:
         """Wait until the request may build a page, and return whether the runs after `frame` may be served (rule 3)."""

@@ -45,8 +45,6 @@ from trilogue.actors.session.router import MessageRouter
 from trilogue.actors.session.submissions import Submissions
 from trilogue.actors.session.worker_feed import WorkerFeed
 
-_REVISIONS = RecordCommittedEffect, RevisionChangedEffect
-
 
 class PartitionServices:
     """Everything that exists only while a partition is open. `waiters` is older, because a caller may send LISTEN earlier."""
@@ -119,6 +117,7 @@ class PartitionServices:
         effects = partition.sequencer.committed(upto)
         if partition.feeds.is_kept:
             self._extend_feed(upto, effects)
+        self._followers.committed(upto, effects)
         self._run_effects(effects)
         partition.cutter.committed(upto)
 
@@ -131,13 +130,10 @@ class PartitionServices:
         self._holds.release(connection)
 
     def _extend_feed(self, upto: int, effects: list[Effect]) -> None:
-        """Pass a commit to workers and pattern readers. Reorder its effects, so that its runs are delivered before its acks."""
+        """Add a commit to the feed, and pass it on. Reorder its effects, so that its runs are delivered before its acks."""
         effects.sort(key=lambda effect: not isinstance(effect, ReadableEffect))
         runs = effects[0].runs if effects and isinstance(effects[0], ReadableEffect) else ()
         self._worker_feed.committed(upto, runs)
-        if any(isinstance(effect, _REVISIONS) for effect in effects):
-            self.partition.feeds.revised(upto)
-        self._followers.wake()
 
     def _run_effects(self, effects: Iterable[Effect]) -> None:
         for effect in effects:

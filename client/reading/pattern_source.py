@@ -9,21 +9,25 @@ a page from the feed. For a page from a store, a mark of the last requested fram
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
+from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.delivery.pattern_pages import (
     FILTER_CHARACTERS_MAX,
+    LARGE_FILTERS_SINCE,
     PATTERNS_MAX,
     Filters,
     Gap,
     LogPosition,
     PageQuery,
+    is_large,
 )
-from trilogue.actors.protocol.errors import InvalidSession, ProtocolError
+from trilogue.actors.protocol.errors import InvalidSession, ProtocolError, VersionMismatch
 from trilogue.actors.protocol.format.marks import MARKS_SINCE, NO_MARK, Mark
 from trilogue.actors.protocol.format.records import GONE, Run, messages_of_all, unpack_items, unpack_record
 from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.globs import literal_parts
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Message
@@ -33,7 +37,7 @@ from trilogue.client.reading.bulk import BulkReader
 from trilogue.client.reading.cursors import NOW, START, Cursor, SavedPosition
 from trilogue.client.reading.marks import PartitionMarks
 
-_check_version = needs(MessageType.FOLLOW, "following a pattern")
+_check_follow = needs(MessageType.FOLLOW, "following a pattern")
 
 Entry = TypeVar("Entry")
 
@@ -141,6 +145,11 @@ class PatternSource:
         self._filters = filters
         self._size_bytes = size_bytes
 
+    def _check_version(self, connection: Connection) -> None:
+        _check_follow(connection)
+        if connection.version < LARGE_FILTERS_SINCE and any(map(is_large, self._filters)):
+            raise VersionMismatch(f"{connection.peer} is too old for so many patterns: upgrade trilogue there")
+
     async def span(self, start: LogPosition | str) -> LogSpan:
         """Return the `LogSpan` of a reader that begins at `START`, at `NOW` or at a given position.
 
@@ -148,7 +157,7 @@ class PatternSource:
         """
         position = start if isinstance(start, LogPosition) else LogPosition()
         query = PageQuery(position, self._filters, 0)
-        last = await self._links.ask(self._log, _last_frame_of, MessageType.FOLLOW, query, check=_check_version)
+        last = await self._links.ask(self._log, _last_frame_of, MessageType.FOLLOW, query, check=self._check_version)
         if start == START:
             expired, baseline = await self.origin()
             return LogSpan(LogPosition(expired), last, baseline)
@@ -195,7 +204,7 @@ class PatternSource:
         """Return the page after `position`, whose mark is `known`. If nothing follows yet, wait for at most `feed_wait_ms`."""
         link = self._links.link(self._log)
         query = PageQuery(position, self._filters, self._size_bytes)
-        _check_version(connection := await link.readable(self._links.deadline()))
+        self._check_version(connection := await link.readable(self._links.deadline()))
         request = (query, known) if connection.version >= MARKS_SINCE else (query,)
         last, page, *newest = await link.poll(self._links.limits.feed_wait_ms, MessageType.FOLLOW, *request)
         last_mark = Mark.of(*newest) if any(newest) else known
@@ -215,7 +224,21 @@ class PatternSource:
 
 def sources_in(links: Links, bulk: BulkReader, layout: Layout, filters: Filters, size_bytes: int) -> list[PatternSource]:
     """Return a `PatternSource` for each partition. `size_bytes` is divided among them."""
-    return [PatternSource(links, bulk, log, filters, -(-size_bytes // layout.partitions)) for log in layout.logs]
+    divided = [_by_log(patterns, layout) for patterns in filters]
+    share_bytes = -(-size_bytes // layout.partitions)
+    return [PatternSource(links, bulk, log, [one[log] for one in divided], share_bytes) for log in layout.logs]
+
+
+def _by_log(patterns: Sequence[str], layout: Layout) -> Mapping[int, Sequence[str]]:
+    """Return a filter for each log. Every request repeats it, so a large one loses the names that belong to other logs."""
+    if not is_large(patterns):
+        return dict.fromkeys(layout.logs, patterns)
+    found: dict[int, list[str]] = {log: [] for log in layout.logs}
+    for pattern in patterns:
+        name, *rest = literal_parts(pattern)
+        for log in layout.logs if rest else [layout.log_of(name)]:
+            found[log].append(pattern)
+    return found
 
 
 async def open_sources(

@@ -16,8 +16,9 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.delivery.fan_out import cost_of_messages
-from trilogue.actors.protocol.delivery.pattern_pages import MESSAGE_OVERHEAD_BYTES
-from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidSession, TrilogueError
+from trilogue.actors.protocol.delivery.pattern_pages import MESSAGE_OVERHEAD_BYTES, is_large, is_too_large
+from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError
+from trilogue.actors.protocol.globs import are_cheap, literal_parts, matcher
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
@@ -69,6 +70,17 @@ def _row_of(message: Message) -> dict[str, Any]:
     return {**row, "edit": message.edit} if message.edit else row
 
 
+def _narrowed(readable: list[str], wanted: list[str]) -> list[str]:
+    """Return the filter for a member's `readable` patterns. A large one keeps only what the `wanted` patterns need."""
+    if is_large(readable) and are_cheap(wanted):
+        is_wanted = matcher((*wanted,))
+        split = ((pattern, literal_parts(pattern)) for pattern in readable)
+        readable = [pattern for pattern, (name, *rest) in split if rest or is_wanted(name)]
+    if is_too_large(readable):
+        raise BadRequest(400, "the pattern covers too many of this member's sessions: follow a narrower one")
+    return readable
+
+
 class PatternResponse:
     """Builds the response to one request. The constructor raises `BadRequest` or `UsageError` for a bad request.
 
@@ -78,10 +90,7 @@ class PatternResponse:
     def __init__(self, client: Client, query: FollowQuery, rights: Rights, limits: Limits) -> None:
         if not (readable := [pattern for pattern in rights.read if not pattern.startswith(HIDDEN)]):
             raise BadRequest(403, f"the token of {rights.name} may not read: ask the application for a token with that right")
-        try:
-            check_patterns(readable)
-        except InvalidSession as error:
-            raise BadRequest(403, f"the read rights of this token are too long to follow a pattern: {error}") from None
+        readable = _narrowed(readable, query.patterns)
         self._query, self._limits = query, limits
         self.subscription = PatternSubscription(
             parts_of(client), [readable, query.patterns], query.cursor, live=query.is_live, size_bytes=limits.page_bytes_max

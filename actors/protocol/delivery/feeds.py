@@ -17,8 +17,8 @@ only decides which worker does the work, so two simultaneous owners duplicate wo
 5. Internal `$trilogue/` sessions are left out of the feed, except those that schedule handler timers (`ALARMS`). An alarm
    belongs to the share of the session that it wakes.
 6. After a pattern reader's request, the feed also stays in memory for twice `feed_wait_ms`. A pattern reader must get each
-   message once, and in its current form. It therefore reads from a store in two cases: its position is inside a group of frames
-   that were committed together, or a trim, an edit or a deletion was logged after its position.
+   message once, and in its current form. It therefore reads from a store if its position is inside a group of frames that were
+   committed together, or before an imported gap, or if one of its sessions was trimmed, edited or deleted after its position.
 7. After a takeover, the workers reconnect one by one, and the placement for some of them differs from that for all. So for
    `REGROUP_MS`, those that have just served this partition keep it among themselves.
 8. A request concerns only its worker, and a commit only the owners. All workers of a group are *reviewed* only when one of them
@@ -27,7 +27,7 @@ only decides which worker does the work, so two simultaneous owners duplicate wo
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
@@ -40,7 +40,7 @@ from trilogue.actors.protocol.delivery.pattern_pages import Chunk, PageBuilder, 
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, SHARES_SINCE, divide, share_of
 from trilogue.actors.protocol.format.handler_sessions import ALARMS as ALARMS
 from trilogue.actors.protocol.format.records import SESSION, Run, pack_records, unpack_items
-from trilogue.actors.protocol.ids import RESERVED
+from trilogue.actors.protocol.ids import HIDDEN, RESERVED
 from trilogue.actors.protocol.limits import Limits
 
 BEFORE_SHARES: Final = SHARES_SINCE - 1
@@ -52,6 +52,8 @@ REGROUP_MS: Final = 1_500
 PAGE_OVERHEAD_BYTES: Final = 128
 COMMITS_BEHIND_MAX: Final = 4096
 """A pattern reader must read from a store if it lags by more than this many batches of committed frames."""
+REVISED_SESSIONS_MAX: Final = 1024
+"""The feed remembers this many revised sessions. Earlier revisions count for all sessions."""
 _ARRAY32: Final = b"\xdd"
 _NO_RUNS: Final = pack_records([])
 _BODIES: Final = Run._fields.index("bodies")
@@ -178,7 +180,9 @@ class Feeds:
         self._commits: deque[_Commit] = deque()
         self._bytes = 0
         self._dropped = self._committed = 0  # the last frame evicted from memory, and the last committed frame
-        self._revised = 0  # the last frame that may have trimmed, edited or deleted a message
+        self._revised = OrderedDict[str, int]()  # the last frame that revised each session, in ascending order
+        self._all_revised = 0  # the last frame that may have revised any other session
+        self._gap = 0  # the last frame with an imported gap, which counts in positions but is not in the feed
         self._followed_until_ms = 0
 
     def ask(
@@ -249,9 +253,23 @@ class Feeds:
         self._divided_among = {group: among for group, among in self._divided_among.items() if source not in among}
         return self.tick(now_ms)
 
-    def revised(self, upto: int) -> None:
-        """Note that a frame up to `upto` may have trimmed, edited or deleted messages (rule 6)."""
-        self._revised = upto
+    def revised(self, upto: int, session: str | None = None, *, is_gap: bool = False) -> None:
+        """Note that a frame up to `upto` has trimmed, edited or deleted messages of this session, or of any (rule 6)."""
+        if is_gap:
+            self._gap = upto
+        if session is None:
+            self._all_revised = upto
+            self._revised.clear()
+        elif not session.startswith(HIDDEN):
+            self._revised[session] = upto
+            self._revised.move_to_end(session)
+            if len(self._revised) > REVISED_SESSIONS_MAX:
+                _, self._all_revised = self._revised.popitem(last=False)
+
+    def _is_revised(self, builder: PageBuilder, since: int) -> bool:
+        """Return whether the frames from `since` on may have revised a session of the page."""
+        recent = takewhile(lambda session: self._revised[session] >= since, reversed(self._revised))
+        return since <= self._all_revised or builder.may_match(recent)
 
     def fill(self, builder: PageBuilder, committed: int, now_ms: int, *, may_serve: bool) -> bool:
         """Add the runs after a pattern reader's position to its page. Return False if they must be read from a store.
@@ -263,9 +281,9 @@ class Feeds:
         above = builder.position.frame
         room = self._limits.history_bytes_max
         commits = [*islice(takewhile(lambda one: one.upto > above, reversed(self._commits)), COMMITS_BEHIND_MAX + 1)]
-        if above < self._dropped or len(commits) > COMMITS_BEHIND_MAX:
+        if above < max(self._dropped, self._gap) or len(commits) > COMMITS_BEHIND_MAX:
             return False
-        if commits and (not may_serve or commits[-1].upto <= self._revised or commits[-1].after < above):
+        if commits and (not may_serve or commits[-1].after < above or self._is_revised(builder, commits[-1].upto)):
             return False
         for after, upto, pages, chunks, size_bytes, _ in reversed(commits):
             builder.pass_over(after)

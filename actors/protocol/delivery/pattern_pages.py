@@ -13,7 +13,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError
@@ -29,14 +29,20 @@ from trilogue.actors.protocol.format.records import (
     size_of,
     unpack_items,
 )
-from trilogue.actors.protocol.globs import Globs, are_cheap, compile_globs
+from trilogue.actors.protocol.globs import Globs, are_cheap, compile_globs, not_plain
 from trilogue.actors.protocol.ids import HIDDEN
 
 FILTERS_MAX: Final = 2
 PATTERNS_MAX: Final = 256
-"""The maximum number of patterns in one filter."""
+"""The maximum number of patterns in a filter that is not *large*."""
 FILTER_CHARACTERS_MAX: Final = 8192
-"""The maximum total length of one filter's patterns. This limits the time that a server spends compiling them."""
+"""The maximum total length of such a filter's patterns. This limits the time that a server spends compiling them."""
+LARGE_FILTERS_SINCE: Final = 10
+"""The first wire version with large filters, in which a gateway passes on what its member may read."""
+LARGE_PATTERNS_MAX: Final = 131_072
+LARGE_FILTER_CHARACTERS_MAX: Final = 1 << 20
+LARGE_GLOB_CHARACTERS_MAX: Final = 32_768
+"""The part of a large filter that may be neither names nor prefixes."""
 MESSAGE_OVERHEAD_BYTES: Final = 128
 """The bytes that each message counts towards a page's size, besides its body and headers. A whole `Gap` counts this once."""
 RUNS_MIN: Final = 1024
@@ -51,6 +57,8 @@ NUMBER_END: Final = 1 << 62
 
 Filters = Sequence[Sequence[str]]
 """Lists of shell patterns. A session passes if it matches some pattern of every list."""
+FilterKey = tuple[tuple[str, ...], ...]
+"""`Filters` in a hashable form."""
 
 
 class LogPosition(NamedTuple):
@@ -117,6 +125,10 @@ class PageQuery(NamedTuple):
         """Whether the filters take only microseconds to match. This does not compile them."""
         return all("*" in patterns or are_cheap(patterns) for patterns in self.filters)
 
+    @property
+    def key(self) -> FilterKey:
+        return (*map(tuple, self.filters),)
+
     def bounded(self, bytes_max: int, readable: Sequence[str] | None) -> PageQuery:
         """Return a copy that requests at most `bytes_max` bytes.
 
@@ -133,13 +145,25 @@ The result may stop before the end of the run. An int in the result is a count o
 """
 
 
+def is_large(patterns: Sequence[str]) -> bool:
+    """Return whether a filter needs `LARGE_FILTERS_SINCE`."""
+    return len(patterns) > PATTERNS_MAX or sum(map(len, patterns)) > FILTER_CHARACTERS_MAX
+
+
+def is_too_large(patterns: Sequence[str]) -> bool:
+    """Return whether no server accepts this filter."""
+    size = sum(map(len, patterns))
+    if len(patterns) > LARGE_PATTERNS_MAX or size > LARGE_FILTER_CHARACTERS_MAX:
+        return True
+    return size > LARGE_GLOB_CHARACTERS_MAX and sum(map(len, not_plain(patterns))) > LARGE_GLOB_CHARACTERS_MAX
+
+
 def _is_filter(item: Any) -> bool:
-    is_list = type(item) is list and len(item) <= PATTERNS_MAX and {*map(type, item)} <= {str}
-    return is_list and sum(map(len, item)) <= FILTER_CHARACTERS_MAX
+    return type(item) is list and {*map(type, item)} <= {str} and not is_too_large(item)
 
 
 @lru_cache(maxsize=256)
-def _compiled(filters: tuple[tuple[str, ...], ...]) -> Globs:
+def _compiled(filters: FilterKey) -> Globs:
     parts = [compile_globs(patterns) for patterns in filters if "*" not in patterns]
     tests = [part.matches for part in parts]
 
@@ -176,8 +200,16 @@ class PageBuilder:
         self.entries: list[tuple[int, int, Run | Gap | bytes]] = []
         self.size_bytes = 0
         self._bytes_max = query.size_bytes
-        self._matches, self._is_costly = _compiled((*map(tuple, query.filters),))
-        self._runs_min = COSTLY_RUNS_MIN if self._is_costly else RUNS_MIN
+        self._query = query
+
+    @cached_property
+    def _globs(self) -> Globs:
+        """The compiled filters. A page without runs to check does not need them."""
+        return _compiled(self._query.key)
+
+    def may_match(self, sessions: Iterable[str]) -> bool:
+        """Return False if none of the sessions passes the filters. Costly filters are assumed to pass."""
+        return any(self._globs.is_costly or self._globs.matches(session) for session in sessions)
 
     def add(self, upto: int, runs: Iterable[Run | TrimmedRun], current: Current = _unchanged) -> bool:
         """Add `runs`, which come from the frames `position.frame` + 1 to `upto`. Return False if the page has ended."""
@@ -191,6 +223,7 @@ class PageBuilder:
         frame, skip = self.position
         counted = 0
         is_first = True
+        passes, is_costly = self._globs
         for chunk in chunks:
             start = counted
             counted += chunk.messages
@@ -201,11 +234,11 @@ class PageBuilder:
                 return False
             is_first = False
             # Costly filters are applied run by run, so that the page can end inside the chunk.
-            matches = [] if self._is_costly else [*map(self._matches, unpack_items(chunk.sessions))]
-            if not self._is_costly and not any(matches):
+            matches = [] if is_costly else [*map(passes, unpack_items(chunk.sessions))]
+            if not is_costly and not any(matches):
                 continue
             size_bytes = len(chunk.runs) + MESSAGE_OVERHEAD_BYTES * chunk.messages
-            if self._is_costly or start < skip or self.size_bytes + size_bytes >= self._bytes_max:
+            if is_costly or start < skip or self.size_bytes + size_bytes >= self._bytes_max:
                 if self._add_runs(map(run_of, unpack_items(chunk.runs)), start, _unchanged) is None:
                     return False
             elif all(matches):
@@ -235,7 +268,8 @@ class PageBuilder:
         """
         frame, skip = self.position
         taken = 0
-        matches = self._matches
+        matches, is_costly = self._globs
+        runs_min = COSTLY_RUNS_MIN if is_costly else RUNS_MIN
         entries = self.entries
         for run in runs:
             if run.session.startswith(HIDDEN):
@@ -257,7 +291,7 @@ class PageBuilder:
                 else:
                     at += len(part.bodies)
                     self.size_bytes += size_of(part) + MESSAGE_OVERHEAD_BYTES * len(part.bodies)
-            is_late = not taken % self._runs_min and not self.has_time()
+            is_late = not taken % runs_min and not self.has_time()
             if at < counted or (entries and self.size_bytes >= self._bytes_max) or is_late:
                 self.position = LogPosition(frame, at)
                 return None

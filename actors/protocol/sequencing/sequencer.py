@@ -665,7 +665,7 @@ class Sequencer:
                     ack = (alias.session, alias.sender_id, alias.n, 1, alias.seq, REPEATED_KEY)
                 elif kind in (TRIM, FLOOR, EXPIRY, JUMPS, FOLD):
                     self._noted(record)
-                    effects.append(RecordCommittedEffect(source))
+                    effects.append(RecordCommittedEffect(source, record))
                     continue
                 else:
                     skip = Skip._make(record)
@@ -696,7 +696,7 @@ class Sequencer:
         self._tails.drop(session)
         if record[KIND] != GONE:
             self._states.hot[session].deleted_upto = Revised._make(record).properties.after
-        return RevisionChangedEffect(session)
+        return RevisionChangedEffect(session, is_gap=record[KIND] == GONE)
 
     def _noted(self, record: tuple[Any, ...]) -> None:
         """Drop the cached messages that a committed trim or low watermark removes."""

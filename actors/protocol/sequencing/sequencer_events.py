@@ -169,6 +169,7 @@ class RecordCommittedEffect(NamedTuple):
     """The record that `waiter` wanted to log is committed."""
 
     waiter: Any
+    record: tuple[Any, ...]
 
 
 class MutationDecidedEffect(NamedTuple):
@@ -180,9 +181,10 @@ class MutationDecidedEffect(NamedTuple):
 
 
 class RevisionChangedEffect(NamedTuple):
-    """A new revision of the session is committed."""
+    """A new revision of the session is committed. `is_gap` is true if an import has skipped seqs."""
 
     session: str
+    is_gap: bool = False
 
 
 Event = (

@@ -18,7 +18,10 @@ from typer.testing import CliRunner
 from asgi import AsgiRequest
 from in_process_system import TOKEN, System, in_system
 from local_system.gateway import SECRET, token_of
+from trilogue.actors.net.handshake import VERSION
+from trilogue.actors.session import followers
 from trilogue.client import DEFAULT_LIMITS, TrilogueError
+from trilogue.client.reading import pattern_source
 from trilogue.client.reading.cursors import parse_cursor
 from trilogue.cluster.commands import sessions as commands
 from trilogue.cluster.export import datasets, read_tasks
@@ -69,6 +72,33 @@ async def test_http_pages_continue_at_their_cursor_and_report_trims(system: Syst
         assert "no parameter 'curser'" in (await get(f"follow?pattern=chat-*&curser={first['cursor']}")).json["detail"]
     async with member(system, tmp_path_factory.mktemp("keys") / "key") as get:
         assert (await get("follow?pattern=*")).status == 403
+
+
+@pytest.mark.parametrize("form", ["room-{}", "room-{}[*]", "room-{}/*", "room-{}/?"])
+@in_system
+async def test_a_token_with_thousands_of_rooms_follows_exactly_those(system: System, tmp_path_factory: Any, form: str) -> None:
+    rooms = [form.format(k).replace("[*]", "*") for k in (7, 1999, 2000)]
+    async with member(system, tmp_path_factory.mktemp("keys") / "key", *map(form.format, range(2000))) as get:
+        stream = get("follow?pattern=*&cursor=now&live=sse")
+        await asyncio.sleep(1)
+        for room in rooms:
+            await system.client.send(room, room.encode())
+        await asyncio.sleep(1)
+        assert sorted(texts_of(await stream.leave())) == sorted(rooms[:2])
+        for pattern, wanted in ("room-*", rooms[:2]), ("room-7*", rooms[:1]), ("room-2000*", []):
+            assert sorted(one["text"] for one in (await get(f"follow?pattern={pattern}")).json["messages"]) == sorted(wanted)
+
+
+@pytest.mark.parametrize("old", [followers, pattern_source])
+@in_system
+async def test_during_an_upgrade_only_a_pattern_that_covers_many_rooms_is_refused(
+    system: System, tmp_path_factory: Any, old: Any
+) -> None:
+    await system.client.send("room-7", b"hello")
+    async with member(system, tmp_path_factory.mktemp("keys") / "key", *(f"room-{k}" for k in range(2000))) as get:
+        with mock.patch.object(old, "LARGE_FILTERS_SINCE", VERSION + 1):
+            assert (await get("follow?pattern=*")).json["type"].endswith("upgrade-needed")
+            assert [one["text"] for one in (await get("follow?pattern=room-7*")).json["messages"]] == ["hello"]
 
 
 @in_system

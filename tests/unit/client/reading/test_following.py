@@ -12,6 +12,7 @@ from unittest import mock
 import pytest
 
 from in_process_system import TOKEN, System, in_system
+from trilogue.actors.protocol.delivery import feeds
 from trilogue.actors.protocol.delivery.feeds import Feeds
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition
 from trilogue.actors.protocol.format.records import EXPIRY, Expiry
@@ -170,6 +171,50 @@ async def test_a_reader_is_told_about_trimmed_and_forgotten_messages_and_can_con
     got = await all_of(client.follow("chat-[012]", cursor, live=False, on_trimmed=lambda error: gone.update(error.gone)))
     assert (gone, seqs_of(got)) == ({"chat-0": 3, "chat-1": 4}, {"chat-0": [3], "chat-2": [1, 2, 3]})
     assert await all_of(client.follow("chat-[012]", live=False)) == got
+
+
+@in_system
+async def test_readers_of_other_sessions_do_no_work_for_sends_edits_trims_and_deletions(
+    system: System, scans: list[Any]
+) -> None:
+    """The feed is too short for the commits that they skip. They still get their own messages from it."""
+    client, own = (
+        system.client,
+        {"own": "own", "pre-*": "pre-1", "*-post": "1-post", "c*-in-*": "c1-in-1", "chat-[0-9]x": "chat-1x"},
+    )
+    await asyncio.sleep(1)
+    async with contextlib.AsyncExitStack() as stack:
+        stack.enter_context(mock.patch.object(feeds, "COMMITS_BEHIND_MAX", 2))
+        readers = [await stack.enter_async_context(client.follow(pattern, "now")) for pattern in own]
+        waiting = asyncio.gather(*map(anext, readers))
+        await asyncio.sleep(0.1)
+        with mock.patch.object(Feeds, "fill", autospec=True, side_effect=Feeds.fill) as pages:
+            await fill(client, 5)
+            await client.replace("chat-0", 1, b"new")
+            await client.trim("chat-1", before=3)
+            await client.forget("chat-2")
+            await expire_everything(system)
+        assert pages.call_count == 0
+        await asyncio.sleep(6)
+        await fill(client, 5)
+        for session in own.values():
+            await client.send(session, b"")
+        assert [one.session for one in await waiting] == [*own.values()]
+    assert scans == []
+
+
+@in_system
+async def test_only_a_revision_of_its_own_sessions_sends_a_lagging_reader_to_a_store(system: System, scans: list[Any]) -> None:
+    client = system.client
+    async with client.follow("nothing", "now"):
+        cursor = await now(client)
+        await fill(client, 1)
+        for session in CHATS[1:]:
+            await client.replace(session, 1, b"new")
+            await client.trim(session, before=2)
+        async with client.follow("chat-0", cursor) as messages:
+            assert [one.seq for one in await take(messages, 3)] == [1, 2, 3]
+    assert scans == []
 
 
 @in_system

@@ -1,4 +1,4 @@
-"""A seeded simulation of one pattern reader, the feed and a store: takeovers, evictions, compaction and resumed cursors."""
+"""A seeded simulation of a pattern reader, its index, the feed and a store: takeovers, evictions, compaction and cursors."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import pytest
 
 from trilogue.actors.protocol.delivery import pattern_pages
 from trilogue.actors.protocol.delivery.feeds import Feeds, WorkerSlot
+from trilogue.actors.protocol.delivery.pattern_index import PatternIndex
 from trilogue.actors.protocol.delivery.pattern_pages import Gap, LogPosition, PageBuilder, PageQuery, gap_of
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.records import GONE, RUN, Run, TrimmedRun, part_of
@@ -28,10 +29,12 @@ class World:
         self.feeds, self.heads = Feeds(0, DEFAULT_LIMITS), Counter[str]()
         self.gone: set[tuple[str, int]] = set()
         self.served = Counter[str]()
+        self.index = PatternIndex[str](0)
 
     def commit(self) -> None:
         new = [[self._run() for _ in range(self.random.randrange(4))] for _ in range(self.random.randint(1, 3))]
         self.frames += new
+        self.index.committed(len(self.frames), [run.session for frame in new for run in frame], self.now_ms)
         if self.feeds.is_kept:
             self.feeds.committed(len(self.frames), [run for frame in new for run in frame], self.now_ms)
 
@@ -46,7 +49,7 @@ class World:
             if isinstance(run := frame[at], Run):
                 frame[at] = TrimmedRun(GONE, *run[1:6], len(run.bodies), [])
                 self.gone |= {(run.session, run.first_seq + k) for k in range(len(run.bodies))}
-                self.feeds.revised(len(self.frames))
+                self.feeds.revised(len(self.frames), self.random.choice((run.session, run.session, None)))
 
     def idle(self) -> None:
         self.now_ms += self.random.choice((1, 60_000))
@@ -54,6 +57,7 @@ class World:
 
     def take_over(self) -> None:
         self.feeds = Feeds(0, DEFAULT_LIMITS)
+        self.index = PatternIndex(len(self.frames))
 
     def page(self, position: LogPosition) -> PageBuilder:
         def current(run: Run | TrimmedRun, skip: int) -> list[Run | Gap]:
@@ -63,8 +67,12 @@ class World:
 
         query = PageQuery(position, [["*"], ["chat-*", "$*", "~*"]], self.random.choice((1, 500, 10_000)))
         builder = PageBuilder(query, lambda: self.random.random() < 0.95)
+        builder.pass_over(self.index.skip(query.key, position))
+        self.served["skipped"] += builder.position != position
+        self.index.add(query.key, "reader")
+        self.index.remove(query.key, "reader", self.now_ms)
         is_fed = self.feeds.fill(builder, len(self.frames), self.now_ms, may_serve=self.random.random() < 0.9)
-        for number in () if is_fed else range(position.frame + 1, len(self.frames) + 1):
+        for number in () if is_fed else range(builder.position.frame + 1, len(self.frames) + 1):
             if not builder.add(number, self.frames[number - 1], current) or self.random.random() < 0.2:
                 break
         for *_, entry in builder.entries:
@@ -111,7 +119,7 @@ def test_every_message_is_delivered_once_in_order_or_reported_as_a_gap(monkeypat
             position = read_part_of_a_page(world, position, got)
         assert got == {name: world.heads[name] for name in got}, f"seed {seed}"
         served += world.served
-    assert min(served["packed"], served["feed"], served["store"]) > 200
+    assert min(served["packed"], served["feed"], served["store"], served["skipped"]) > 200
 
 
 def test_workers_and_pattern_readers_get_the_same_runs_of_a_large_commit() -> None:

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import ClientClosed, GivenUp, ProofOfLoss, TrilogueError, Unavailable, Unsent, UsageError
+from trilogue.actors.protocol.format.grants import check_grantable, level_of
 from trilogue.actors.protocol.format.headers import Headers
 from trilogue.actors.protocol.ids import check_key, check_sender, check_session, check_writable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
@@ -582,6 +583,33 @@ class Client:
         return await parts_of(self).positions.unread(
             self._outbox.name(member), rights.may("read") if rights is not None else None
         )
+
+    # ------------------------------------------------------------------ grants
+
+    async def grant(self, member: str, session: str, *, write: bool = True) -> None:
+        """Let a gateway's user read the session, and with `write` also write to it. This replaces the user's earlier grant.
+
+        Once this returns, every gateway honours the grant for tokens of `member` that have `"grants": true`. `session` is a
+        literal name, never a pattern, and need not exist. The call needs the system's own token. Raises `InvalidSender` or
+        `InvalidSession`. After `Unavailable` the grant may still take effect. It is safe to repeat the call.
+        """
+        await parts_of(self).grants.change(member, {check_grantable(session): level_of(write)})
+
+    async def revoke(self, member: str, session: str) -> None:
+        """Remove the member's grant of the session, if there is one. The patterns in the member's token still apply.
+
+        At most 5 seconds after this returns, every gateway refuses the member's new requests for the session, and has ended its
+        open reads. Rights and errors are as for `grant`.
+        """
+        await parts_of(self).grants.change(member, {check_grantable(session): None})
+
+    async def grants(self, member: str) -> dict[str, str]:
+        """Return the member's granted sessions in code point order, each with "read" or "write".
+
+        The result reflects every change that returned before the call, in any client. Rights and errors are as for `grant`.
+        Also raises `VersionMismatch` if a SessionActor is too old.
+        """
+        return {**await parts_of(self).grants.of(member)}
 
     # ------------------------------------------------------------------ opening and closing
 

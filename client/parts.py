@@ -10,6 +10,7 @@ from trilogue.client.calls.caller import Caller
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import History
 from trilogue.client.direct.batches import Batches
+from trilogue.client.direct.grants import Grants
 from trilogue.client.direct.mutation_requests import MutationSender
 from trilogue.client.direct.read_positions import Positions
 from trilogue.client.direct.write_requests import Writes
@@ -37,6 +38,7 @@ class ClientParts:
         self.batches = Batches(links, outbox, self.mutations)
         self.caller = Caller(links, outbox, sender)
         self.positions = Positions(self.history, self.mutations)
+        self.grants = Grants(self.history, self.mutations, tasks)
         self.subscriptions = SubscriptionManager(self.history, tasks, owner, file)
         self.tasks = tasks
         self.owner = owner

@@ -308,6 +308,18 @@ class SyncClient:
         """Return the member's unread count for each session on its list. See `Client.unread`."""
         return self._call(lambda: self._client.unread(member))
 
+    def grant(self, member: str, session: str, *, write: bool = True) -> None:
+        """Let a gateway's user read the session, and with `write` also write to it. See `Client.grant`."""
+        self._call(lambda: self._client.grant(member, session, write=write))
+
+    def revoke(self, member: str, session: str) -> None:
+        """Remove the member's grant of the session. See `Client.revoke`."""
+        self._call(lambda: self._client.revoke(member, session))
+
+    def grants(self, member: str) -> dict[str, str]:
+        """Return the member's granted sessions, each with "read" or "write". See `Client.grants`."""
+        return self._call(lambda: self._client.grants(member))
+
     def subscribe(
         self,
         sessions: Sessions,

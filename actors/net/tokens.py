@@ -15,13 +15,15 @@ import json
 from dataclasses import dataclass, field, fields, replace
 from functools import lru_cache
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 from trilogue.actors.protocol.errors import Forbidden, NotAuthorized, UsageError
 from trilogue.actors.protocol.ids import check_sender
 from trilogue.actors.protocol.limits import GRANT_BYTES_MAX, TOKENS_MAX
 from trilogue.actors.protocol.rights import NEEDS_ALL, Rights
 from trilogue.actors.text_files import read_text
+
+SomeRights = TypeVar("SomeRights", bound=Rights)
 
 PREFIX: Final = "trl1."
 PATTERNS: Final = ("read", "write", "trim", "senders")
@@ -117,7 +119,7 @@ def rights_in(grant: str) -> Rights | None:
         raise NotAuthorized("the token is damaged, or is from a newer trilogue: copy it again, or ask for a new one") from None
 
 
-def check_rights(rights: Rights) -> Rights:
+def check_rights(rights: SomeRights) -> SomeRights:
     """Validate the rights and return them with their patterns as tuples. Raises `UsageError` if they are invalid."""
     check_sender(rights.name)
     for name in PATTERNS:

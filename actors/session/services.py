@@ -34,6 +34,7 @@ from trilogue.actors.session.call_results import CallResults
 from trilogue.actors.session.class_names import ClassNames
 from trilogue.actors.session.contested_commits import ContestedCommits
 from trilogue.actors.session.followers import Followers
+from trilogue.actors.session.grant_changes import GrantChanges
 from trilogue.actors.session.list_and_seek import SessionSearch
 from trilogue.actors.session.mutation_requests import MutationRequests
 from trilogue.actors.session.open_partition import LogEnd, OpenPartition
@@ -66,6 +67,7 @@ class PartitionServices:
         self._results = CallResults(partition, waiters)
         self._read_only_calls = ReadOnlyCalls(partition)
         self._holds = BackupHolds(partition)
+        self._grants = GrantChanges(partition)
 
     def add_routes(self, router: MessageRouter) -> None:
         """Have the router pass the partition's messages to their services."""
@@ -106,6 +108,7 @@ class PartitionServices:
                 MessageType.CONTEST: self._contested.contest,
                 MessageType.BEGUN: self._contested.begun,
                 MessageType.QUERY: self._read_only_calls.query,
+                MessageType.GRANTS: self._grants.serve,
                 MessageType.HOLD: self._holds.hold,
                 MessageType.END_HOLD: self._holds.end_hold,
             },
@@ -165,6 +168,8 @@ class PartitionServices:
         """Deliver newly committed runs, and count their messages. All messages are counted with the first run's latency."""
         if self._results.waiters.actors:
             self._results.committed(runs)
+        if self._grants.is_watched:
+            self._grants.committed(runs)
         self.readers.deliver(runs)
         partition = self.partition
         messages = message_count(runs)

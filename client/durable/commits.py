@@ -29,6 +29,7 @@ import msgpack
 
 from trilogue.actors.protocol.delivery.feeds import ALARMS
 from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.format.grants import GRANTS, restored_name
 from trilogue.actors.protocol.format.handler_sessions import COMMITS, RESULTS, STATES, Results, name_in_partition, plain_name
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, joined, split
 from trilogue.actors.protocol.ids import RESERVED, partition_of, sender_id_of
@@ -463,6 +464,8 @@ class GroupSessionNames:
 
     def renamed(self, session: str) -> str:
         """Return this partition's name for an internal session of a related partition. Any other name stays."""
+        if session.startswith(GRANTS):
+            return restored_name(session)
         return self._here(session.rpartition("~")[0]) if session.startswith(RESERVED) else session
 
     def _here(self, name: str) -> str:

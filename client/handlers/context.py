@@ -15,7 +15,8 @@ from urllib.parse import quote
 from uuid import UUID
 
 from trilogue.actors.protocol.errors import InvalidRange, UsageError
-from trilogue.actors.protocol.format.headers import HeadedBody, Headers
+from trilogue.actors.protocol.format.grants import Level, change_bodies, check_grantable, grants_session, level_of
+from trilogue.actors.protocol.format.headers import Content, HeadedBody, Headers
 from trilogue.actors.protocol.ids import check_writable
 from trilogue.actors.protocol.messages import Message
 from trilogue.client import tracing
@@ -145,12 +146,16 @@ class Context:
 
     def _send(self, session: str, body: bytes, headers: Headers | None, *, is_call: bool = False) -> object:
         self._check_committable("send")
-        call, content = self._call, as_bytes(body) if headers is None else with_headers(body, headers)
+        content = as_bytes(body) if headers is None else with_headers(body, headers)
         session = check_writable(session)
         if (spans := tracing.spans) is not None:
             begin = spans.begin_call if is_call else partial(spans.begin_send, "send")
-            span, content = begin(session, content, call.limits.commit_bytes_max // 2)
+            span, content = begin(session, content, self._call.limits.commit_bytes_max // 2)
             span.end()
+        return self._add_send(session, content)
+
+    def _add_send(self, session: str, content: Content) -> object:
+        call = self._call
         send = session, content
         call.sends.append(send)
         if call.scope is not None and (branches := call.scope.branches) is not None:
@@ -159,6 +164,23 @@ class Context:
         if type(content) is HeadedBody:  # The commit stores the target's name a second time, with the headers.
             call.sends_bytes += len(session.encode()) + SEND_OVERHEAD_BYTES
         return send
+
+    def grant(self, member: str, session: str, *, write: bool = True) -> None:
+        """Let a gateway's user read the session, and with `write` also write to it, when this event commits.
+
+        Like a message from `send`, the grant is stored exactly once. This handler's changes for one member keep their order.
+        It is stored just after the commit, so a caller may get its result a moment earlier. See `Client.grant`.
+        """
+        self._change_grant("grant", member, session, level_of(write))
+
+    def revoke(self, member: str, session: str) -> None:
+        """Remove the member's grant of the session when this event commits. See `grant` and `Client.revoke`."""
+        self._change_grant("revoke", member, session, None)
+
+    def _change_grant(self, what: str, member: str, session: str, level: Level | None) -> None:
+        self._check_committable(what)
+        [body] = change_bodies({check_grantable(session): level})
+        self._add_send(grants_session(member), body)
 
     @overload
     def actor(self, cls: type[A], id: ActorId) -> OneWayRef[A]: ...

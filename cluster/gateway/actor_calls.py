@@ -6,7 +6,7 @@
    causes a refresh before it is refused. If the catalogue cannot be fetched, valid calls are served with the cached copy.
 3. A call goes through the gateway's in-memory outbox, under the member's name. After a 503 or 504 the call may still run.
 4. A member sees a traceback only if it may read the actor's commits, because those contain the traceback anyway.
-5. If the connection closes, the wait for the result ends. The call is still stored and run.
+5. If the connection closes or the member loses its access, the wait for the result ends. The call is still stored and run.
 6. With a key, each member is a restricted caller (``restricted_calls``). The gateway has the system's token, so it
    marks the members' calls itself, and keeps their other changes away from actors' sessions.
 """
@@ -39,7 +39,7 @@ from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.replication.disk_space import full_disk_in
 from trilogue.actors.protocol.rights import Rights
-from trilogue.actors.protocol.sequencing.mutations import APPEND, LOOK, Mutation
+from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation
 from trilogue.actors.protocol.sequencing.restricted_calls import is_call, name_refusal, only_calls_text
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
@@ -53,7 +53,7 @@ from trilogue.client.client import parts_of
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.client.values.classes import name_of
 from trilogue.cluster.gateway import openapi, traces
-from trilogue.cluster.gateway.authentication import AdmittedRequest, check_member_may
+from trilogue.cluster.gateway.authentication import AdmittedRequest
 from trilogue.cluster.gateway.console.access import may_read_commits
 from trilogue.cluster.gateway.heavy_work import INLINE_S_MAX, HeavyWork
 from trilogue.cluster.gateway.proxies import root_path_of
@@ -122,12 +122,13 @@ class ActorRoutes:
         if b"message-headers" in request.headers:
             raise BadRequest(400, "a call cannot have Message-Headers: pass the values as arguments")
         is_one_way = request.method == "POST" and _is_one_way(pairs)
-        check_member_may(rights, Mutation(target.session, APPEND if is_one_way else LOOK))
+        await admitted.access.require("write" if is_one_way else "read", [target.session])
         self._check_name(rights)
         described, arguments = await self._with_catalogue(
             partial(_checked, self._work, admitted, target, pairs, self._has_keys)
         )
         group, session = described.group, target.session
+        admitted.access.check_unchanged()
         body = pack_call(SEND if is_one_way else CALL, target.last, arguments, True)
         is_async, wait_s = _preferences(request.headers)
         if described.methods[target.last].is_read_only:
@@ -145,7 +146,7 @@ class ActorRoutes:
     async def result(self, admitted: AdmittedRequest) -> HttpResponse:
         """Return the result of a stored call, or 202 if it has none yet."""
         target = _target_of(admitted, "result/CLASS/ID/SEQ")
-        check_member_may(admitted.rights, Mutation(target.session))
+        await admitted.access.require("read", [target.session])
         if not re.fullmatch("[0-9]{1,19}", target.last) or not 0 < (seq := int(target.last)) <= SEQ_MAX:
             raise BadRequest(400, f"{target.last!r:.100} is not the seq of a call: use the Location of its response")
         group = await self.group_of(target.class_name)
@@ -156,7 +157,8 @@ class ActorRoutes:
 
     async def document(self, admitted: AdmittedRequest) -> HttpResponse:
         """Return the OpenAPI document of the calls that the member may make."""
-        current, rights = await self.current_catalogue(), admitted.rights
+        current = await self.current_catalogue()
+        rights = await admitted.access.rights_by_class(current.entries)
         estimate_s = openapi.document_s(current, rights)
         catalogue = current if estimate_s <= INLINE_S_MAX else Catalogue(current.number, current.entries)  # without its cache
         arguments = catalogue, rights, root_path_of(admitted.scope), self._has_keys
@@ -248,7 +250,7 @@ class ActorRoutes:
 
     async def _result(self, admitted: AdmittedRequest, group: str, session: str, waiting: Awaitable[bytes]) -> HttpResponse:
         with traces.continuing(admitted.request):
-            async with admitted.connection.cancelling():
+            async with admitted.connection.cancelling(), admitted.access.cancelling(_MAY_RUN):
                 outcome = await waiting
         if (failure := failure_in(outcome)) is None:
             return HttpResponse(200, [(b"content-type", JSON.encode()), NO_STORE], result_json(outcome))
@@ -318,7 +320,7 @@ async def _checked(
     if not described.method(target.last).is_read_only:
         if request.method != "POST":
             raise BadRequest(405, f"{target.last} is not read-only: use POST", (b"allow", b"POST"))
-        check_member_may(admitted.rights, Mutation(target.session, APPEND))
+        await admitted.access.require("write", [target.session])
     encode: Callable[[bool], dict[str, str]]
     if request.method == "POST":
         encode = partial(encode_json, described, target.last, request.body)

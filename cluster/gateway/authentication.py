@@ -1,8 +1,8 @@
 """Authenticates requests, and applies each member's limits. Rules:
 
 1. A *member* (an end user) proves its name and its `Rights` with a JWT from the application's back end or identity provider.
-   The gateway's key determines the signature algorithm; the token cannot choose it. ``protocol.rights`` checks each request
-   against the rights, as it does for Python clients.
+   The gateway's key determines the signature algorithm; the token cannot choose it. ``access`` checks each request against
+   the rights and the member's grants.
 2. A gateway without a key accepts any name, so it serves only this machine. It refuses requests from a proxy or from a web page
    of another origin.
 3. In each gateway, all tokens with the same name share their limits. A request above a limit waits in a FIFO queue, because the
@@ -27,15 +27,16 @@ import jwt
 
 from trilogue.actors.net.tokens import check_rights
 from trilogue.actors.protocol.errors import InvalidSettings, UsageError
-from trilogue.actors.protocol.ids import check_sender, check_session
+from trilogue.actors.protocol.format.grants import grants_session
+from trilogue.actors.protocol.ids import check_sender
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.rights import Budget, Rights
-from trilogue.actors.protocol.sequencing.mutations import Mutation
+from trilogue.cluster.gateway.access import Access, MemberRights
 from trilogue.cluster.gateway.disconnects import DisconnectWatch
 from trilogue.cluster.gateway.responses import RETRY_SOON, BadRequest, Request, Scope, Send
 from trilogue.cluster.gateway.signing_keys import Key, KeyFiles
 
-CLAIMS: Final = ("read", "write", "trim", "requests_per_s", "bytes_per_s", "connections_max", "watch")
+CLAIMS: Final = ("read", "write", "trim", "requests_per_s", "bytes_per_s", "connections_max", "watch", "grants", "grant")
 """The keys allowed in a token's "trilogue" claim."""
 ALL: Final = ("*",)
 EARLY_S: Final = 60
@@ -74,7 +75,7 @@ class Members:
         self._rights_of_token = lru_cache(limits.http_tokens_kept_max)(self._verified)
         self._rights_of_name = lru_cache(limits.http_tokens_kept_max)(_unverified_rights)
 
-    def rights_of(self, headers: dict[bytes, bytes], unix_s: float) -> Rights:
+    def rights_of(self, headers: dict[bytes, bytes], unix_s: float) -> MemberRights:
         """Return the rights of the request with these headers. Raises `BadRequest` or `UsageError`."""
         if not self.has_keys:
             return self._rights_of_name(headers.get(b"trilogue-sender", b"anonymous"))
@@ -92,7 +93,7 @@ class Members:
         if self._files.reload():
             self._rights_of_token.cache_clear()
 
-    def _verified(self, authorization: bytes) -> Rights:
+    def _verified(self, authorization: bytes) -> MemberRights:
         scheme, _, token = authorization.partition(b" ")
         if scheme.lower() != b"bearer":
             raise BadRequest(401, "there is no token: send `Authorization: Bearer TOKEN`", _BEARER)
@@ -131,7 +132,7 @@ class Members:
             raise UsageError("it has an audience, and this gateway was started without --audience")
         return claims
 
-    def _rights_in(self, claims: dict[str, Any]) -> Rights:
+    def _rights_in(self, claims: dict[str, Any]) -> MemberRights:
         granted, limits = claims["trilogue"], self._limits
         if not isinstance(granted, dict) or granted.keys() - CLAIMS:
             raise UsageError(f'its claim "trilogue" must be an object with keys among {", ".join(CLAIMS)}')
@@ -142,21 +143,20 @@ class Members:
             **granted,
         }
         expires_s = int(claims["exp"]) + math.ceil(self._policy.leeway_s or 0)
-        return check_rights(Rights(claims["sub"], expires_s=expires_s, **fields))
+        rights = check_rights(MemberRights(claims["sub"], expires_s=expires_s, **fields))
+        if type(rights.grants) is not bool:
+            raise UsageError(f'grants={rights.grants!r:.100}: give true or false. The sessions that it may grant go in "grant"')
+        if not isinstance(rights.grant, list | tuple) or not all(type(one) is str and one for one in rights.grant):
+            raise UsageError(f'grant={rights.grant!r:.100}: give a list of patterns, or use "grants": true for a member')
+        if rights.grants:
+            grants_session(rights.name)
+        return rights
 
 
-def _unverified_rights(name: bytes) -> Rights:
+def _unverified_rights(name: bytes) -> MemberRights:
     sender, huge = check_sender(unquote_to_bytes(name).decode(errors="replace")), 1 << 60
-    return Rights(
-        sender, ALL, ALL, ALL, watch=True, connections_max=huge, requests_per_s=huge, bytes_per_s=huge, expires_s=huge
-    )
-
-
-def check_member_may(rights: Rights, mutation: Mutation) -> None:
-    """Raise `BadRequest` unless the member may apply the mutation. Raise `InvalidSession` for an invalid session name."""
-    check_session(mutation.session)
-    if refusal := rights.relay_refusal(mutation, rights.name):
-        raise BadRequest(403, f"{refusal.rpartition(': ask for')[0]}: ask the application for a token with that right")
+    unlimited: dict[str, Any] = dict.fromkeys(("connections_max", "requests_per_s", "bytes_per_s", "expires_s"), huge)
+    return MemberRights(sender, ALL, ALL, ALL, watch=True, grant=ALL, **unlimited)
 
 
 # ---------------------------------------------------------------------- limits
@@ -222,11 +222,12 @@ class AdmittedRequest(NamedTuple):
     """An authenticated and admitted request, as passed to a route."""
 
     request: Request
-    rights: Rights
+    rights: MemberRights
     account: Account
     scope: Scope
     connection: DisconnectWatch
     send: Send
+    access: Access
 
 
 class Ticket:

@@ -1,8 +1,8 @@
 """The gateway's ASGI application: HTTP routes on top of one client. Rules:
 
 1. The gateway holds no state that another gateway would need. A write gets its response only after it is committed (G1).
-2. Checks run in this order: token, the member's limits, body, rights. All of them precede any request to the system, so a
-   refusal does not reveal whether a session exists.
+2. Checks run in this order: token, the member's limits, body, rights (``access``). All of them precede any request about a
+   session, so a refusal does not reveal whether a session exists.
 3. At most `http_bodies_bytes_max` of request bodies are held in memory. Further requests wait before their body is read.
 4. After a 503, a write may have been applied. After any other error status, the write was not applied (G8). Calls to actors
    have their own rules (``actor_calls``).
@@ -57,15 +57,17 @@ from trilogue.client import Client
 from trilogue.client.client import parts_of
 from trilogue.client.direct.mutation_requests import BATCHES_NEED_UPGRADE
 from trilogue.client.outbox.outbox import check_size
-from trilogue.client.reading.listing import list_sessions
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.gateway import batches, listing, proxies, responses, streams, traces
+from trilogue.cluster.gateway.access import Access, MemberRights
 from trilogue.cluster.gateway.actor_calls import ActorRoutes
-from trilogue.cluster.gateway.authentication import Admission, AdmittedRequest, Members, TokenPolicy, check_member_may
+from trilogue.cluster.gateway.authentication import Admission, AdmittedRequest, Members, TokenPolicy
 from trilogue.cluster.gateway.console.access import check_may_watch
 from trilogue.cluster.gateway.console.routes import ConsoleRoutes
 from trilogue.cluster.gateway.disconnects import EARLY_BODY_BYTES_MAX, DisconnectWatch
 from trilogue.cluster.gateway.following import PatternResponse, follow_query_of
+from trilogue.cluster.gateway.grant_cache import GrantCache
+from trilogue.cluster.gateway.grant_routes import serve_grants
 from trilogue.cluster.gateway.heavy_work import INLINE_S_MAX, HeavyWork
 from trilogue.cluster.gateway.live import FollowedSession, Live, LiveReader
 from trilogue.cluster.gateway.responses import (
@@ -156,6 +158,7 @@ class Gateway:
             "read": {"POST": self._read},
             "retention": {"GET": self._retention},
             "me": {"GET": self._me},
+            "grants/": dict.fromkeys(("GET", "POST"), lambda call: serve_grants(call, self._parts.grants, self._work, limits)),
             "actor/": dict.fromkeys(("GET", "POST"), lambda call: self._actors.call(call)),
             "result/": {"GET": lambda call: self._actors.result(call)},
             "openapi.json": {"GET": lambda call: self._actors.document(call)},
@@ -190,6 +193,7 @@ class Gateway:
         self._parts.links.routes.restores.listeners.append(partial(self._on_restored, url))
         self._tasks = Tasks(lambda name, error: logger.error("%s has ended", name, exc_info=error))
         self._live = Live(self._client, self._parts.mutations, self._tasks, limits)
+        self._grants = GrantCache(self._parts.links, self._parts.grants, self._tasks, limits.http_answer_ms / 1000)
         self._actors: ActorRoutes = ActorRoutes(self._client, self._tasks, self._work, limits, self._members.has_keys)
         self._console: ConsoleRoutes = ConsoleRoutes(
             self._client, self._tasks, self._work, self._actors, self._members.has_keys
@@ -372,7 +376,7 @@ class Gateway:
             connection.stop()
 
     async def _admit(
-        self, route: Route, request: Request, rights: Rights, scope: Scope, connection: DisconnectWatch, send: Send
+        self, route: Route, request: Request, rights: MemberRights, scope: Scope, connection: DisconnectWatch, send: Send
     ) -> HttpResponse | None:
         """Wait until the member's limits admit the request, then read the body and call the route."""
         headers, bytes_max = request.headers, self._limits.body_bytes_max
@@ -389,10 +393,11 @@ class Gateway:
             connection.start()
         async with connection.cancelling():
             ticket = await self._admission.enter(rights, is_live=is_live, body_bytes=reserved)
+        access = Access(rights, self._grants)
         try:
             body = await _read_body(headers, connection.receive, declared, bytes_max)
             connection.start()
-            admitted = AdmittedRequest(request, rights, ticket.account, scope, connection, send)
+            admitted = AdmittedRequest(request, rights, ticket.account, scope, connection, send, access)
             try:
                 decoding_s = responses.decoding_s(body, encoding)
                 body = await self._work.run(admitted, decoding_s, responses.decoded, body, encoding, bytes_max)
@@ -405,10 +410,13 @@ class Gateway:
                 # A live read may have begun its response, so it ends by itself (`_live_reader`).
                 async with connection.cancelling() if is_read and not is_live else contextlib.nullcontext():
                     response = await route(admitted)
+            if response is not None and is_read:
+                access.check_unchanged()
             if response is not None and response.body:
                 ticket.account.budget.spend(rights, self._loop.time(), size_bytes=len(response.body))
             return response
         finally:
+            access.close()
             self._admission.leave(ticket)
 
     def _is_local(self, scope: Scope, headers: dict[bytes, bytes]) -> bool:
@@ -433,7 +441,7 @@ class Gateway:
 
     async def _change(self, call: AdmittedRequest) -> HttpResponse:
         mutation, producer = await self._work.run(call, streams.change_s(call.request), streams.change_of, call.request)
-        response = await self._mutate(call.rights, traces.with_trace(mutation, call.request, self._limits), producer)
+        response = await self._mutate(call, traces.with_trace(mutation, call.request, self._limits), producer)
         if response.status != 201:
             return response
         # The protocol's conformance suite demands an absolute URL.
@@ -443,20 +451,22 @@ class Gateway:
     async def _batch(self, call: AdmittedRequest) -> HttpResponse:
         estimate_s = 2 * responses.parsing_s(call.request.body)
         mutation, producer = await self._work.run(call, estimate_s, batches.batch_of, call.request, self._limits)
-        return await self._mutate(call.rights, traces.with_trace(mutation, call.request, self._limits), producer)
+        return await self._mutate(call, traces.with_trace(mutation, call.request, self._limits), producer)
 
     async def _edit(self, call: AdmittedRequest) -> HttpResponse:
         mutation = await self._work.run(call, streams.change_s(call.request), streams.edit_of, call.request)
         may_trim = bool(call.rights.may("trim")(mutation.session))
-        return await self._mutate(call.rights, mutation._replace(of_anyone=may_trim), "")
+        return await self._mutate(call, mutation._replace(of_anyone=may_trim), "")
 
-    async def _mutate(self, rights: Rights, mutation: Mutation, producer: str) -> HttpResponse:
-        check_member_may(rights, mutation._replace(closes=False))
+    async def _mutate(self, call: AdmittedRequest, mutation: Mutation, producer: str) -> HttpResponse:
+        rights = call.rights
+        await call.access.check(mutation._replace(closes=False))
         if mutation.headers:
             check_size(mutation.size_bytes, self._limits)
         if mutation.session.startswith(POSITIONS):
             return problem(403, "positions are changed by POST /v1/read")
         await self._actors.check_change(rights, mutation)
+        call.access.check_unchanged()
         if mutation.action == CREATE:
             created = await self._parts.mutations.create(mutation, rights.name)
             if created.outcome != MutationOutcome.OVERTAKEN:
@@ -499,7 +509,8 @@ class Gateway:
         return json_response(policy_as_json(await self._client.retention()))
 
     async def _unread(self, call: AdmittedRequest) -> HttpResponse:
-        counts = await self._parts.positions.unread(call.rights.name, call.rights.may("read"))
+        await call.access.refresh()
+        counts = await self._parts.positions.unread(call.rights.name, partial(call.access.may, "read"))
         self._charge(call, len(counts))
         return json_response(counts)
 
@@ -509,7 +520,8 @@ class Gateway:
     async def _read(self, call: AdmittedRequest) -> HttpResponse:
         body, most = call.request.body, self._limits.heads_sessions_max
         estimate_s = responses.parsing_s(body) + min(body.count(b":"), most) * POSITION_S
-        positions = await self._work.run(call, estimate_s, _positions_of, body, call.rights, most)
+        positions, unmatched = await self._work.run(call, estimate_s, _positions_of, body, call.rights, most)
+        await call.access.require("read", unmatched)
         self._charge(call, len(positions))
         await self._parts.positions.read(call.rights.name, positions)
         return HttpResponse(204)
@@ -520,7 +532,8 @@ class Gateway:
         query, limits = listing.listing_query_of(call.request, call.rights), self._limits
         try:
             async with asyncio.timeout(limits.http_answer_ms / 1000):
-                page = await list_sessions(self._parts.links, *query, partial(self._charge, call, limits.records_sessions_max))
+                charge = partial(self._charge, call, limits.records_sessions_max)
+                page = await listing.find_page(self._parts.links, query, call.access, charge)
         except TimeoutError:
             return problem(503, "the search has taken too long: give a prefix, or a pattern that starts with more text")
         self._charge(call, len(page))
@@ -528,7 +541,7 @@ class Gateway:
 
     async def _get(self, call: AdmittedRequest) -> HttpResponse | None:
         request, session = call.request, call.request.name
-        check_member_may(call.rights, Mutation(session))
+        await call.access.require("read", [session])
         query, state = streams.read_query_of(request, self._limits), await self._parts.mutations.look(session)
         query = streams.in_restore(query, streams.restore_number(self._parts.links.routes.restores.restore_id))
         if not state.exists:
@@ -544,7 +557,9 @@ class Gateway:
         if query.after > state.head:
             return problem(400, "this offset is past the session's end: begin again with offset=-1")
         if query.live == "sse":
-            await self._send_events(call, query, await self._first_page(session, query, state))
+            page = await self._first_page(session, query, state)
+            call.access.check_unchanged()
+            await self._send_events(call, query, page)
             return None
         page = await self._first_page(session, query, state)
         if query.live and not page.messages and not page.is_end:
@@ -582,11 +597,11 @@ class Gateway:
 
     @contextlib.contextmanager
     def _live_reader(self, call: AdmittedRequest, seconds: float) -> Iterator[LiveReader]:
-        """Register a live reader that ends after `seconds`, when its token expires, or when its connection closes."""
+        """Register a live reader that ends after `seconds`, or when it loses its token, its access or its connection."""
         reader = LiveReader()
         timer = self._loop.call_later(min(seconds, call.rights.expires_s - time.time()), reader.end)
         try:
-            with self._live.registered(reader), call.connection.calling(reader.end):
+            with self._live.registered(reader), call.connection.calling(reader.end), call.access.ending(reader.end):
                 yield reader
         finally:
             timer.cancel()
@@ -598,6 +613,7 @@ class Gateway:
         ):
             while not reader.is_over and not followed.has_news(page):
                 await reader.wait()
+            call.access.check_unchanged()
             return await self._page(call.request.name, followed.state, page.upto, query.limit, followed)
 
     async def _send_events(self, call: AdmittedRequest, query: StreamReadQuery, page: StreamPage) -> None:
@@ -673,17 +689,17 @@ def _listed(values: Sequence[str]) -> list[str]:
     return [values] if isinstance(values, str) else [*values]
 
 
-def _positions_of(body: bytes, rights: Rights, sessions_max: int) -> dict[str, int | None]:
-    """Parse the body of `POST /v1/read`, and check the member's rights. Raises `BadRequest` or `UsageError`."""
+def _positions_of(body: bytes, rights: Rights, sessions_max: int) -> tuple[dict[str, int | None], list[str]]:
+    """Parse the body of `POST /v1/read`. Also return the sessions that no pattern of the token allows. Raises `BadRequest`."""
     positions, may_read = responses.value_of(body), rights.may("read")
     if not isinstance(positions, dict) or len(positions) > sessions_max:
         raise BadRequest(400, f'send up to {sessions_max} sessions with the last seq that was read in each: {{"kitchen": 17}}')
     for session, seq in positions.items():
-        if seq is not None and not may_read(check_session(session)):
-            check_member_may(rights, Mutation(session))
         if isinstance(seq, list | dict):
             raise BadRequest(400, f"the seq of {session!r:.100} must be a whole number or null")
-    return positions
+    return positions, [
+        session for session, seq in positions.items() if seq is not None and not may_read(check_session(session))
+    ]
 
 
 async def _read_body(headers: dict[bytes, bytes], receive: Receive, declared: int | None, bytes_max: int) -> bytes:

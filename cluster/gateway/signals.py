@@ -18,7 +18,7 @@ from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation
 from trilogue.client.connection.links import Links, Signal
 from trilogue.client.connection.signals import send_signal
-from trilogue.cluster.gateway.authentication import AdmittedRequest, check_member_may
+from trilogue.cluster.gateway.authentication import AdmittedRequest
 from trilogue.cluster.gateway.responses import RETRY_SOON, HttpResponse, problem, query_of, value_of
 
 SIGNALS_PER_S: Final = 10
@@ -55,7 +55,7 @@ class SignalRoute:
     async def post(self, call: AdmittedRequest) -> HttpResponse:
         """Serve the route. Raises `BadRequest`, `InvalidSession` or `VersionMismatch`."""
         session, member, body = call.request.name, call.rights.name, call.request.body
-        check_member_may(call.rights, Mutation(session, APPEND))
+        await call.access.check(Mutation(session, APPEND))
         if session.startswith(HIDDEN):
             return problem(403, "an internal session carries no signals")
         query_of(call.request, ())

@@ -132,6 +132,9 @@ class MessageType(IntEnum):
     RELAY = 94
     # [id, `Placement`] -> `MutationResult`, both as arrays: append imported messages (``placements``). Since version 7
     PLACE = 130
+    # [id, partition, position or None, wait_ms, [session …]] -> [position, [changed session …] or None, waited_ms,
+    # [last_seq …]]: a gateway asks which grants have changed, or for confirmed heads (``grant_changes``). Since version 10
+    GRANTS = 230
 
     # ---------------------------------------------------------------- signals, which are not stored. Since version 10
 
@@ -433,6 +436,7 @@ SINCE: Final = {
     MessageType.ERASE_NOW: 10,
     MessageType.REWRITTEN: 10,
     MessageType.APPS: 10,
+    MessageType.GRANTS: 10,
     MessageType.SIGNAL: 10,
 }
 """Requests that older peers do not support, with the wire version that introduced each."""

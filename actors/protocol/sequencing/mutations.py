@@ -30,6 +30,7 @@ from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import InvalidBatch, MessageTooLarge, ProtocolError
+from trilogue.actors.protocol.format.grants import is_revocation
 from trilogue.actors.protocol.format.headers import check_packed
 from trilogue.actors.protocol.format.records import (
     CLEARED,
@@ -109,8 +110,9 @@ class Mutation(NamedTuple):
 
     @property
     def adds_content(self) -> bool:
-        """False if the mutation only reads or removes, so that a full system still serves it."""
-        return self.action == CREATE or self.closes or self.body is not None or bool(self.batch)
+        """False if the mutation only reads, removes or revokes, so that a full system still serves it."""
+        has_body = self.body is not None and not is_revocation(self.session, self.body)
+        return self.action == CREATE or self.closes or has_body or bool(self.batch)
 
     @property
     def erases_anything(self) -> bool:

@@ -9,7 +9,6 @@ from functools import partial
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import Overloaded, UsageError, VersionMismatch
-from trilogue.actors.protocol.sequencing.mutations import Mutation
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.calls.call_messages import session_of
@@ -23,7 +22,7 @@ from trilogue.client.durable.state_log import manifest_of
 from trilogue.client.management.timeline.reading import read_page, read_past
 from trilogue.client.parts import ClientParts
 from trilogue.cluster.gateway.actor_calls import ActorRoutes
-from trilogue.cluster.gateway.authentication import AdmittedRequest, check_member_may
+from trilogue.cluster.gateway.authentication import AdmittedRequest
 from trilogue.cluster.gateway.console import access, actions, views
 from trilogue.cluster.gateway.console.system_view import SystemView
 from trilogue.cluster.gateway.heavy_work import INLINE_S_MAX, HeavyWork
@@ -86,7 +85,8 @@ class ConsoleRoutes:
     async def _classes(self, call: AdmittedRequest) -> HttpResponse:
         catalogue = await self._actors.current_catalogue()
         uncached = Catalogue(catalogue.number, catalogue.entries)
-        return await self._decode(call, views.classes_response, uncached, call.rights, self._has_keys)
+        rights = await call.access.rights_by_class(catalogue.entries)
+        return await self._decode(call, views.classes_response, uncached, rights, self._has_keys)
 
     async def _marks(self, call: AdmittedRequest) -> HttpResponse:
         """Respond with the statuses that the list of actors shows. The parameter `id` repeats."""
@@ -95,8 +95,7 @@ class ConsoleRoutes:
         if not 0 < len(ids) <= PAGE_ENTRIES:
             raise BadRequest(400, f"give 1 to {PAGE_ENTRIES} ids")
         sessions = [session_of(class_name, one) for one in ids]
-        for session in sessions:
-            check_member_may(call.rights, Mutation(session))
+        await call.access.require("read", sessions)
         return json_response({"marks": await _read_marks(self._parts, await self._actors.group_of(class_name), sessions)})
 
     async def _timeline(self, call: AdmittedRequest) -> HttpResponse:
@@ -123,7 +122,7 @@ class ConsoleRoutes:
     async def _messages(self, call: AdmittedRequest) -> HttpResponse:
         query = dict(query_of(call.request, ("session", "before", "after", "limit")))
         session, limit = query.get("session", ""), _limit_of(query)
-        check_member_may(call.rights, Mutation(session))
+        await call.access.require("read", [session])
         before, after = _number_of(query, "before"), _number_of(query, "after")
         page = await read_page(self._parts.history, session, limit, before=before, after=after)
         class_name, _, actor_id = session.partition("/")
@@ -146,7 +145,7 @@ class ConsoleRoutes:
         """Return the group and the session of the actor that the query names, if the member may read it."""
         class_name = query.get("class", "")
         session = session_of(class_name, query.get("id", ""))
-        check_member_may(call.rights, Mutation(session))
+        await call.access.require("read", [session])
         return await self._actors.group_of(class_name), session
 
     def _may_read_commits(self, call: AdmittedRequest, group: str, session: str) -> bool:

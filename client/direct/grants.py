@@ -1,0 +1,173 @@
+"""Reads, changes and compacts the grants of members (``protocol.format.grants``). Rules:
+
+1. A read first gets a *confirmed* head (GRANTS), so it reflects every change that was acked before it began. Concurrent reads
+   of one partition share a request.
+2. A change is appended without a condition, so writers never conflict.
+3. The writer of every `CHECK_EVERY`th message, or of a large change, compacts the session if most of its entries are obsolete.
+   A compaction that fails is harmless, because a later writer repeats it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import OrderedDict
+from collections.abc import Mapping
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError, Unavailable
+from trilogue.actors.protocol.format.grants import GrantTable, Level, change_bodies, grants_session
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.layout import Layout
+from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation, MutationOutcome
+from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client.connection.links import Links
+from trilogue.client.connection.queries import History, needs
+from trilogue.client.direct.mutation_requests import MutationSender
+
+CHECK_EVERY: Final = 32
+COMPACTION_WAIT_S: Final = 2.0
+TABLES_KEPT_MAX: Final = 16
+SENDER: Final = "grants"
+_check_version = needs(MessageType.GRANTS, "grants")
+
+
+class GrantsResponse(NamedTuple):
+    """The response to GRANTS."""
+
+    position: list[int]
+    changed: list[str] | None
+    waited_ms: int
+    heads: list[int]
+
+
+class CurrentGrants(NamedTuple):
+    """A complete table, and the sessions whose grant differs from the table that the read began with."""
+
+    table: GrantTable
+    changed: list[str]
+
+
+async def ask_grants(links: Links, log: int, position: list[int] | None, sessions: list[str]) -> GrantsResponse:
+    """Send GRANTS without a wait. Raises `Unavailable`, `VersionMismatch` or `Divided`."""
+
+    def read(item: Any) -> GrantsResponse:
+        response = GrantsResponse._make(item)
+        if [*map(type, response.heads)] != [int] * len(sessions):
+            raise ValueError("it lacks a head")
+        return response
+
+    return await links.ask(log, read, MessageType.GRANTS, log, position, 0, sessions, check=_check_version)
+
+
+class Grants:
+    """The access of one client to grants. It needs the system's own token."""
+
+    def __init__(self, history: History, mutations: MutationSender, tasks: Tasks) -> None:
+        self._history = history
+        self._links = history.links
+        self._mutations = mutations
+        self._tasks = tasks
+        self._unasked: dict[int, _Batch] = {}  # by log
+        self._batches = 0
+        self._tables = OrderedDict[str, GrantTable]()  # Of the sessions that this client has last checked for compaction.
+
+    async def of(self, member: str) -> dict[str, Level]:
+        """Implement `Client.grants`."""
+        session = grants_session(member)
+        self._links.routes.trust.need_all_rights("read grants")
+        table, _ = await self.read(session, GrantTable())
+        return dict(sorted(table.levels.items()))
+
+    async def change(self, member: str, changes: Mapping[str, Level | None]) -> None:
+        """Grant or revoke (None) sessions. After `Unavailable`, any of the changes may have been made."""
+        session, bodies = grants_session(member), change_bodies(changes)
+        self._links.routes.trust.need_all_rights("change grants")
+        is_due = len(changes) >= CHECK_EVERY
+        for body in bodies:
+            is_due |= is_check_due(await self._append(session, body), 1)
+        if is_due:  # Wait, because the program may close the client next. A full system would make that last long.
+            await asyncio.wait([self.compact_soon(session)], timeout=COMPACTION_WAIT_S)
+
+    async def read(self, session: str, known: GrantTable, head: int | None = None) -> CurrentGrants:
+        """Apply the session's new messages to a copy of the complete table `known`. `head` is a confirmed head, if known."""
+        head = await self.confirmed_head(session) if head is None else head
+        if head <= known.upto:
+            return CurrentGrants(known, [])
+        table, touched = known.copy(), set[str]()
+        while table.upto < head:
+            self._links.heads.note(session, head)  # A deposed writer's page is then refused.
+            try:
+                runs, _ = await self._history.page(session, table.upto, self._links.limits.history_messages_max)
+            except HistoryTrimmed as trimmed:
+                table = GrantTable(trimmed.first_available - 1)
+                touched.update(known.levels)
+                head = await self.confirmed_head(session)
+                continue
+            for run in runs:
+                for body in run.bodies:
+                    touched.update(table.take(body))
+        table.complete()
+        return CurrentGrants(table, [one for one in touched if table.levels.get(one) != known.levels.get(one)])
+
+    def compact_soon(self, session: str) -> asyncio.Task[None]:
+        """In the background, replace the session's messages by a snapshot if that is worthwhile and possible (rule 3)."""
+
+        async def run() -> None:
+            with contextlib.suppress(TrilogueError):
+                await self._tasks.share(f"compacting {session}", partial(self._compact, session))
+
+        return self._tasks.spawn(run(), "trilogue-grants")
+
+    async def _compact(self, session: str) -> None:
+        table, _ = await self.read(session, self._tables.pop(session, None) or GrantTable())
+        if table.is_bloated:  # A kept table also counts the entries that another client has trimmed since.
+            table, _ = await self.read(session, GrantTable())
+        if not table.is_bloated:
+            self._tables[session] = table
+            if len(self._tables) > TABLES_KEPT_MAX:
+                self._tables.popitem(last=False)
+            return
+        for body in table.snapshot():
+            await self._append(session, body)
+        await self._history.trim(session, table.upto + 1)
+
+    async def _append(self, session: str, body: bytes) -> int:
+        result = await self._mutations.once(Mutation(session, APPEND, body=body), SENDER)
+        if result.outcome != MutationOutcome.DONE:
+            raise Unavailable(f"session {session!r} has refused a change: {MutationOutcome(result.outcome).name}")
+        return result.seq
+
+    # ------------------------------------------------------------------ confirmed heads (rule 1)
+
+    async def confirmed_head(self, session: str) -> int:
+        """Return a seq that no change exceeds which was acked before this call. Raises `Unavailable` or `VersionMismatch`."""
+        return await self._links.across(partial(self._confirmed_head, session))
+
+    async def _confirmed_head(self, session: str, layout: Layout) -> int:
+        log = layout.log_of(session)
+        batch = self._unasked.get(log)
+        if batch is None or len(batch.sessions) >= self._links.limits.subscribe_sessions_max:
+            self._batches += 1
+            batch = self._unasked[log] = _Batch(f"grants {self._batches}", set())
+        batch.sessions.add(session)
+        return (await self._tasks.share(batch.name, partial(self._ask_heads, log, batch)))[session]
+
+    async def _ask_heads(self, log: int, batch: _Batch) -> dict[str, int]:
+        if self._unasked.get(log) is batch:
+            del self._unasked[log]
+        sessions = [*batch.sessions]
+        return dict(zip(sessions, (await ask_grants(self._links, log, None, sessions)).heads, strict=True))
+
+
+class _Batch(NamedTuple):
+    """The sessions of a GRANTS request that is sent in the next iteration of the event loop."""
+
+    name: str
+    sessions: set[str]
+
+
+def is_check_due(first_seq: int, messages: int) -> bool:
+    """Return whether the writer of these messages of a grants session must try to compact it (rule 3)."""
+    return (first_seq + messages - 1) // CHECK_EVERY > (first_seq - 1) // CHECK_EVERY

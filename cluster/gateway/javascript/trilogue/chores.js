@@ -1,0 +1,159 @@
+// Background work that is listed in the database: sending read positions, fetching edits, and looking for lost messages.
+
+/** @import { Problem } from "../trilogue.js" */
+/** @import { Database, Transaction } from "./database.js" */
+/** @import { Gateway } from "./gateway.js" */
+/** @import { PositionRecord, SuspectRecord } from "./records.js" */
+
+import { keyOf } from "./database.js"
+import { failure, hasType, isRefusal, problemOf } from "./errors.js"
+import { notGatewayError, pathOf } from "./gateway.js"
+import { fetchRange } from "./history.js"
+import { dropMessages, idOf, keepEdits } from "./messages.js"
+import { append, getEntry } from "./outbox.js"
+import { changeRoom, getRoom, removeRoom } from "./rooms.js"
+
+const REQUEST_MAX_POSITIONS = 500
+
+/**
+ * Works on all items, so that a failing one blocks no other, and then throws the last failure.
+ * @template T @param {Iterable<T>} items @param {(item: T) => Promise<void>} work
+ */
+async function tryEach(items, work) {
+  let last
+  for (const item of items) {
+    try {
+      await work(item)
+    } catch (error) {
+      if (hasType(error, "offline")) throw error
+      last = error
+    }
+  }
+  if (last) throw last
+}
+
+/** @param {Gateway} gateway @param {Database} database */
+async function positions(gateway, database) {
+  /** @type {PositionRecord[]} */
+  const unsent = (await database.read(tx => tx.all("position"))).filter(record => !record.isSent)
+  while (unsent.length) await sendPositions(gateway, database, unsent.splice(0, REQUEST_MAX_POSITIONS))
+}
+
+/** @param {Gateway} gateway @param {Database} database @param {PositionRecord[]} records */
+async function sendPositions(gateway, database, records) {
+  /** @type {Problem | undefined} */
+  let problem
+  try {
+    await gateway.ask("POST", "v1/read", { value: Object.fromEntries(records.map(one => [one.room, one.position])) })
+  } catch (error) {
+    if (!isRefusal(error)) throw error
+    problem = problemOf(error)
+  }
+  if (problem && records.length > 1) {  // One refused room fails the whole request.
+    await sendPositions(gateway, database, records.slice(0, records.length >> 1))
+    await sendPositions(gateway, database, records.slice(records.length >> 1))
+    return
+  }
+  await database.write(async tx => {
+    for (const record of records) await settlePosition(tx, record, problem)
+  })
+}
+
+/**
+ * A join's record stays until the room's row arrives.
+ * @param {Transaction} tx @param {PositionRecord} record @param {Problem} [problem]
+ */
+async function settlePosition(tx, record, problem) {
+  const key = keyOf("position", record.room)
+  if ((await tx.get(key))?.position !== record.position) return
+  const isJoining = (await getRoom(tx, record.room))?.joining
+  tx.changed(record.room)
+  if (!isJoining) tx.remove(key)
+  else if (!problem) tx.put(key, { ...record, isSent: true })
+  else {
+    removeRoom(tx, record.room)
+    tx.notify({ type: "problem", problem: { ...problem, message: `Cannot join ${record.room}: ${problem.message}` } })
+  }
+}
+
+/** @param {Gateway} gateway @param {Database} database */
+async function edits(gateway, database) {
+  await tryEach(await database.read(tx => tx.all("stale")), async name => {
+    try {
+      await fetchEdits(gateway, database, name)
+    } catch (error) {
+      if (!isRefusal(error)) throw error
+      await database.write(tx => changeRoom(tx, name, room => {  // Any stored message may have been erased.
+        dropMessages(tx, name)
+        Object.assign(room, { revision: room.latestRevision, last: null })
+      }))
+    }
+    await database.write(async tx => {
+      const room = await getRoom(tx, name)
+      if (!room || room.revision >= room.latestRevision) tx.remove(keyOf("stale", name))
+    })
+  })
+}
+
+/**
+ * Applies all edits that the gateway has for a room.
+ * @param {Gateway} gateway @param {Database} database @param {string} name
+ */
+export async function fetchEdits(gateway, database, name) {
+  for (let isDone = false; !isDone;) {
+    const before = await database.read(tx => getRoom(tx, name))
+    if (!before) return
+    const { json, headers } = await gateway.ask("GET", `${pathOf("stream", name)}?view=edits&revision=${before.revision}`)
+    if (!headers.has("stream-revision")) throw notGatewayError()
+    const revision = Number(headers.get("stream-revision"))
+    if (revision < before.latestRevision && revision <= before.revision) throw failure("unavailable", "Edits are missing.")
+    await database.write(tx => changeRoom(tx, name, async room => {
+      if (room.epoch !== before.epoch || room.revision !== before.revision) return
+      // The stream may have brought later edits meanwhile. If so, the room stays stale, and they are applied again.
+      await keepEdits(tx, room, json, revision)
+      isDone = headers.has("stream-up-to-date")
+    }))
+  }
+}
+
+/** @param {Gateway} gateway @param {Database} database */
+async function suspects(gateway, database) {
+  /** @type {Map<string, SuspectRecord["message"][]>} */
+  const byRoom = new Map()
+  for (const { room, message } of await database.read(tx => tx.all("suspect"))) {
+    byRoom.set(room, [...byRoom.get(room) ?? [], message])
+  }
+  await tryEach(byRoom, async ([room, messages]) => {
+    messages.sort((a, b) => a.seq - b.seq)
+    const { missing, problem } = await findMissing(gateway, room, messages)
+    await database.write(async tx => {
+      for (const message of messages) {
+        const id = message.sentAs ?? ""
+        const isDue = missing.includes(message) && await tx.get(keyOf("suspect", id)) && !await getEntry(tx, id)
+        if (isDue) await append(tx, { id, at: message.at, room, value: message.values[0], problem })
+        tx.remove(keyOf("suspect", id))
+      }
+      tx.changed(room)
+    })
+  })
+}
+
+/** @param {Gateway} gateway @param {string} room @param {SuspectRecord["message"][]} sent In the order of their seqs. */
+async function findMissing(gateway, room, sent) {
+  const reason = "The server was restored or replaced"
+  const before = sent[sent.length - 1].seq + 1
+  try {
+    const { messages, firstSeq } = await fetchRange(gateway, room, { before, limit: before - sent[0].seq })
+    const own = new Map(messages.filter(one => one.sender === gateway.tokens.member).map(one => [one.seq, one]))
+    const missing = sent.filter(({ seq, sentAs }) => {
+      const found = own.get(seq)
+      return seq >= firstSeq && !(found && (found.edit || idOf(found) === sentAs))
+    })
+    return { missing, problem: { type: "lost", status: 0, message: `${reason}, and no longer has this message.` } }
+  } catch (error) {
+    if (!isRefusal(error)) throw error
+    return { missing: sent, problem: { type: "uncertain", status: 0, message: `${reason}, and may lack this message.` } }
+  }
+}
+
+export const CHORES = { positions, edits, suspects }

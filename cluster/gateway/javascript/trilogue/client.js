@@ -1,0 +1,223 @@
+// The public calls. trilogue.d.ts documents them.
+
+/** @import { Client as PublicClient, Events, Options, Storage } from "../trilogue.js" */
+
+import { checkJson, checkName, checkUrl, checkWhole } from "./arguments.js"
+import { fetchEdits } from "./chores.js"
+import { keyOf } from "./database.js"
+import { Engine } from "./engine.js"
+import { closedError, TrilogueError } from "./errors.js"
+import { pathOf } from "./gateway.js"
+import { newId } from "./ids.js"
+import { IndexedDbStorage } from "./indexeddb_storage.js"
+import { MemoryStorage } from "./memory_storage.js"
+import { publicMessage } from "./messages.js"
+import * as outbox from "./outbox.js"
+import * as rooms from "./rooms.js"
+import { Tokens } from "./tokens.js"
+
+const PAGE_MESSAGES = 50
+const OPTIONS = ["url", "getToken", "member", "storage"]
+
+/** @param {Options["storage"]} choice @param {URL} root @param {string} member @returns {Storage} */
+function storageOf(choice, root, member) {
+  const storage = choice ?? (globalThis.indexedDB ? "indexeddb" : "memory")
+  if (storage === "memory") return new MemoryStorage()
+  if (storage === "indexeddb" && globalThis.indexedDB) return new IndexedDbStorage(`trilogue client ${root} ${member}`)
+  if (typeof storage === "object" && typeof storage.transaction === "function") return storage
+  throw new TypeError('storage must be "memory", an object with a method `transaction`, or in a browser "indexeddb"')
+}
+
+/** @type {typeof import("../trilogue.js").connect} */
+export async function connect(options) {
+  if (typeof options !== "object" || !options) throw new TypeError("connect takes an object, such as { url, getToken }")
+  const unknown = Object.keys(options).find(name => !OPTIONS.includes(name))
+  if (unknown) throw new TypeError(`there is no option "${unknown}": use ${OPTIONS.join(", ")}`)
+  const { url, getToken, member, storage } = options
+  const root = checkUrl(url)
+  if (getToken !== undefined && typeof getToken !== "function") throw new TypeError("getToken must be a function")
+  if (member !== undefined && (typeof member !== "string" || !member)) throw new TypeError("member must be a name")
+  const tokens = new Tokens(getToken, member)
+  if (!tokens.member) await tokens.headers()
+  const engine = new Engine(root, tokens, storageOf(storage, root, tokens.member))
+  await engine.start()
+  return new Client(engine)
+}
+
+/** @implements {PublicClient} */
+class Client {
+  #engine
+  #database
+  #gateway
+
+  /** @param {Engine} engine */
+  constructor(engine) {
+    this.#engine = engine
+    this.#database = engine.database
+    this.#gateway = engine.gateway
+  }
+
+  get member() {
+    return this.#gateway.tokens.member
+  }
+
+  get state() {
+    return this.#engine.state
+  }
+
+  async rooms() {
+    const all = (await this.#database.read(rooms.allRooms)).map(rooms.publicRoom)
+    return all.toSorted((a, b) => (b.last?.at ?? 0) - (a.last?.at ?? 0))
+  }
+
+  /** @param {string} name */
+  async room(name) {
+    const room = await this.#database.read(tx => rooms.getRoom(tx, checkName(name)))
+    return room ? rooms.publicRoom(room) : null
+  }
+
+  /** @param {string} room */
+  async messages(room, { before = Number.MAX_SAFE_INTEGER, limit = PAGE_MESSAGES, stored = false } = {}) {
+    const range = { before: checkWhole(before, "before", 1), limit: checkWhole(limit, "limit", 0) }
+    const { history } = this.#engine
+    const messages = await (stored ? history.stored(checkName(room), range) : history.complete(checkName(room), range))
+    return messages.map(message => publicMessage(room, message))
+  }
+
+  /** @param {string} room @param {unknown} value */
+  async send(room, value, { create = false } = {}) {
+    const entry = { id: newId(), room: checkName(room), value: checkJson(value), create }
+    this.#engine.own.wrote(room)
+    await this.#database.write(tx => outbox.enqueue(tx, entry), "durable")
+    return entry.id
+  }
+
+  /** @param {string} actorClass @param {string} id @param {string} method @param {Record<string, unknown>} args */
+  async call(actorClass, id, method, args = {}) {
+    const call = {
+      actorClass: checkName(actorClass, "an actor's class"),
+      id: checkName(id, "an actor's id"),
+      method: checkName(method, "a method's name"),
+    }
+    if (typeof args !== "object" || !args || Array.isArray(args)) throw new TypeError("args must be an object of named arguments")
+    const entry = { id: newId(), call, value: checkJson(args) }
+    try {
+      return await new Promise((resolve, reject) => {
+        this.#engine.calls.set(entry.id, { resolve, reject })
+        this.#database.write(tx => outbox.enqueue(tx, entry), "durable").catch(reject)
+      })
+    } finally {
+      this.#engine.calls.delete(entry.id)
+    }
+  }
+
+  async outbox() {
+    return (await this.#database.read(outbox.allEntries)).map(outbox.publicEntry)
+  }
+
+  /** @param {string} id */
+  retry(id) {
+    return this.#database.write(tx => outbox.retry(tx, checkName(id, "an entry's id")), "durable")
+  }
+
+  /** @param {string} id */
+  discard(id) {
+    return this.#database.write(tx => outbox.discard(tx, checkName(id, "an entry's id")), "durable")
+  }
+
+  /** @param {string} room */
+  join(room) {
+    return this.#database.write(tx => rooms.join(tx, checkName(room)))
+  }
+
+  /** @param {string} room */
+  read(room, seq = Number.MAX_SAFE_INTEGER) {
+    return this.#database.write(tx => rooms.markRead(tx, checkName(room), checkWhole(seq, "seq", 0)))
+  }
+
+  /** @param {string} room */
+  async create(room) {
+    await this.#gateway.ask("PUT", pathOf("stream", checkName(room)))
+  }
+
+  /** @param {string} room */
+  async leave(room) {
+    checkName(room)
+    await this.#database.write(async tx => {  // An unsent position would join the room again.
+      if ((await rooms.getRoom(tx, room))?.joining) rooms.removeRoom(tx, room)
+      tx.remove(keyOf("position", room))
+    })
+    await this.#gateway.ask("POST", "v1/read", { value: { [room]: null } })
+  }
+
+  /** @param {string} room @param {number} seq @param {unknown} value */
+  async edit(room, seq, value) {
+    await this.#change("PUT", room, seq, [checkJson(value)])
+  }
+
+  /** @param {string} room @param {number} seq */
+  async erase(room, seq) {
+    await this.#change("DELETE", room, seq, undefined)
+  }
+
+  /** @param {string} method @param {string} room @param {number} seq @param {unknown} value */
+  async #change(method, room, seq, value) {
+    await this.#gateway.ask(method, pathOf("message", checkName(room), checkWhole(seq, "seq", 1)), { value })
+    await fetchEdits(this.#gateway, this.#database, room).catch(error => {
+      if (!(error instanceof TrilogueError)) throw error  // The edit is made, and the stream will bring it.
+    })
+  }
+
+  /** @param {string} method @param {string} path @param {unknown} [value] */
+  async request(method, path, value) {
+    const { root } = this.#engine
+    const url = new URL(path.replace(/^\/(?!\/)/, ""), root).href
+    if (!url.startsWith(root.href)) throw new TypeError(`the path must be below ${root}, because the token is sent with it`)
+    return (await this.#gateway.ask(method, url, { value: value === undefined ? value : checkJson(value) })).json
+  }
+
+  /** @param {string} room @param {unknown} value */
+  async signal(room, value) {
+    await this.#engine.signal(checkName(room), checkJson(value))
+  }
+
+  /** @param {string} room */
+  typing(room, isTyping = true) {
+    this.#engine.own.typing(checkName(room), isTyping)
+  }
+
+  /** @param {string} room */
+  presence(room, isPresent = true) {
+    if (this.state !== "closed") this.#engine.own.presence(checkName(room), Boolean(isPresent))
+  }
+
+  /** @param {string} room */
+  activity(room) {
+    return this.#engine.others.of(room)
+  }
+
+  /** @template {keyof Events} Name @param {Name} event @param {(detail: Events[Name]) => void} listener */
+  on(event, listener) {
+    return this.#engine.on(event, listener)
+  }
+
+  async synced() {
+    const { progress, closed } = this.#engine
+    while (this.state !== "closed") {
+      const rings = progress.rings
+      const isIdle = await this.#database.read(async tx =>
+        !(await outbox.countersOf(tx)).unsent && !(await tx.all("position")).length && !(await tx.all("suspect")).length)
+      if (isIdle && this.state === "online") return
+      if (rings === progress.rings) await progress.wait(closed)
+    }
+    throw closedError()
+  }
+
+  reconnect() {
+    this.#engine.publish([{ type: "reconnect" }])
+  }
+
+  close({ forget = false } = {}) {
+    return this.#engine.close(forget)
+  }
+}

@@ -1,0 +1,225 @@
+// Wires a client's parts together, and turns the notices of all tabs into its events.
+
+/** @import { Events, State, Storage } from "../trilogue.js" */
+/** @import { Notice } from "./records.js" */
+/** @import { Tokens } from "./tokens.js" */
+
+import { isActivity, OthersActivity, OwnActivity } from "./activity.js"
+import { Database } from "./database.js"
+import { closedError, failure, TrilogueError } from "./errors.js"
+import { Feed } from "./feed.js"
+import { Gateway, pathOf } from "./gateway.js"
+import { History } from "./history.js"
+import { newId } from "./ids.js"
+import { IndexedDbStorage } from "./indexeddb_storage.js"
+import { Leader } from "./leader.js"
+import { MemoryStorage } from "./memory_storage.js"
+import { discard } from "./outbox.js"
+import { takeOverReleasedPage } from "./released_page.js"
+import { forgetRooms } from "./rooms.js"
+import { Tabs } from "./tabs.js"
+import { Bell } from "./waiting.js"
+
+const FAREWELL_MAX_MS = 1000
+const EVENTS = ["change", "message", "delivered", "refused", "state", "signal", "activity", "reset", "error"]
+
+export class Engine {
+  /** @type {State} */
+  state = "connecting"
+  /**
+   * The calls that this client's user awaits.
+   * @type {Map<string, { resolve(result: unknown): void, reject(error: Error): void }>}
+   */
+  calls = new Map()
+  /** Rings after each change of the state or the database. */
+  progress = new Bell()
+  #closing = new AbortController()
+  closed = this.#closing.signal
+  /** @type {Map<string, Set<(detail: any) => void>>} */
+  #listeners = new Map(EVENTS.map(name => [name, new Set()]))
+  #storage
+  #tabs
+  /** @type {Leader | undefined} */
+  #leader
+  /** @type {Feed | undefined} */
+  #feed
+  /** @type {Promise<void> | undefined} */
+  #closure
+
+  /** @param {URL} root @param {Tokens} tokens @param {Storage} storage */
+  constructor(root, tokens, storage) {
+    this.root = root
+    this.#storage = storage
+    this.gateway = new Gateway(root, tokens, this.closed, error => this.#report(error))
+    this.database = new Database(storage, notices => this.publish(notices))
+    this.history = new History(this.gateway, this.database, this.closed)
+    this.own = new OwnActivity((room, value) => this.signal(room, value))
+    this.others = new OthersActivity(room => this.#emit("activity", { room }))
+    this.#tabs = new Tabs({
+      lead: () => this.#lead(),
+      follow: () => this.#follow(),
+      state: () => this.state,
+      setState: state => this.#setState(state),
+      notices: notices => notices.forEach(notice => this.#notice(notice)),
+    })
+  }
+
+  async start() {
+    if (this.#storage instanceof IndexedDbStorage) {
+      await takeOverReleasedPage(this.database, this.root, this.gateway.tokens.member)
+    }
+    this.#tabs.start(await this.#channelName(), this.closed)
+    globalThis.addEventListener?.("online", () => this.gateway.retryNow(), { signal: this.closed })
+    globalThis.addEventListener?.("offline", () => this.gateway.abandonSilentSince(Infinity), { signal: this.closed })
+  }
+
+  /**
+   * Passes notices to all tabs, including this one.
+   * @param {Notice[]} notices
+   */
+  publish(notices) {
+    this.#tabs.publish(notices)
+    for (const notice of notices) this.#notice(notice)
+  }
+
+  /** @param {string} room @param {unknown} value */
+  async signal(room, value) {
+    await this.gateway.ask("POST", pathOf("signal", room), { value })
+  }
+
+  /** @template {keyof Events} Name @param {Name} name @param {(detail: Events[Name]) => void} listener */
+  on(name, listener) {
+    const listeners = this.#listeners.get(name)
+    if (!listeners) throw new TypeError(`there is no event "${name}": use one of ${EVENTS.join(", ")}`)
+    if (typeof listener !== "function") throw new TypeError("a listener must be a function")
+    listeners.add(listener)
+    if (name === "message") this.#feed ??= new Feed(this, this.closed, message => this.#emit("message", message))
+    return () => {
+      listeners.delete(listener)
+      if (name !== "message" || listeners.size) return
+      this.#feed?.stop()
+      this.#feed = undefined
+    }
+  }
+
+  /** @param {boolean} forget */
+  async close(forget) {
+    if (forget) this.#tabs.publish([{ type: "forget" }])
+    await (this.#closure ??= this.#stop())
+    if (forget) await new Database(this.#storage, () => {}).write(forgetRooms, "durable")
+    if (this.#storage instanceof IndexedDbStorage) this.#storage.close()
+  }
+
+  async #stop() {
+    this.#tabs.close()
+    this.#setState("closed")
+    const farewell = new AbortController()
+    this.own.leaveAll().then(() => farewell.abort())
+    await new Bell().wait(farewell.signal, FAREWELL_MAX_MS)
+    this.#closing.abort()
+    this.others.clear()
+    await this.database.close()
+    for (const call of this.calls.values()) call.reject(closedError())
+  }
+
+  /** Opens the storage, and returns the name by which the clients that share it find each other. */
+  async #channelName() {
+    const name = await this.database.write(async tx => {
+      const stored = await tx.get("channel") ?? `trilogue ${newId()}`
+      tx.put("channel", stored)
+      const owner = await tx.get("member") ?? this.gateway.tokens.member
+      if (owner !== this.gateway.tokens.member) throw new TypeError(`this storage belongs to ${owner}: give each member one`)
+      tx.put("member", owner)
+      return stored
+    })
+    if (this.#storage instanceof MemoryStorage) return undefined
+    return this.#storage instanceof IndexedDbStorage ? this.#storage.name : name  // A browser may clear its database.
+  }
+
+  #lead() {
+    this.#setState("connecting")
+    this.#leader = new Leader(this.gateway, this.database, state => this.#setState(state), error => this.#report(error))
+  }
+
+  #follow() {
+    this.#leader?.stop()
+    this.#leader = undefined
+  }
+
+  /** @param {State} state */
+  #setState(state) {
+    if (state === this.state || this.state === "closed") return
+    this.state = state
+    this.#tabs.announce()
+    if (state === "online") this.gateway.retryNow()
+    this.progress.ring()
+    this.#emit("state", state)
+  }
+
+  /** @param {Notice} notice */
+  #notice(notice) {
+    if (notice.type === "reconnect") {
+      this.gateway.tokens.drop()
+      this.gateway.retryNow()
+    }
+    this.#leader?.notice(notice)
+    this.#settleCall(notice)
+    if (this.state === "closed") return
+    switch (notice.type) {
+      case "change":
+        this.progress.ring()
+        for (const room of notice.rooms) this.#feed?.changed(room)
+        return this.#emit("change", { rooms: notice.rooms })
+      case "delivered":
+        return this.#emit("delivered", notice.detail)
+      case "refused":
+        return this.#emit("refused", notice.entry)
+      case "reset":
+        return this.#emit("reset", {})
+      case "problem":
+        return this.#report(new TrilogueError(notice.problem))
+      case "signal":
+        return this.#receiveSignal(notice)
+      case "wrote":
+        return notice.senders.forEach(sender => this.others.set(notice.room, sender, "typing", false))
+      case "forget":
+        this.close(false)
+    }
+  }
+
+  /** @param {Notice} notice */
+  #settleCall(notice) {
+    if (notice.type === "delivered") this.calls.get(notice.detail.id)?.resolve(notice.detail.result)
+    if (notice.type === "discarded") this.calls.get(notice.id)?.reject(failure("discarded", "The call was discarded."))
+    if (notice.type !== "refused") return
+    const { id, problem } = notice.entry
+    const call = this.calls.get(id)
+    if (!call || !problem) return
+    this.database.write(tx => discard(tx, id)).catch(error => this.#report(error))
+    call.reject(new TrilogueError(problem))
+  }
+
+  /** @param {Events["signal"]} signal */
+  #receiveSignal({ room, sender, value }) {
+    if (!isActivity(value)) this.#emit("signal", { room, sender, value })
+    else if (sender !== this.gateway.tokens.member) this.others.set(room, sender, value.trilogue, value.on === true)
+  }
+
+  /**
+   * A failing listener stops neither the others nor the client.
+   * @template {keyof Events} Name @param {Name} name @param {Events[Name]} detail
+   */
+  #emit(name, detail) {
+    for (const listener of new Set(this.#listeners.get(name))) {
+      const call = async () => listener(detail)
+      call().catch(error => name === "error" ? console.error(error) : this.#report(error))
+    }
+  }
+
+  /** @param {unknown} error */
+  #report(error) {
+    if (this.state === "closed") return
+    if (this.#listeners.get("error")?.size) this.#emit("error", error instanceof Error ? error : new Error(String(error)))
+    else console.error(error)
+  }
+}

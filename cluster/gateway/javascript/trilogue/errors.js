@@ -1,0 +1,42 @@
+// The client's error, and which failures are worth a retry.
+
+/** @import { Problem } from "../trilogue.js" */
+
+const RETRIED_STATUSES = new Set([401, 408, 429])
+
+export class TrilogueError extends Error {
+  /** @param {Problem} problem */
+  constructor({ type, status, message, error }) {
+    super(message)
+    this.name = "TrilogueError"
+    this.type = type
+    this.status = status
+    if (error) this.error = error
+  }
+}
+
+/**
+ * Returns an error that no response has caused.
+ * @param {string} type @param {string} message
+ */
+export const failure = (type, message) => new TrilogueError({ type, status: 0, message })
+
+export const closedError = () => failure("closed", "The client is closed.")
+
+/** @param {unknown} error @param {string} type */
+export const hasType = (error, type) => error instanceof TrilogueError && error.type === type
+
+/**
+ * Returns whether the same request would fail again.
+ * @param {unknown} error @returns {error is TrilogueError}
+ */
+export function isRefusal(error) {
+  if (!(error instanceof TrilogueError)) return false
+  return error.type === "call-failed" || (error.status >= 400 && error.status < 500 && !RETRIED_STATUSES.has(error.status))
+}
+
+/**
+ * Returns an error as plain data.
+ * @param {TrilogueError} error @returns {Problem}
+ */
+export const problemOf = ({ type, status, message, error }) => ({ type, status, message, ...(error && { error }) })

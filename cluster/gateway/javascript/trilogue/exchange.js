@@ -1,0 +1,68 @@
+// One HTTP request, which fails if its connection stays silent. A slow response is fine as long as bytes arrive.
+
+import { failure } from "./errors.js"
+
+export const SILENCE_MAX_MS = 8000  // The stream has a comment at least every 5 s.
+
+export class Exchange {
+  #end = new AbortController()
+  #signal
+  /** When the request began, or last received something. */
+  heardAt = Date.now()
+  wasSilent = false
+
+  /** @param {AbortSignal} signal */
+  constructor(signal) {
+    this.#signal = AbortSignal.any([signal, this.#end.signal])
+  }
+
+  /** @param {URL} url @param {RequestInit} request @param {number} extraMs More time for the response to begin. */
+  begin(url, request, extraMs) {
+    // Erased text must not stay in the HTTP cache. A redirect comes from something else, such as a hotel's login page.
+    const response = fetch(url, { ...request, cache: "no-store", redirect: "error", signal: this.#signal })
+    return this.#hear(response, SILENCE_MAX_MS + extraMs)
+  }
+
+  /**
+   * Yields the response's text as it arrives.
+   * @param {Response} response
+   */
+  async *chunks(response) {
+    const reader = response.body?.getReader()
+    if (!reader) return
+    const decoder = new TextDecoder()
+    for (;;) {
+      const { done, value } = await this.#hear(reader.read(), SILENCE_MAX_MS)
+      if (done) return
+      yield decoder.decode(value, { stream: true })
+    }
+  }
+
+  /** @param {Response} response */
+  async text(response) {
+    let text = ""
+    for await (const chunk of this.chunks(response)) text += chunk
+    return text
+  }
+
+  end() {
+    this.#end.abort()
+  }
+
+  /** @template T @param {Promise<T>} promise @param {number} ms */
+  async #hear(promise, ms) {
+    const timer = setTimeout(() => {
+      this.wasSilent = true
+      this.end()
+    }, ms)
+    try {
+      const heard = await promise
+      this.heardAt = Date.now()
+      return heard
+    } catch (cause) {
+      throw Object.assign(failure("offline", "There is no connection to the gateway."), { cause })
+    } finally {
+      clearTimeout(timer)
+    }
+  }
+}

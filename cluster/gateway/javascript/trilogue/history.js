@@ -1,0 +1,143 @@
+// Reads ranges of messages, and fetches those that the database lacks.
+
+/** @import { Database, Transaction } from "./database.js" */
+/** @import { Gateway } from "./gateway.js" */
+/** @import { MessageRecord, RoomRecord, WireMessage } from "./records.js" */
+
+import { digitsOf } from "./database.js"
+import { failure, isRefusal } from "./errors.js"
+import { notGatewayError, pathOf, ResponseError } from "./gateway.js"
+import { keepMessage, storedMessages, trim } from "./messages.js"
+import { changeRoom, getRoom } from "./rooms.js"
+
+/** @typedef {{ before: number, limit: number }} Range The newest `limit` seqs below `before`. */
+
+/**
+ * Fetches some messages from seq `from` on, or learns that they were trimmed.
+ * @param {Gateway} gateway @param {string} room @param {number} from @param {number} to
+ * @returns {Promise<{ messages: WireMessage[], firstSeq: number }>}
+ */
+async function fetchPage(gateway, room, from, to) {
+  const query = `view=messages&offset=${digitsOf(from - 1)}&limit=${to - from + 1}`
+  try {
+    const { json } = await gateway.ask("GET", `${pathOf("stream", room)}?${query}`)
+    if (!Array.isArray(json)) throw notGatewayError()
+    if (!json.length) throw failure("unavailable", `The gateway does not have message ${from} of ${room} yet.`)
+    return { messages: json, firstSeq: json[0].seq > from ? json[0].seq : 1 }
+  } catch (error) {
+    if (!(error instanceof ResponseError) || error.type !== "trimmed") throw error
+    return { messages: [], firstSeq: Math.max(from, Number(error.headers.get("stream-first-offset"))) + 1 }
+  }
+}
+
+/**
+ * Reads a range from the gateway alone. A missing session counts as empty.
+ * @param {Gateway} gateway @param {string} room @param {Range} range
+ */
+export async function fetchRange(gateway, room, { before, limit }) {
+  const lastSeq = await fetchLastSeq(gateway, room)
+  const to = Math.min(lastSeq, before - 1)
+  /** @type {WireMessage[]} */
+  const messages = []
+  let firstSeq = 1
+  for (let from = Math.max(1, to - limit + 1); from <= to;) {
+    const page = await fetchPage(gateway, room, from, to)
+    messages.push(...page.messages.filter(message => message.seq <= to))
+    firstSeq = Math.max(firstSeq, page.firstSeq)
+    from = Math.max(firstSeq, (page.messages.at(-1)?.seq ?? 0) + 1)
+  }
+  return { messages, firstSeq }
+}
+
+/**
+ * Not a HEAD, because its refusal would have no reason.
+ * @param {Gateway} gateway @param {string} room
+ */
+async function fetchLastSeq(gateway, room) {
+  try {
+    const { headers } = await gateway.ask("GET", `${pathOf("stream", room)}?view=messages&offset=now`)
+    if (!headers.has("stream-next-offset")) throw notGatewayError()
+    return Number(headers.get("stream-next-offset"))
+  } catch (error) {
+    if (error instanceof ResponseError && error.type === "not-found") return 0
+    throw error
+  }
+}
+
+/**
+ * Returns what the database has of a range, and the first and last seq that it lacks.
+ * @param {Transaction} tx @param {string} name @param {Range} range
+ */
+async function look(tx, name, { before, limit }) {
+  const room = await getRoom(tx, name)
+  if (!room) return { room, messages: [], gap: undefined }
+  let to = Math.min(room.lastSeq, before - 1)
+  let from = Math.max(room.firstSeq, to - limit + 1)
+  const messages = await storedMessages(tx, name, from, to)
+  // The stream will still replace a provisional message, unless it has skipped that seq.
+  const here = new Set(messages.filter(one => !one.isProvisional || one.seq > room.streamSeq).map(one => one.seq))
+  while (here.has(from)) from++
+  while (here.has(to)) to--
+  return { room, messages, gap: from <= to && !room.joining ? { from, to } : undefined }
+}
+
+export class History {
+  #gateway
+  #database
+  #closed
+  /** The latest range that is wanted in the background, for each room. @type {Map<string, Range>} */
+  #wanted = new Map()
+
+  /** @param {Gateway} gateway @param {Database} database @param {AbortSignal} closed */
+  constructor(gateway, database, closed) {
+    this.#gateway = gateway
+    this.#database = database
+    this.#closed = closed
+  }
+
+  /**
+   * Returns the whole range.
+   * @param {string} name @param {Range} range @returns {Promise<MessageRecord[]>}
+   */
+  async complete(name, range) {
+    for (;;) {
+      const { room, messages, gap } = await this.#database.read(tx => look(tx, name, range))
+      if (!room || room.joining) return (await fetchRange(this.#gateway, name, range)).messages
+      if (!gap) return messages
+      await this.#fill(room, gap)
+    }
+  }
+
+  /**
+   * Returns the stored part of the range, and fetches the rest in the background.
+   * @param {string} name @param {Range} range
+   */
+  async stored(name, range) {
+    const { messages, gap } = await this.#database.read(tx => look(tx, name, range))
+    if (!gap) return messages
+    const isFetching = this.#wanted.has(name)
+    this.#wanted.set(name, range)
+    if (!isFetching) this.#gateway.persist(this.#closed, () => this.#fillWanted(name))
+    return messages
+  }
+
+  /** @param {string} name */
+  async #fillWanted(name) {
+    for (let range; (range = this.#wanted.get(name));) {
+      await this.complete(name, range).catch(error => {
+        if (!isRefusal(error)) throw error  // After a refusal, the stream will remove or reset the room.
+      })
+      if (this.#wanted.get(name) === range) this.#wanted.delete(name)
+    }
+  }
+
+  /** @param {RoomRecord} room @param {{ from: number, to: number }} gap */
+  async #fill({ name, epoch }, { from, to }) {
+    const { messages, firstSeq } = await fetchPage(this.#gateway, name, from, to)
+    await this.#database.write(tx => changeRoom(tx, name, async room => {
+      if (room.epoch !== epoch) return
+      trim(tx, room, firstSeq)
+      for (const message of messages) await keepMessage(tx, room, message, this.#gateway.tokens.member)
+    }))
+  }
+}

@@ -1,0 +1,73 @@
+// A storage in IndexedDB, which all tabs share. If the browser closes the database, the next transaction opens it again.
+
+/** @import { Storage, Table } from "../trilogue.js" */
+
+const STORE = "records"
+
+/** @template T @param {IDBRequest<T>} request @returns {Promise<T>} */
+export const resultOf = request => new Promise((resolve, reject) => {
+  request.addEventListener("success", () => resolve(request.result))
+  request.addEventListener("error", () => reject(request.error))
+})
+
+/** @param {IDBTransaction} transaction */
+export const commitOf = transaction => new Promise((resolve, reject) => {
+  transaction.addEventListener("complete", resolve)
+  transaction.addEventListener("abort", () => reject(transaction.error ?? new Error("IndexedDB has aborted a transaction.")))
+})
+
+/** @implements {Storage} */
+export class IndexedDbStorage {
+  /** @type {IDBDatabase | undefined} */
+  #database
+
+  /** @param {string} name */
+  constructor(name) {
+    this.name = name
+  }
+
+  /** @template T @param {(table: Table) => Promise<T>} work @param {"read" | "write" | "durable"} mode */
+  async transaction(work, mode) {
+    const transaction = await this.#begin(mode)
+    const store = transaction.objectStore(STORE)
+    const working = work({
+      read: (from, to) => resultOf(store.getAll(IDBKeyRange.bound(from, to))),
+      write: (key, value) => store.put(value, key),
+      remove: (from, to) => store.delete(IDBKeyRange.bound(from, to)),
+    })
+    try {
+      const [result] = await Promise.all([working, commitOf(transaction)])
+      return result
+    } catch (error) {
+      try {
+        transaction.abort()
+      } catch {
+        this.close()  // The browser has aborted it, and may have lost the connection too.
+      }
+      throw error
+    }
+  }
+
+  close() {
+    this.#database?.close()
+    this.#database = undefined
+  }
+
+  /** @param {"read" | "write" | "durable"} mode */
+  async #begin(mode) {
+    const durability = mode === "durable" ? "strict" : "relaxed"
+    /** @param {IDBDatabase} database */
+    const begin = database => database.transaction(STORE, mode === "read" ? "readonly" : "readwrite", { durability })
+    try {
+      if (this.#database) return begin(this.#database)
+    } catch {
+      this.close()
+    }
+    const request = indexedDB.open(this.name, 1)
+    request.addEventListener("upgradeneeded", () => request.result.createObjectStore(STORE))
+    const database = await resultOf(request)
+    database.addEventListener("versionchange", () => database.close())
+    this.#database = database
+    return begin(database)
+  }
+}

@@ -1,0 +1,59 @@
+// All that only the leading tab does: it follows the stream, sends the outbox, and does the chores.
+
+/** @import { State } from "../trilogue.js" */
+/** @import { Database } from "./database.js" */
+/** @import { Gateway } from "./gateway.js" */
+/** @import { Notice } from "./records.js" */
+
+import { CHORES } from "./chores.js"
+import { Sender } from "./sender.js"
+import { Stream } from "./stream.js"
+import { Bell } from "./waiting.js"
+
+const CHORES_EVERY_MS = 30_000  // finds the work of a tab that was closed before it could announce it
+
+export class Leader {
+  #stop = new AbortController()
+  #due = { positions: new Bell(), edits: new Bell(), suspects: new Bell() }
+  #isOnline = false
+  #stream
+  #sender
+
+  /**
+   * @param {Gateway} gateway @param {Database} database @param {(state: State) => void} setState
+   * @param {(error: unknown) => void} report
+   */
+  constructor(gateway, database, setState, report) {
+    const { signal } = this.#stop
+    this.#stream = new Stream(gateway, database, state => {
+      this.#isOnline = state === "online"
+      setState(state)
+    }, report)
+    this.#sender = new Sender(gateway, database, signal, () => this.#isOnline)
+    this.#stream.run(signal)
+    this.#sender.run()
+    for (const name of /** @type {const} */ (["positions", "edits", "suspects"])) {
+      this.#repeat(this.#due[name], () => gateway.persist(signal, () => CHORES[name](gateway, database)))
+    }
+  }
+
+  /** @param {Notice} notice */
+  notice(notice) {
+    if (notice.type === "queued") this.#sender.queued(notice)
+    if (notice.type === "due") this.#due[notice.chore]?.ring()
+    if (notice.type === "reconnect") this.#stream.restart()
+  }
+
+  stop() {
+    this.#stop.abort()
+  }
+
+  /** @param {Bell} due @param {() => Promise<void>} work */
+  async #repeat(due, work) {
+    while (!this.#stop.signal.aborted) {
+      const rings = due.rings
+      await work()
+      if (rings === due.rings) await due.wait(this.#stop.signal, CHORES_EVERY_MS)
+    }
+  }
+}

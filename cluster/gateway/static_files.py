@@ -1,7 +1,8 @@
-"""The files of the chat page and of the console. They hold no data, so they need no token."""
+"""The files of the chat page, the JavaScript client and the console. They hold no data, so they need no token."""
 
 from __future__ import annotations
 
+import json
 import mimetypes
 from functools import cache
 from pathlib import Path
@@ -14,6 +15,9 @@ PAGE_HEADERS: Final = (
     (b"cache-control", b"no-cache"),
 )
 _FOLDERS: Final = {"/": "page", "/console/": "console/page"}
+_CLIENT: Final = Path(__file__).parent / "javascript"
+_KINDS: Final = {".js": "text/javascript", ".ts": "text/plain"}
+"""The system's table may have other types for these, and a browser runs a module only with the right one."""
 
 
 def static_file(path: str) -> HttpResponse | None:
@@ -25,9 +29,16 @@ def static_file(path: str) -> HttpResponse | None:
 
 @cache
 def _files() -> dict[str, HttpResponse]:
-    files = {}
-    for prefix, folder in _FOLDERS.items():
-        for file in (Path(__file__).parent / folder).glob("*.*"):
-            kind = f"{mimetypes.guess_type(file)[0] or 'text/plain'}; charset=utf-8"
-            files[prefix + file.name] = HttpResponse(200, [(b"content-type", kind.encode()), *PAGE_HEADERS], file.read_bytes())
-    return files
+    paths = {
+        prefix + file.name: file for prefix, folder in _FOLDERS.items() for file in (Path(__file__).parent / folder).glob("*.*")
+    }
+    modules = sorted(file.relative_to(_CLIENT).as_posix() for file in _CLIENT.rglob("*.js"))
+    paths |= {f"/{name}": _CLIENT / name for name in (*modules, "trilogue.d.ts")}
+    files = {path: _response(path, file.read_bytes()) for path, file in paths.items()}
+    listing = "/trilogue/files.json"  # A service worker caches the modules that it lists.
+    return files | {listing: _response(listing, json.dumps(modules).encode())}
+
+
+def _response(path: str, content: bytes) -> HttpResponse:
+    kind = _KINDS.get(Path(path).suffix) or mimetypes.guess_type(path)[0] or "text/plain"
+    return HttpResponse(200, [(b"content-type", f"{kind}; charset=utf-8".encode()), *PAGE_HEADERS], content)

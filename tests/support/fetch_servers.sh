@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Put redis-server, valkey-server (7.2 and newer: WAITAOF), prometheus, promtool, chromium, nginx, openapi-python-client and the
+# Put redis-server, valkey-server (7.2 and newer: WAITAOF), prometheus, promtool, chromium, nginx, openapi-python-client, tsc, oxlint and the
 # conformance suite of Durable Streams into the environment given ($1, default .venv).
 #
 # The Makefile calls it. The packages are the distribution's own, fetched and checked by apt-get with lists of its own, and unpacked into
@@ -11,10 +11,15 @@ home=$venv/servers
 
 have() { [ -x "$venv/bin/$1" ] || command -v "$1" >/dev/null 2>&1; }
 
-suite=$venv/durable_streams
-mkdir -p "$suite" && cp "$(dirname "$0")"/durable_streams/package*.json "$suite"
-(cd "$suite" && PATH=$venv/bin:$PATH timeout 600 npm ci --ignore-scripts --no-audit --no-fund >npm.log 2>&1) ||
-    echo "no conformance suite: see $suite/npm.log. Tests that need it will be skipped; \`make servers\` tries again" >&2
+# Install the packages that are locked in the folder $1, beside this script, into the folder $2 of the environment.
+npm_install() {
+    mkdir -p "$venv/$2" && cp "$(dirname "$0")/$1"/package*.json "$venv/$2" &&
+        (cd "$venv/$2" && PATH=$venv/bin:$PATH timeout 600 npm ci --ignore-scripts --no-audit --no-fund >npm.log 2>&1)
+}
+npm_install durable_streams durable_streams ||
+    echo "no conformance suite: see $venv/durable_streams/npm.log. Its tests will be skipped; \`make servers\` tries again" >&2
+npm_install javascript javascript_checks ||
+    echo "no tsc and oxlint: see $venv/javascript_checks/npm.log. \`make servers\` tries again" >&2
 
 # The generator has an environment of its own, because it needs older versions of httpx and typer than the tests use.
 generator=$venv/openapi_generator

@@ -1,7 +1,5 @@
 // The public interface of trilogue's JavaScript client. A *room* is a session that the member was granted, or has joined.
 
-export type Json = null | boolean | number | string | Json[] | { [key: string]: Json }
-
 export interface Options {
   /** The gateway's root, including any prefix. In a browser it may be relative. */
   url: string | URL
@@ -73,9 +71,9 @@ export interface Client {
   /** Returns the other members who are typing or present, sorted by name. */
   activity(room: string): { typing: string[]; present: string[] }
 
-  /** Adds a listener, and returns a function that removes it. Every tab gets every event, except "error". */
+  /** Adds a listener, and returns a function that removes it. Every tab gets the events, whichever has the stream. */
   on<Name extends keyof Events>(event: Name, listener: (detail: Events[Name]) => void): () => void
-  /** Resolves once the client is online, and the gateway has stored or refused all messages, calls, joins and read positions. */
+  /** Resolves once the client is online, and all messages, calls, joins and read positions are stored or refused. */
   synced(): Promise<void>
   /** Asks for a new token, opens a new stream, and retries at once. Use it after a sign-in. */
   reconnect(): void
@@ -114,7 +112,11 @@ export interface Room {
   position: number
   /** The number of later messages from others. */
   unread: number
+  /** True if the gateway has stopped counting, so that there may be more. */
+  unreadCapped: boolean
   write: boolean
+  closed: boolean
+  deleted: boolean
   /** True from `join` until the gateway has described the room. */
   joining: boolean
   last: (Message & { shortened?: boolean }) | null
@@ -152,8 +154,8 @@ export interface Entry {
 
 export interface Problem {
   /**
-   * The gateway's problem type without its prefix, such as "forbidden", or one of the client's own: "offline", "closed",
-   * "discarded", "outbox-full", "lost", and "uncertain" for a call that may have run, but whose key or result has expired.
+   * The gateway's problem type without its prefix, such as "forbidden", or one of the client's own: "offline", "no-token",
+   * "closed", "discarded", "outbox-full", "lost", and "uncertain" for an entry that may or may not have taken effect.
    */
   type: string
   /** The HTTP status, or 0. */
@@ -161,6 +163,8 @@ export interface Problem {
   message: string
   /** The exception that an actor's method raised. */
   error?: { type: string; message: string }
+  /** The room of a refused join. */
+  room?: string
 }
 
 export class TrilogueError extends Error implements Problem {
@@ -168,6 +172,7 @@ export class TrilogueError extends Error implements Problem {
   type: string
   status: number
   error?: { type: string; message: string }
+  room?: string
 }
 
 /** A sorted table of text, for one member of one gateway. Keys are ASCII, and are compared by their bytes. */

@@ -11,7 +11,7 @@ import { notGatewayError, pathOf } from "./gateway.js"
 import { fetchRange } from "./history.js"
 import { dropMessages, idOf, keepEdits } from "./messages.js"
 import { append, getEntry } from "./outbox.js"
-import { changeRoom, getRoom, removeRoom } from "./rooms.js"
+import { changeRoom, getRoom, removeRoom, saveRoom } from "./rooms.js"
 
 const REQUEST_MAX_POSITIONS = 500
 
@@ -72,7 +72,8 @@ async function settlePosition(tx, record, problem) {
   else if (!problem) tx.put(key, { ...record, isSent: true })
   else {
     removeRoom(tx, record.room)
-    tx.notify({ type: "problem", problem: { ...problem, message: `Cannot join ${record.room}: ${problem.message}` } })
+    const message = `Cannot join ${record.room}: ${problem.message}`
+    tx.notify({ type: "problem", problem: { ...problem, message, room: record.room } })
   }
 }
 
@@ -100,19 +101,22 @@ async function edits(gateway, database) {
  * @param {Gateway} gateway @param {Database} database @param {string} name
  */
 export async function fetchEdits(gateway, database, name) {
-  for (let isDone = false; !isDone;) {
+  for (;;) {
     const before = await database.read(tx => getRoom(tx, name))
     if (!before) return
     const { json, headers } = await gateway.ask("GET", `${pathOf("stream", name)}?view=edits&revision=${before.revision}`)
     if (!headers.has("stream-revision")) throw notGatewayError()
     const revision = Number(headers.get("stream-revision"))
     if (revision < before.latestRevision && revision <= before.revision) throw failure("unavailable", "Edits are missing.")
-    await database.write(tx => changeRoom(tx, name, async room => {
-      if (room.epoch !== before.epoch || room.revision !== before.revision) return
+    const isApplied = await database.write(async tx => {
+      const room = await getRoom(tx, name)
+      if (room?.epoch !== before.epoch || room.revision !== before.revision) return false
       // The stream may have brought later edits meanwhile. If so, the room stays stale, and they are applied again.
       await keepEdits(tx, room, json, revision)
-      isDone = headers.has("stream-up-to-date")
-    }))
+      saveRoom(tx, room)
+      return true
+    })
+    if (isApplied && headers.has("stream-up-to-date")) return
   }
 }
 

@@ -65,9 +65,8 @@ class Client {
     return this.#engine.state
   }
 
-  async rooms() {
-    const all = (await this.#database.read(rooms.allRooms)).map(rooms.publicRoom)
-    return all.toSorted((a, b) => (b.last?.at ?? 0) - (a.last?.at ?? 0))
+  rooms() {
+    return this.#engine.roomList.get()
   }
 
   /** @param {string} name */
@@ -99,7 +98,9 @@ class Client {
       id: checkName(id, "an actor's id"),
       method: checkName(method, "a method's name"),
     }
-    if (typeof args !== "object" || !args || Array.isArray(args)) throw new TypeError("args must be an object of named arguments")
+    if (typeof args !== "object" || !args || Array.isArray(args)) {
+      throw new TypeError("args must be an object of named arguments")
+    }
     const entry = { id: newId(), call, value: checkJson(args) }
     try {
       return await new Promise((resolve, reject) => {

@@ -16,6 +16,7 @@ import { Leader } from "./leader.js"
 import { MemoryStorage } from "./memory_storage.js"
 import { discard } from "./outbox.js"
 import { takeOverReleasedPage } from "./released_page.js"
+import { RoomList } from "./room_list.js"
 import { forgetRooms } from "./rooms.js"
 import { Tabs } from "./tabs.js"
 import { Bell } from "./waiting.js"
@@ -53,6 +54,7 @@ export class Engine {
     this.gateway = new Gateway(root, tokens, this.closed, error => this.#report(error))
     this.database = new Database(storage, notices => this.publish(notices))
     this.history = new History(this.gateway, this.database, this.closed)
+    this.roomList = new RoomList(this.database)
     this.own = new OwnActivity((room, value) => this.signal(room, value))
     this.others = new OthersActivity(room => this.#emit("activity", { room }))
     this.#tabs = new Tabs({
@@ -151,6 +153,7 @@ export class Engine {
     if (state === this.state || this.state === "closed") return
     this.state = state
     this.#tabs.announce()
+    this.roomList.invalidate()  // A leader may have died before it could announce a change.
     if (state === "online") this.gateway.retryNow()
     this.progress.ring()
     this.#emit("state", state)
@@ -167,6 +170,7 @@ export class Engine {
     if (this.state === "closed") return
     switch (notice.type) {
       case "change":
+        this.roomList.invalidate(notice.rooms)
         this.progress.ring()
         for (const room of notice.rooms) this.#feed?.changed(room)
         return this.#emit("change", { rooms: notice.rooms })

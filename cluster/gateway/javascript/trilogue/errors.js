@@ -6,12 +6,13 @@ const RETRIED_STATUSES = new Set([401, 408, 429])
 
 export class TrilogueError extends Error {
   /** @param {Problem} problem */
-  constructor({ type, status, message, error }) {
+  constructor({ type, status, message, error, room }) {
     super(message)
     this.name = "TrilogueError"
     this.type = type
     this.status = status
     if (error) this.error = error
+    if (room) this.room = room
   }
 }
 

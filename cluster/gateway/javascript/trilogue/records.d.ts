@@ -17,15 +17,21 @@ export interface WireMessage {
 
 export type WireEdit = Pick<WireMessage, "seq" | "edit" | "values" | "base64">
 
-export interface WireRow {
+export interface WireUnread {
+  unread: number
+  unread_capped?: boolean
+}
+
+export interface WireRow extends WireUnread {
   session: string
   first_seq: number
   last_seq: number
   revision: number
   life: number
   position: number
-  unread: number
   write: boolean
+  closed?: boolean
+  deleted?: boolean
   last: WireMessage | null
 }
 
@@ -55,7 +61,10 @@ export interface RoomRecord {
   position: number
   gatewayPosition: number
   unread: number
+  unreadCapped: boolean
   write: boolean
+  closed: boolean
+  deleted: boolean
   last: WireMessage | null
 }
 

@@ -11,7 +11,8 @@ import { append } from "./outbox.js"
 import { join } from "./rooms.js"
 
 /**
- * @typedef {{ key: number, session: string, producer: string, n: number, at: number, value: { id: string }, refused?: string }} OldEntry
+ * @typedef {{ key: number, session: string, producer: string, n: number, at: number,
+ *   value: { id: string }, refused?: string }} OldEntry
  * @typedef {{ name: string, listed: boolean, revision: number | null, read: number, readSent: number }} OldSession
  */
 

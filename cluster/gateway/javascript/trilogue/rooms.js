@@ -2,7 +2,7 @@
 
 /** @import { Room } from "../trilogue.js" */
 /** @import { Transaction } from "./database.js" */
-/** @import { PositionRecord, RoomRecord, WireRow } from "./records.js" */
+/** @import { PositionRecord, RoomRecord, WireRow, WireUnread } from "./records.js" */
 
 import { keyOf } from "./database.js"
 import { newId } from "./ids.js"
@@ -24,14 +24,20 @@ const newRoom = name => ({
   position: 0,
   gatewayPosition: 0,
   unread: 0,
+  unreadCapped: false,
   write: true,
+  closed: false,
+  deleted: false,
   last: null,
 })
 
 /** @param {RoomRecord} room @returns {Room} */
-export function publicRoom({ name, firstSeq, lastSeq, position, gatewayPosition, unread, write, joining, last }) {
-  const left = position > gatewayPosition ? Math.min(unread, Math.max(0, lastSeq - position)) : unread
-  return { name, firstSeq, lastSeq, position, unread: left, write, joining, last: last && publicMessage(name, last) }
+export function publicRoom(room) {
+  const { name, firstSeq, lastSeq, position, write, closed, deleted, joining } = room
+  const unread = position > room.gatewayPosition ? Math.min(room.unread, Math.max(0, lastSeq - position)) : room.unread
+  const unreadCapped = room.unreadCapped && unread === room.unread
+  const last = room.last && publicMessage(name, room.last)
+  return { name, firstSeq, lastSeq, position, unread, unreadCapped, write, closed, deleted, joining, last }
 }
 
 /** @param {Transaction} tx @param {string} name @returns {Promise<RoomRecord | undefined>} */
@@ -82,7 +88,7 @@ export async function keepRow(tx, row, member) {
     await confirmJoin(tx, row)
   }
   const isNews = row.last_seq > room.streamSeq || row.revision > room.latestRevision
-  room.write = row.write
+  Object.assign(room, { write: row.write, closed: row.closed ?? false, deleted: row.deleted ?? false })
   room.streamSeq = Math.max(room.streamSeq, row.last_seq)
   room.latestRevision = Math.max(room.latestRevision, row.revision)
   keepPosition(room, row)
@@ -95,9 +101,17 @@ export async function keepRow(tx, row, member) {
   if (JSON.stringify(room) !== before) saveRoom(tx, room)
 }
 
-/** @param {RoomRecord} room @param {{ position: number, unread: number }} fromGateway */
-export function keepPosition(room, { position, unread }) {
-  Object.assign(room, { position: Math.max(room.position, position), gatewayPosition: position, unread })
+/** @param {RoomRecord} room @param {{ position: number } & WireUnread} fromGateway */
+export function keepPosition(room, fromGateway) {
+  room.position = Math.max(room.position, fromGateway.position)
+  room.gatewayPosition = fromGateway.position
+  keepUnread(room, fromGateway)
+}
+
+/** @param {RoomRecord} room @param {WireUnread} count */
+export function keepUnread(room, count) {
+  room.unread = count.unread
+  room.unreadCapped = count.unread_capped ?? false
 }
 
 /** @param {Transaction} tx @param {WireRow} row */
@@ -154,7 +168,8 @@ export async function startOver(tx) {
   }
   for (const entry of await allEntries(tx)) {
     // A stored call's seq may now belong to another call, so it is sent again with its key.
-    if (entry.attempt?.seq && !entry.problem) await append(tx, { ...entry, attempt: { ...entry.attempt, seq: undefined } }, entry)
+    if (!entry.attempt?.seq || entry.problem) continue
+    await append(tx, { ...entry, attempt: { ...entry.attempt, seq: undefined } }, entry)
   }
   tx.notify({ type: "reset" })
 }

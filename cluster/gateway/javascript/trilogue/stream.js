@@ -5,12 +5,12 @@
 /** @import { State } from "../trilogue.js" */
 /** @import { Database, Transaction } from "./database.js" */
 /** @import { Gateway } from "./gateway.js" */
-/** @import { RoomRecord, WireEdit, WireMessage } from "./records.js" */
+/** @import { RoomRecord, WireEdit, WireMessage, WireUnread } from "./records.js" */
 
 import { failure, hasType, isRefusal, TrilogueError } from "./errors.js"
 import { newId } from "./ids.js"
 import { keepEdits, keepMessage } from "./messages.js"
-import { changeRoom, getRoom, keepOnly, keepPosition, keepRow, removeRoom, startOver } from "./rooms.js"
+import { changeRoom, getRoom, keepOnly, keepPosition, keepRow, keepUnread, removeRoom, startOver } from "./rooms.js"
 
 /** @typedef {{ name: string, data: any }} StreamEvent */
 
@@ -50,7 +50,9 @@ class Connection {
   /** @param {Transaction} tx @param {StreamEvent[]} events */
   async apply(tx, events) {
     if (events[0]?.name === "hello") await this.#begin(tx, events[0].data)
-    if (await tx.get("stream") !== this.#id) throw failure("superseded", "Another stream has begun, or the storage was cleared.")
+    if (await tx.get("stream") !== this.#id) {
+      throw failure("superseded", "Another stream has begun, or the storage was cleared.")
+    }
     for (const event of events) await this.#applyOne(tx, event)
   }
 
@@ -99,19 +101,19 @@ class Connection {
     }
   }
 
-  /** @param {Transaction} tx @param {RoomRecord} room @param {{ messages: WireMessage[], unread: number }} event */
-  async #keepMessages(tx, room, { messages, unread }) {
+  /** @param {Transaction} tx @param {RoomRecord} room @param {{ messages: WireMessage[] } & WireUnread} event */
+  async #keepMessages(tx, room, { messages, ...count }) {
     for (const message of messages) await keepMessage(tx, room, message, this.#member)
     room.streamSeq = Math.max(room.streamSeq, messages.at(-1)?.seq ?? 0)
-    room.unread = unread
+    keepUnread(room, count)
     tx.notify({ type: "wrote", room: room.name, senders: messages.map(message => message.sender) })
   }
 }
 
-/** @param {Transaction} tx @param {RoomRecord} room @param {{ edits: WireEdit[], revision: number }} event */
-async function keepStreamedEdits(tx, room, { edits, revision }) {
+/** @param {Transaction} tx @param {RoomRecord} room @param {{ edits: WireEdit[], since: number, revision: number }} event */
+async function keepStreamedEdits(tx, room, { edits, since, revision }) {
   if (revision <= room.revision) return
-  const lacksEarlier = room.revision < room.latestRevision
+  const lacksEarlier = room.revision < since
   await keepEdits(tx, room, edits, lacksEarlier ? room.revision : revision)
   room.latestRevision = Math.max(room.latestRevision, revision)
 }
@@ -192,7 +194,7 @@ export class Stream {
    */
   #fail(error) {
     const state = stateAfter(error)
-    const isOwnFault = !(error instanceof TrilogueError) || isRefusal(error) || error.type === "no-token"
+    const isOwnFault = !(error instanceof TrilogueError) || hasType(error, "no-token") || isRefusal(error)
     if ((isOwnFault || state === "unauthorized") && String(error) !== this.#reported) {
       this.#reported = String(error)
       this.#report(error)

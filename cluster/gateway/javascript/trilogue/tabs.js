@@ -17,7 +17,8 @@ const THROTTLED_AFTER_MS = 5000
 /**
  * @typedef {{ kind: "ask", isVisible: boolean } | { kind: "lead", term: number, id: string, state: State }
  *   | { kind: "resign" } | { kind: "notices", notices: Notice[] }} TabMessage
- * @typedef {{ lead(): void, follow(): void, state(): State, setState(state: State): void, notices(notices: Notice[]): void }} Tab
+ * @typedef {{ lead(): void, follow(): void, state(): State, setState(state: State): void,
+ *   notices(notices: Notice[]): void }} Tab
  */
 
 export class Tabs {

@@ -77,7 +77,9 @@ export class Tokens {
     } catch (cause) {
       throw Object.assign(failure("no-token", `getToken has failed: ${cause}`), { cause })
     }
-    if (typeof token !== "string" || !/^\s*[!-~]+\s*$/.test(token)) throw unauthorized("getToken must return a token as a string.")
+    if (typeof token !== "string" || !/^\s*[!-~]+\s*$/.test(token)) {
+      throw unauthorized("getToken must return a token as a string.")
+    }
     const { sub, exp } = claimsOf(token.trim())
     this.member ||= sub ?? ""
     if (!this.member) throw unauthorized("getToken must return a JWT with a `sub`.")

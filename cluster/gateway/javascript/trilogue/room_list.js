@@ -1,0 +1,50 @@
+// The list of rooms in memory, so that drawing it after a message reads one room from the storage, and not thousands.
+
+/** @import { Room } from "../trilogue.js" */
+/** @import { Database } from "./database.js" */
+
+import { allRooms, getRoom, publicRoom } from "./rooms.js"
+import { Turns } from "./waiting.js"
+
+const CHANGED_MAX_ROOMS = 100  // Above this, one read of all rooms is faster.
+
+export class RoomList {
+  #database
+  #turns = new Turns(1)
+  /** @type {Map<string, Room>} */
+  #rooms = new Map()
+  /** The rooms to read again, or undefined for all. @type {Set<string> | undefined} */
+  #changed
+
+  /** @param {Database} database */
+  constructor(database) {
+    this.#database = database
+  }
+
+  /** @param {string[]} [names] All rooms by default. */
+  invalidate(names) {
+    if (!names || names.length + (this.#changed?.size ?? 0) > CHANGED_MAX_ROOMS) this.#changed = undefined
+    else for (const name of names) this.#changed?.add(name)
+  }
+
+  /** Returns the rooms, the most recently active first. */
+  async get() {
+    await this.#turns.run(() => this.#refresh())
+    return [...this.#rooms.values()].toSorted((a, b) => (b.last?.at ?? 0) - (a.last?.at ?? 0) || (a.name < b.name ? -1 : 1))
+  }
+
+  async #refresh() {
+    try {
+      await this.#database.read(async tx => {
+        const names = this.#changed
+        this.#changed = new Set()
+        const records = await (names ? Promise.all([...names].map(name => getRoom(tx, name))) : allRooms(tx))
+        for (const name of names ?? this.#rooms.keys()) this.#rooms.delete(name)
+        for (const record of records) if (record) this.#rooms.set(record.name, Object.freeze(publicRoom(record)))
+      })
+    } catch (error) {
+      this.invalidate()
+      throw error
+    }
+  }
+}

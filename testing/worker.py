@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.actors.protocol.errors import ClientClosed, TrilogueError
+from trilogue.actors.protocol.format.grants import GRANTS
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.messages import Message
@@ -292,7 +293,7 @@ class ProbedPartition(_PartitionWorker):
 
     def _pass_write(self, write: WriteEffect, commit: Moment, send: Moment) -> None:
         if isinstance(write, SendEffect):
-            if not write.session.startswith(RESERVED):
+            if not write.session.startswith(RESERVED) or write.session.startswith(GRANTS):
                 self._pass(send, write.handled.session, write.session)
         elif isinstance(write, WriteCommitEffect) and write.commit.claim is None:  # With a claim, the call is still running.
             self._pass(commit, write.handled.session)

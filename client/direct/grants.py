@@ -86,7 +86,7 @@ class Grants:
         self._links.routes.trust.need_all_rights("change grants")
         is_due = len(changes) >= CHECK_EVERY
         for body in bodies:
-            is_due |= is_check_due(await self._append(session, body), 1)
+            is_due |= _is_check_due(await self._append(session, body), 1)
         if is_due:  # Wait, because the program may close the client next. A full system would make that last long.
             await asyncio.wait([self.compact_soon(session)], timeout=COMPACTION_WAIT_S)
 
@@ -110,6 +110,11 @@ class Grants:
                     touched.update(table.take(body))
         table.complete()
         return CurrentGrants(table, [one for one in touched if table.levels.get(one) != known.levels.get(one)])
+
+    def written(self, session: str, first_seq: int, messages: int) -> None:
+        """Apply rule 3 to changes that a handler has sent."""
+        if _is_check_due(first_seq, messages):
+            self.compact_soon(session)
 
     def compact_soon(self, session: str) -> asyncio.Task[None]:
         """In the background, replace the session's messages by a snapshot if that is worthwhile and possible (rule 3)."""
@@ -168,6 +173,6 @@ class _Batch(NamedTuple):
     sessions: set[str]
 
 
-def is_check_due(first_seq: int, messages: int) -> bool:
+def _is_check_due(first_seq: int, messages: int) -> bool:
     """Return whether the writer of these messages of a grants session must try to compact it (rule 3)."""
     return (first_seq + messages - 1) // CHECK_EVERY > (first_seq - 1) // CHECK_EVERY

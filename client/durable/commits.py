@@ -151,8 +151,24 @@ class HandlerCommit(NamedTuple):
 
     def packed(self) -> bytes:
         """Serialize the commit. Its record logs must be up to date (`LogsWrite`)."""
-        body: bytes = pack(self if self.logs is None else self._stored_with(self.logs))
+        stored = self._with_grant_numbers(+1)
+        body: bytes = pack(stored if self.logs is None else stored._stored_with(self.logs))
         return body
+
+    def _with_grant_numbers(self, shift: int) -> HandlerCommit:
+        """Shift the numbers of the sends that change grants. They are stored one too high.
+
+        A worker of an earlier release sends them to an empty session (``grants``, rule 1). That refuses any number above 1, so
+        the worker parks the handled session and keeps the sends, and a current worker resumes it.
+        """
+        refused = self.parked.refused if self.parked is not None else ()
+        if not (self.sends or refused) or not any(send[0].startswith(GRANTS) for send in (*self.sends, *refused)):
+            return self
+
+        def shifted(sends: Sequence[Send]) -> list[Send]:
+            return [(to, identity, n + shift * to.startswith(GRANTS), bodies) for to, identity, n, bodies in sends]
+
+        return self._replace(sends=shifted(self.sends), parked=self.parked and self.parked._replace(refused=shifted(refused)))
 
     def _stored_with(self, logs: RecordLogs) -> HandlerCommit:
         fields: dict[str, Any] = {"logs": logs.spent or None}
@@ -389,7 +405,7 @@ def commit_of(body: bytes) -> HandlerCommit:
     for at, kind in _NESTED:
         if at < len(items) and items[at] is not None:
             items[at] = kind(*items[at][: len(kind._fields)])
-    commit = HandlerCommit(*items)
+    commit = HandlerCommit(*items)._with_grant_numbers(-1)
     return _with_logs(commit) if commit.logs or LOG_KEY in commit.steps or LOG_KEY in commit.timers else commit
 
 

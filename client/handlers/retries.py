@@ -10,6 +10,7 @@ from dataclasses import KW_ONLY, asdict, dataclass, field
 from typing import Final
 
 from trilogue.actors.protocol.errors import InvalidArguments, InvalidRange, TerminalError, UsageError
+from trilogue.actors.protocol.format.grants import GRANTS
 from trilogue.actors.protocol.ids import check_writable
 from trilogue.client.durable.log_guard import GUARD_TARGET
 
@@ -20,7 +21,7 @@ LETTER_START: Final = b'{"app": '
 _LACKS: Final = re.compile(
     r"has no public method|got an unexpected (argument|field)"
     r"|state: the stored bytes cannot be read \(FormatError"  # Release 0.2.0 says this about a state in a change log.
-    rf"|{re.escape(GUARD_TARGET)}"
+    rf"|{re.escape(GUARD_TARGET)}|{re.escape(GRANTS)}.*~[0-9]"
 )
 
 

@@ -39,6 +39,7 @@ from trilogue.actors.protocol.delivery.contests import Begun
 from trilogue.actors.protocol.delivery.feeds import FeedOwnership, WorkerSlot
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, SHARES_SINCE
 from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, Unavailable
+from trilogue.actors.protocol.format.grants import GRANTS
 from trilogue.actors.protocol.format.records import Run, unpack_items
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import sender_id_of
@@ -657,6 +658,8 @@ class _PartitionWorker:
                 self._now().commit_written(write, known)
             elif isinstance(write, SendEffect):
                 self._now().sent(write, known)
+                if known is not None and not known.code and write.session.startswith(GRANTS):
+                    self._access.parts.grants.written(write.session, known.number, len(write.bodies))
             else:
                 self._now().checkpoint_written(write, known)
         except Exception as error:

@@ -82,6 +82,8 @@ def find_times(
 
 def _first_since(index: PartitionIndex, session: str, low: int, high: int, time_us: int, read: ReadRecord) -> int:
     """Return the first seq in [`low`, `high`) that was stored at or after `time_us`, or `high` if there is none."""
+    if not time_us and low < high:
+        return low
     runs_from = index.run_locator(session)
     while low < high:
         middle = (low + high) // 2

@@ -58,6 +58,15 @@ class MemberPositions:
         """Return whether the member has a position in this session."""
         return session in self.positions.get(partition_of(session, self.partitions), ())
 
+    def of(self, session: str) -> int:
+        """Return the member's position in this session, or 0 if it has none."""
+        some = self.positions.get(partition_of(session, self.partitions))
+        return some.get(session, 0) if some else 0
+
+    def sessions(self) -> list[str]:
+        """Return the sessions in which the member has a position."""
+        return [session for some in self.positions.values() for session in some]
+
 
 class _Cached(NamedTuple):
     known: MemberPositions
@@ -79,7 +88,7 @@ class Positions:
         return await self._history.links.across(partial(self._unread, member, may_read))
 
     async def _unread(self, member: str, may_read: Callable[[str], object] | None, layout: Layout) -> dict[str, int]:
-        known = await self._load(member)
+        known = await self.load(member)
         positions = [some.copy() for some in known.positions.values()]
         sessions = [[*filter(may_read, some)] for some in positions]
         extents = await self._history.extents_by_partition(sessions, layout)
@@ -97,7 +106,7 @@ class Positions:
         for session, head in (await self._history.heads(name for name, seq in positions.items() if seq)).items():
             if (positions[session] or 0) > head:
                 raise InvalidRange(f"session {session!r} ends at {head}: nobody can have read up to {positions[session]}")
-        known = await self._load(member)
+        known = await self.load(member)
         limits = self._limits
         new = sum(seq is not None and not known.has(session) for session, seq in positions.items())
         if known.count + new > limits.positions_sessions_max:
@@ -107,7 +116,7 @@ class Positions:
         await self._append(member, {name: seq for name, seq in positions.items() if seq is not None or known.has(name)}, ANY)
 
     async def _compact(self, member: str) -> None:
-        known = await self._load(member)
+        known = await self.load(member)
         if (upto := known.upto) - known.first >= self._limits.positions_messages_max:
             await self._append(member, {name: seq for some in known.positions.values() for name, seq in some.items()}, upto)
             known.first = await self._history.trim(POSITIONS + member, upto + 1)
@@ -124,7 +133,8 @@ class Positions:
                 raise SessionClosed(f"session {POSITIONS + member!r} is closed: use another name")
             if_head = ANY if if_head == ANY else result.seq
 
-    async def _load(self, member: str) -> MemberPositions:
+    async def load(self, member: str) -> MemberPositions:
+        """Return the member's current positions. Later calls may update the same object."""
         session = check_session(POSITIONS + check_sender(member))
         partitions = (await self._history.links.layout()).partitions
         cached = self._kept.get(member)

@@ -76,7 +76,7 @@ NotBefore = dict[str, int]
 Starts = Callable[[NotBefore], Awaitable[StartSeqs]]
 """A function that returns a subscription's starting seqs. For `since`, it also fills in the `NotBefore` that it is passed."""
 
-_numbers = itertools.count(1)
+subscription_numbers = itertools.count(1)
 
 
 class Inbox:
@@ -275,7 +275,7 @@ class PartitionReader:
         """Subscribe after the last seqs that were received in order. Return False if the subscription ended meanwhile."""
         self._link = link = self._links.link(self._log)
         self._connection = connection = await link.readable(math.inf)
-        self._number = number = next(_numbers)
+        self._number = number = next(subscription_numbers)
         self._over = False
         self._gaps.clear()
         for runs in self._before.values():
@@ -289,7 +289,8 @@ class PartitionReader:
         size = self._links.limits.subscribe_sessions_max
         for at in range(0, len(sessions), size):
             chunk = sessions[at : at + size]
-            begun = await link.ask(connection, partial(_seqs, len(chunk)), MessageType.SUBSCRIBE, number, chunk, *credit)
+            read = partial(read_start_seqs, len(chunk))
+            begun = await link.ask(connection, read, MessageType.SUBSCRIBE, number, chunk, *credit)
             if self._over:
                 return False
             for (session, after), started_after in zip(chunk, begun, strict=True):
@@ -339,7 +340,7 @@ class PartitionReader:
         self.messages = self.size_bytes = 0
 
 
-def _seqs(count: int, response: Any) -> list[int]:
+def read_start_seqs(count: int, response: Any) -> list[int]:
     """Validate a SUBSCRIBE response, which has the starting seq of each of `count` sessions. Raises `ProtocolError`."""
     if type(response) is not list or len(response) != count or {*map(type, response)} != {int} or min(response) < 0:
         raise ProtocolError(f"the response to SUBSCRIBE has {str(response)[:80]} instead of seqs")

@@ -83,8 +83,11 @@ from trilogue.cluster.gateway.responses import (
     json_response,
     problem,
 )
+from trilogue.cluster.gateway.signals import SignalRoute
 from trilogue.cluster.gateway.static_files import static_file
 from trilogue.cluster.gateway.streams import FIRST, NOW, StreamPage, StreamReadQuery
+from trilogue.cluster.gateway.sync.events import problem_event
+from trilogue.cluster.gateway.sync.hub import SyncHub
 from trilogue.cluster.metrics.gateway_reports import STOPPED, Reporter
 from trilogue.cluster.status_types import GatewayReport
 
@@ -154,6 +157,8 @@ class Gateway:
             "message/": {"PUT": self._edit, "DELETE": self._edit},
             "sessions": {"GET": self._sessions},
             "follow": {"GET": self._follow},
+            "sync": {"GET": self._sync},
+            "signal/": {"POST": lambda call: self._signals.post(call)},
             "unread": {"GET": self._unread},
             "read": {"POST": self._read},
             "retention": {"GET": self._retention},
@@ -194,6 +199,8 @@ class Gateway:
         self._tasks = Tasks(lambda name, error: logger.error("%s has ended", name, exc_info=error))
         self._live = Live(self._client, self._parts.mutations, self._tasks, limits)
         self._grants = GrantCache(self._parts.links, self._parts.grants, self._tasks, limits.http_answer_ms / 1000)
+        self._signals: SignalRoute = SignalRoute(self._parts.links)
+        self._hub = SyncHub(self._client, self._open_client)
         self._actors: ActorRoutes = ActorRoutes(self._client, self._tasks, self._work, limits, self._members.has_keys)
         self._console: ConsoleRoutes = ConsoleRoutes(
             self._client, self._tasks, self._work, self._actors, self._members.has_keys
@@ -210,6 +217,7 @@ class Gateway:
 
     async def _renew_client(self, url: str) -> None:
         """Apply rule 6."""
+        await self._hub.close()
         await self._tasks.end(Unavailable("the system was restored from a backup"))
         with contextlib.suppress(Unsent):
             await self._client.close()
@@ -242,6 +250,7 @@ class Gateway:
             await asyncio.wait([self._renewing])
             self._renewing = None
         client, reporter, work = self._client, self._reporter, self._work
+        await self._hub.close()
         await self._tasks.end(ClientClosed("this gateway is shutting down"))
         await work.close()
         await reporter.report(STOPPED)
@@ -286,6 +295,10 @@ class Gateway:
             self._admission.drop_idle_accounts()
             self._gaps.clear()
 
+    @property
+    def _session_count(self) -> int:
+        return self._live.session_count + self._hub.room_count
+
     def _status(self, url: str) -> GatewayReport:
         place = url.partition("://")[2] or f"pid-{os.getpid()}"
         name = f"{socket.gethostname()}/{place}"
@@ -293,7 +306,7 @@ class Gateway:
             "name": name,
             "url": url,
             "readers": self._live.reader_count,
-            "sessions": self._live.session_count,
+            "sessions": self._session_count,
             "requests": self._counts["requests"],
             "delayed": self._admission.delayed,
             "refused": self._counts["refused"],
@@ -387,7 +400,7 @@ class Gateway:
         is_read = request.method in ("GET", "HEAD")
         if declared is None and is_read and b"transfer-encoding" not in headers:
             declared = 0
-        is_live = is_read and "live" in dict(parse_qsl(request.query.decode("latin-1")))
+        is_live = route == self._sync or (is_read and "live" in dict(parse_qsl(request.query.decode("latin-1"))))
         reserved = bytes_max if declared is None or encoding else declared
         if declared is not None and declared <= EARLY_BODY_BYTES_MAX:
             connection.start()
@@ -432,7 +445,7 @@ class Gateway:
             for log in (await links.layout()).logs:
                 links.link(log)
             standing = self._client.state.standing
-            health = {"system": standing, "readers": self._live.reader_count, "sessions": self._live.session_count}
+            health = {"system": standing, "readers": self._live.reader_count, "sessions": self._session_count}
             return json_response(health, 503 if standing == "offline" else 200)
         found = static_file(path) if method in ("GET", "HEAD") else None
         return found or problem(404, "nothing is here: use /v1/stream/SESSION or /v1/actor/CLASS/ID/METHOD")
@@ -674,6 +687,16 @@ class Gateway:
                 await response.send_events(reader, send)
         await call.send({"type": "http.response.body", "body": b""})
         return None
+
+    async def _sync(self, call: AdmittedRequest) -> None:
+        hub = self._hub
+        await hub.prepare(call)
+        headers = [*streams.EVENTS_HEADERS, *self._added_headers(call.request.headers)]
+        with self._live_reader(call, self._limits.sse_ms / 1000) as reader:
+            await call.send({"type": "http.response.start", "status": 200, "headers": headers})
+            error = await hub.serve(call, reader)
+        refusal = error and (error.response if isinstance(error, BadRequest) else _error_response(error))
+        await call.send({"type": "http.response.body", "body": problem_event(refusal) if refusal else b""})
 
 
 def _route_of(path: str) -> tuple[str, str]:

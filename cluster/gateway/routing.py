@@ -671,14 +671,14 @@ class Gateway:
 
     async def _follow(self, call: AdmittedRequest) -> HttpResponse | None:
         query, budget = follow_query_of(call.request, self._limits), call.account.budget
-        response = PatternResponse(self._client, query, call.rights, self._limits)
+        response = PatternResponse(self._client, query, call, self._limits)
 
         async def send(event: bytes) -> None:
             await call.send({"type": "http.response.body", "body": event, "more_body": True})
             budget.spend(call.rights, self._loop.time(), size_bytes=len(event))
             await reader.pause(budget.wait_s(self._loop.time()))
 
-        async with response.subscription:
+        async with response.reading():
             if not query.is_live:
                 return await response.page()
             headers = [*streams.EVENTS_HEADERS, *self._added_headers(call.request.headers)]

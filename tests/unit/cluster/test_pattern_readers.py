@@ -33,12 +33,12 @@ pytestmark = pytest.mark.guarantee("G17")
 
 
 @contextlib.asynccontextmanager
-async def member(system: System, key: Path, *read: str) -> AsyncIterator[Callable[..., AsgiRequest]]:
+async def member(system: System, key: Path, *read: str, **rights: Any) -> AsyncIterator[Callable[..., AsgiRequest]]:
     """Yield a function that sends a GET with a token that may read these patterns."""
     key.write_text(SECRET)
     gateway = Gateway(client=system.new_client, keys=[key])
     await gateway.open()
-    yield partial(AsgiRequest, gateway, "GET", authorization=f"Bearer {token_of('ann', 7200, read=[*read])}")
+    yield partial(AsgiRequest, gateway, "GET", authorization=f"Bearer {token_of('ann', 7200, read=[*read], **rights)}")
     await gateway.close()
 
 
@@ -87,6 +87,29 @@ async def test_a_token_with_thousands_of_rooms_follows_exactly_those(system: Sys
         assert sorted(texts_of(await stream.leave())) == sorted(rooms[:2])
         for pattern, wanted in ("room-*", rooms[:2]), ("room-7*", rooms[:1]), ("room-2000*", []):
             assert sorted(one["text"] for one in (await get(f"follow?pattern={pattern}")).json["messages"]) == sorted(wanted)
+
+
+@in_system
+async def test_a_stream_follows_the_granted_rooms_as_they_change(system: System, tmp_path_factory: Any) -> None:
+    client, rooms = system.client, ["room-1", "room-2", "room-*", "room-new"]
+    async with member(system, tmp_path_factory.mktemp("keys") / "key", grants=True) as get:
+        assert (await get("follow?pattern=*")).json["messages"] == []
+        await asyncio.gather(*(client.grant("ann", room) for room in ["room-*", *(f"room-{k}" for k in range(700))]))
+        stream = get("follow?pattern=room-*&cursor=now&live=sse")
+        await asyncio.sleep(1)
+        for room in rooms:
+            await client.send(room, f"before {room}".encode())
+        await asyncio.sleep(1)
+        assert sorted(texts_of(stream)) == ["before room-*", "before room-1", "before room-2"]
+        await client.revoke("ann", "room-1")
+        await client.grant("ann", "room-new")
+        await asyncio.sleep(1)
+        for room in rooms:
+            await client.send(room, f"after {room}".encode())
+        await asyncio.sleep(1)
+        later = [text for text in texts_of(await stream.leave())[3:] if text != "before room-new"]
+        assert sorted(later) == ["after room-*", "after room-2", "after room-new"]
+        assert {one["session"] for one in (await get("follow?pattern=*")).json["messages"]} == {*rooms[1:]}
 
 
 @pytest.mark.parametrize("old", [followers, pattern_source])

@@ -20,6 +20,7 @@ from typing import Any
 import pytest
 
 from asgi import AsgiRequest, producer
+from sync_events import SyncView
 from trilogue.client import Client, InvalidRange, ProofOfLoss, SyncClient, Unsent
 from trilogue.cluster import App, launch
 from trilogue.cluster.config.ports import free_port
@@ -338,6 +339,28 @@ async def long_poll(site: Site, name: str) -> Party:
     assert (await poll_after(after)).json[-1] == "last"
 
 
+async def sync_stream(site: Site, name: str) -> Party:
+    async def opened() -> tuple[AsgiRequest, SyncView]:
+        request, view = AsgiRequest(gateway, "GET", "sync", trilogue_sender=name), SyncView()
+        while not view.is_ready and not request.task.done():
+            await asyncio.sleep(0.02)
+            view = SyncView()
+            view.feed(request.body if request.status == 200 else b"")
+        return (request, view) if view.is_ready else await opened()
+
+    gateway = await site.gateway()
+    await site.say(name, b'"kept"')
+    await answered(gateway, "POST", "read", {name: 0}, trilogue_sender=name)
+    yield
+    await site.say(name, b'"lost"')
+    request, before = await opened()
+    yield
+    await request
+    _, after = await opened()
+    assert after.of("hello") != before.of("hello")
+    assert after.rows[name]["last"]["values"] == ["new" if site.is_reused else "kept"]
+
+
 async def http_producer(site: Site, name: str) -> Party:
     gateway = await site.gateway()
     await answered(gateway, "PUT", f"stream/{name}")
@@ -377,6 +400,7 @@ PARTIES = [
     call_handle,
     awaited_call,
     event_stream,
+    sync_stream,
     long_poll,
     http_producer,
     agent_session,

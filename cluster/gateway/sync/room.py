@@ -57,7 +57,7 @@ class Outlet(Protocol):
 
 
 class Place:
-    """One stream's state in one room. While it `is_current`, the stream has told its client everything up to the room's head."""
+    """One stream's state in one room. While it `is_current`, the client has been told everything up to the room's head."""
 
     __slots__ = ("is_capped", "is_current", "is_shown", "joined_at", "outlet", "position", "room", "unread")
 
@@ -76,9 +76,10 @@ class Place:
         room = self.room
         first_seq = min(room.first_seq, room.head + 1)
         numbers = first_seq, room.head, room.properties.revision, room.properties.life, self.position, self.unread
-        capped = b'"unread_capped":true,' if self.is_capped else b""
+        flags = (b"unread_capped", self.is_capped), (b"closed", room.properties.closed), (b"deleted", room.is_deleted)
+        true_flags = b"".join(b'"%b":true,' % name for name, is_true in flags if is_true)
         last = room.last if first_seq <= room.head else events.NO_MESSAGE
-        return _ROW % (json_of(room.name), *numbers, capped, b"true" if may_write else b"false", last)
+        return _ROW % (json_of(room.name), *numbers, true_flags, b"true" if may_write else b"false", last)
 
 
 @lru_cache(maxsize=16_384)
@@ -133,6 +134,11 @@ class Room:
         self._held: list[Message] | None = []  # None unless messages are being held.
         self._held_bytes = 0
         self._schedule = schedule
+
+    @property
+    def is_deleted(self) -> bool:
+        """Whether the session was deleted, and has not begun again."""
+        return self.properties.life > 0 and not self.properties.exists_at(self.head)
 
     # ------------------------------------------------------------------ called by ``subscriptions``
 
@@ -288,7 +294,7 @@ class Room:
         if len(messages) != upto - before:
             return False
         listed = events.encoded(self.properties, messages)
-        prefix = listed and events.messages_prefix(self.name, listed)
+        prefix = None if listed is None or self.is_deleted else events.messages_prefix(self.name, listed)
         senders = senders_of(messages)
         self.head = upto
         self._set_last(messages[-1], listed if len(messages) == 1 else None)

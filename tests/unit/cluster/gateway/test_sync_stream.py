@@ -26,6 +26,10 @@ from trilogue.cluster.gateway import Gateway
 from trilogue.cluster.gateway.sync import rooms
 
 
+def bearer(member: str, **rights: Any) -> dict[str, str]:
+    return {"authorization": f"Bearer {token_of(member, **rights)}"}
+
+
 class Stream(SyncView):
     def __init__(self, request: AsgiRequest) -> None:
         super().__init__()
@@ -49,7 +53,7 @@ class Chat:
         self.gateway = gateway
 
     def request(self, member: str, method: str, path: str, value: Any = b"", **rights: Any) -> AsgiRequest:
-        return AsgiRequest(self.gateway, method, path, value, authorization=f"Bearer {token_of(member, **rights)}")
+        return AsgiRequest(self.gateway, method, path, value, **bearer(member, **rights))
 
     async def do(self, member: str, method: str, path: str, value: Any = b"") -> AsgiRequest:
         response = await self.request(member, method, path, value, trim=["*"], requests_per_s=10**6)
@@ -143,9 +147,12 @@ async def test_edits_trims_and_deletions_change_the_preview_and_the_count(system
         await stream.shows("last", r=None)
         await chat.say("bob", "r")
         await chat.do("bob", "DELETE", "stream/r")
-        await chat.say("bob", "r", "again")
-        await stream.shows("last_seq", r=6)
-        assert [stream.rows["r"][name] for name in ("life", "first_seq", "unread")] == [1, 6, 1]
+        await stream.shows("deleted", r=True)
+        await system.client.send("r", b'"again"')
+        await stream.shows("deleted", r=None)
+        assert [stream.rows["r"][name] for name in ("life", "first_seq", "last_seq", "unread")] == [1, 6, 6, 1]
+        await AsgiRequest(chat.gateway, "POST", "stream/r", stream_closed="true", **bearer("bob", trim=["*"]))
+        await stream.shows("closed", r=True)
 
 
 @in_system

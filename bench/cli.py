@@ -34,6 +34,7 @@ NEIGHBOURS_SECONDS = 8
 CALL_WORKLOADS = ("lone", "callers", "read-only", "new-actors")
 GROWING_CHAT = "growing-chat"
 GROWING_CHAT_TURNS = 100_000
+MEMBERS = 5_000
 SCALE_WORKLOADS = ("sends", "calls", "pipelined")
 SCALE_SECONDS = 4
 SCALE_REPEATS = 3
@@ -386,8 +387,23 @@ def gateway(
     readers: Annotated[int, _count("Number of readers in the fan-out test.", 15_000)] = 1_000,
     sessions: Annotated[int, _count("Number of sessions in each request for unread counts.", 10_000)] = 10_000,
     seconds: Annotated[int, _seconds("Duration of the idle measurement.")] = 30,
-) -> None:
-    """Measure the HTTP gateway: POST versus a plain send, idle readers, fan-out and unread counts."""
+    messenger: Annotated[bool, typer.Option("--messenger", help="Run the messenger workload instead of the others.")] = False,
+    members: Annotated[
+        int | None,
+        _count(f"Connected members of the messenger (default: {MEMBERS:,}).", limits.MEMBERS_MAX, limits.MEMBERS_STEP),
+    ] = None,
+) -> Overrides:
+    """Measure the HTTP gateway: POST versus a plain send, idle readers, fan-out and unread counts.
+
+    With --messenger, each member has 50 granted rooms of 10 members, and one /v1/sync stream. Runs with all members and with a
+    tenth of them alternate. At the end, all reconnect at once while messages are sent, and up to 2,000 share one more room.
+    Every member must receive each message of her rooms once, and in order. This takes several minutes.
+    """
+    if members is not None and not messenger:
+        raise UsageError("--members applies only to the messenger workload: add --messenger")
+    if members is not None and members % limits.MEMBERS_STEP:
+        raise UsageError(f"--members {members}: must be a multiple of {limits.MEMBERS_STEP}, so that a tenth fills whole rooms")
+    return {"members": members or MEMBERS}
 
 
 @_benchmark("scenarios.idle", without=("address", "plot"))

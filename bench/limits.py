@@ -95,6 +95,23 @@ CROWD_MESSAGES: Final = 100  # messages in the gateway's fan-out test
 CROWD_GAP_S: Final = 0.1
 UNREAD_TIMES: Final = 100
 
+# the messenger (`gateway`)
+MEMBERS_MAX: Final = 15_000  # a gateway accepts 20,000 connections
+MEMBERS_RATIO: Final = 10  # the runs to compare with have this many times fewer members
+ROOMS_EACH: Final = 50
+ROOM_MEMBERS: Final = 10
+MEMBERS_STEP: Final = MEMBERS_RATIO * ROOM_MEMBERS  # both numbers of members fill whole rooms
+CROWD_MEMBERS: Final = 2_000
+TEXT_BYTES: Final = 100
+MESSENGER_PAIRS: Final = 3
+MESSENGER_MESSAGES: Final = 2_000  # in each run, but at most one per member
+REQUESTS_AT_ONCE: Final = 32
+STORM_GAP_S: Final = 0.01  # the least time between two messages while all members reconnect
+STREAM_RETRIES_MAX: Final = 20
+STREAM_RETRY_S: Final = 1.0
+MEMBERS_STALL_TIMEOUT_S: Final = 45.0  # what has not arrived after this much silence is lost
+LATE_DUPLICATES_S: Final = 0.2  # members keep reading for this long after the last message
+
 # the baseline (`bench floor`)
 FLOOR_PART_S: Final = 0.5
 FLOOR_ALONE_S: Final = 1.0

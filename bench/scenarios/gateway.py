@@ -10,10 +10,15 @@ from trilogue.bench.load.workload import at_random
 from trilogue.bench.output import plots
 from trilogue.bench.output.report import BenchOutcome, Latency
 from trilogue.bench.scenarios.loads import gateway as http
+from trilogue.bench.scenarios.messenger import measure_messenger
 
 
-def gateway(bench: Bench, *, messages: int, idle: int, readers: int, sessions: int, seconds: int) -> BenchOutcome:
+def gateway(
+    bench: Bench, *, messages: int, idle: int, readers: int, sessions: int, seconds: int, messenger: bool, members: int
+) -> BenchOutcome:
     """Measure one gateway with token authentication enabled."""
+    if messenger:
+        return measure_messenger(bench, members)
     settings = {"body_bytes": BODY_BYTES, "in_flight": 1, "idle": idle, "readers": readers, "sessions": sessions}
     with bench.system() as system, http.running(system.target, system.scratch) as server:
         until_idle(system, bench.progress)

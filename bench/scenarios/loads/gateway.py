@@ -15,7 +15,7 @@ import secrets
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -38,11 +38,25 @@ _LENGTH: Final = re.compile(rb"content-length: (\d+)")
 
 @dataclass(frozen=True, slots=True)
 class RunningGateway:
-    """A running gateway and a token for it."""
+    """A running gateway, its signing key, and an unrestricted token for it."""
 
     pid: int
     port: int
+    secret: str = field(repr=False)
     token: str = field(repr=False)
+
+
+def issue_token(secret: str, member: str, rights: Mapping[str, object]) -> str:
+    """Return a token that outlasts the benchmark."""
+    import jwt
+
+    return jwt.encode({"sub": member, "exp": time.time() + ENDLESS, "trilogue": rights}, secret)
+
+
+def allow_many_connections() -> None:
+    """Raise this process's limit of open files as far as it may."""
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
 
 @contextlib.contextmanager
@@ -54,17 +68,15 @@ def running(target: LoadTarget, scratch: Path) -> Iterator[RunningGateway]:
     for file, text in ((key, secret), (token_file, target.token or "")):
         write_whole(file, text.encode(), mode=0o600)
     parse_gateway_options("0", [key], None)
-    import jwt
-
-    rights = {"read": ["*"], "write": ["*"], **dict.fromkeys(("requests_per_s", "bytes_per_s", "connections_max"), ENDLESS)}
-    token = jwt.encode({"sub": "bench", "exp": time.time() + ENDLESS, "trilogue": rights}, secret)
+    rates = dict.fromkeys(("requests_per_s", "bytes_per_s", "connections_max"), ENDLESS)
+    token = issue_token(secret, "bench", {"read": ["*"], "write": ["*"], "grant": ["*"], **rates})
     command = [sys.executable, "-m", "trilogue.cluster", "gateway", "--port=0", f"--key={key}", f"--address={target.address}"]
     environment = os.environ | {"TRILOGUE_TOKEN_FILE": str(token_file)}
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) as process:
         try:
             if process.stdout is None or not (received := process.stdout.readline()):
                 raise Unavailable("the gateway has not started")
-            yield RunningGateway(process.pid, int(received.rpartition(b":")[2]), token)
+            yield RunningGateway(process.pid, int(received.rpartition(b":")[2]), secret, token)
         finally:
             process.kill()
 
@@ -75,16 +87,17 @@ class Http:
     async def open(self, gateway: RunningGateway) -> Http:
         """Connect to the gateway."""
         self._reader, self._writer = await asyncio.open_connection("127.0.0.1", gateway.port)
-        self._headers = f"host: bench\r\nauthorization: Bearer {gateway.token}\r\ncontent-type: application/json\r\n"
+        self._token = gateway.token
         return self
 
     def close(self) -> None:
         """Close the connection."""
         self._writer.close()
 
-    async def request(self, method: str, path: str, body: bytes = b"", headers: str = "") -> bytes:
+    async def request(self, method: str, path: str, body: bytes = b"", headers: str = "", token: str = "") -> bytes:
         """Send a request and return the response body (empty for an SSE stream). Raises `Unavailable` unless it gets a 2xx."""
-        head = f"{method} /v1/{path} HTTP/1.1\r\n{self._headers}{headers}content-length: {len(body)}\r\n\r\n"
+        common = f"host: bench\r\nauthorization: Bearer {token or self._token}\r\ncontent-type: application/json\r\n"
+        head = f"{method} /v1/{path} HTTP/1.1\r\n{common}{headers}content-length: {len(body)}\r\n\r\n"
         self._writer.write(head.encode() + body)
         received = await self._reader.readuntil(b"\r\n\r\n")
         response = await self._reader.readexactly(int(size[1])) if (size := _LENGTH.search(received)) else b""
@@ -92,11 +105,15 @@ class Http:
             raise Unavailable(f"{method} {path} was refused: {response.decode()}")
         return response
 
-    async def values(self) -> list[Any]:
-        """Return the values in the next chunk of an SSE stream."""
+    async def chunk(self) -> bytes:
+        """Return the next chunk of an SSE stream. Raises `Unavailable` at its end."""
         if not (size := int(await self._reader.readline() or b"0", 16)):
             raise Unavailable("a stream has ended")
-        lines = (await self._reader.readexactly(size + 2)).splitlines()
+        return (await self._reader.readexactly(size + 2))[:size]
+
+    async def values(self) -> list[Any]:
+        """Return the values in the next chunk of an SSE stream."""
+        lines = (await self.chunk()).splitlines()
         return [value for line in lines if line.startswith(b"data:[") for value in json.loads(line[5:])]
 
 
@@ -147,8 +164,7 @@ async def post_and_send(parent: Parent, target: LoadTarget, gateway: RunningGate
 @contextlib.asynccontextmanager
 async def _readers(parent: Parent, gateway: RunningGateway, sessions: list[str]) -> AsyncIterator[list[Http]]:
     parent.enter("connecting readers", len(sessions))
-    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    allow_many_connections()
     with contextlib.ExitStack() as stack:
         readers = []
         for session in sessions:

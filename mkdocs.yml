@@ -79,6 +79,8 @@ nav:
       - Ray Data: ray-data.md
   - Without Python:
       - HTTP gateway: http.md
+      - JavaScript client: javascript.md
+      - Build a messenger: messenger.md
       - Command line: command-line.md
   - Operating:
       - Operations: operations.md

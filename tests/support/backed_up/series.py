@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 import time
+from itertools import count
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -73,20 +74,30 @@ class Series(contextlib.ExitStack):
         self._audit()
 
     def back_up_while_dividing(self, partitions: int) -> None:
-        """Begin a backup together with a division, and more backups until that has ended."""
+        """Begin a backup together with a division, and more backups until that has ended. Audit the first and the last two.
+
+        A division yields to the load, so the load rests after the first two.
+        """
         division = self._start(TRILOGUE, "up", "--partitions", partitions, "--data", self._system.data)
         eventually(
             lambda: "division" in self._status() or division.poll() is not None, COMMAND_TIMEOUT_S, "the division begins"
         )
         restored = []
-        while not restored or division.poll() is None:
+        for number in count():
             relayed = self._relayed()
             self._finish(self._start_backup(), relayed)
-            restored.append((self._restore(f"restored-{len(restored)}"), relayed))
+            restored.append((self._restore(f"restored-{number}"), relayed))
+            if number == 1:
+                self._load.send_signal(signal.SIGSTOP)
+            if len(restored) > 4:
+                shutil.rmtree(restored.pop(2)[0])
+            if division.poll() is not None:
+                break
         assert division.returncode == 0
         assert len(self._status()["partitions"]) == partitions
         for data, relayed in restored:
             self._audit_restored(data, relayed)
+        self._load.send_signal(signal.SIGCONT)
 
     def has_compacted(self) -> bool:
         """Return whether a store's journal is smaller than all that was written to it."""

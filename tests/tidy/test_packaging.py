@@ -75,7 +75,7 @@ def test_wheel_contains_every_source_module_and_nothing_else(wheel: Path) -> Non
         f"trilogue/{path.relative_to(ROOT)}"
         for folder in FOLDERS
         for path in (ROOT / folder).rglob("*")
-        if path.name == "py.typed" or path.suffix == ".py" or path.parent.name == "page"
+        if path.name in ("py.typed", "package.json") or path.suffix in (".py", ".js", ".ts") or path.parent.name == "page"
     }
     assert inside == tree | {"trilogue/__init__.py", "trilogue/py.typed"}
     assert {f"trilogue/{folder}/py.typed" for folder in FOLDERS} <= inside

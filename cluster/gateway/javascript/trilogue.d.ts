@@ -77,7 +77,10 @@ export interface Client {
   synced(): Promise<void>
   /** Asks for a new token, opens a new stream, and retries at once. Use it after a sign-in. */
   reconnect(): void
-  /** Stops the client. The outbox stays in the storage. With `forget`, the rooms and their messages are deleted from it. */
+  /**
+   * Stops the client. The outbox stays in the storage. If that is memory, this waits up to 10 s for the outbox, and then rejects
+   * with "unsent". With `forget`, it closes all tabs' clients, and deletes the rooms and their messages from the storage.
+   */
   close(options?: { forget?: boolean }): Promise<void>
 }
 
@@ -155,7 +158,7 @@ export interface Entry {
 export interface Problem {
   /**
    * The gateway's problem type without its prefix, such as "forbidden", or one of the client's own: "offline", "no-token",
-   * "closed", "discarded", "outbox-full", "lost", and "uncertain" for an entry that may or may not have taken effect.
+   * "closed", "discarded", "outbox-full", "unsent", "lost", and "uncertain" for an entry that may have taken effect.
    */
   type: string
   /** The HTTP status, or 0. */

@@ -2,6 +2,7 @@ import { DatabaseSync } from "node:sqlite"
 
 export function sqliteStorage(path) {
   const db = new DatabaseSync(path)
+  db.exec("PRAGMA secure_delete = ON")  // Erased text leaves the file too.
   db.exec("CREATE TABLE IF NOT EXISTS records (key TEXT PRIMARY KEY, value TEXT)")
   const select = db.prepare("SELECT value FROM records WHERE key BETWEEN ? AND ? ORDER BY key")
   const replace = db.prepare("REPLACE INTO records VALUES (?, ?)")

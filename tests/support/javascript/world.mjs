@@ -80,7 +80,8 @@ export function worldOf(t) {
   }
 
   t.after(async () => {
-    await within(2000, Promise.all(clients.map(client => client.close())))
+    const closing = clients.map(client => client.close().catch(error => assert.equal(error.type, "unsent")))
+    await within(12_000, Promise.all(closing))
     assert.deepEqual(errors, [])
   })
   return { gateway, channels, errors, pass, within, open, online }

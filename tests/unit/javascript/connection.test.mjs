@@ -137,6 +137,19 @@ test("a tab replaces a frozen leader, whose old events are ignored when it wakes
   assert.deepEqual([gateway.values("a"), gateway.streams.size], [[1], 1])
 })
 
+test("requests keep the prefix of the gateway's address", async t => {
+  const { gateway, online } = worldOf(t)
+  const paths = []
+  globalThis.fetch = (url, request) => {
+    paths.push(url.pathname)
+    return gateway.fetch(new URL(url.href.replace("/chat", "")), request)
+  }
+  const client = await online({ url: "http://gateway.invalid/chat" })
+  await client.create("a/b")
+  await client.request("GET", "/v1/me")
+  assert.deepEqual(paths, ["/chat/v1/sync", "/chat/v1/stream/a%2Fb", "/chat/v1/me"])
+})
+
 test("a cleared storage is filled again", async t => {
   const { gateway, online, pass } = worldOf(t)
   const storage = sharedStorage()

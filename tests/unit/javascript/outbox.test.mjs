@@ -135,6 +135,7 @@ test("a call that was attempted a day ago is uncertain, and one that never was i
   const first = await online({ storage })
   gateway.intercept = unreachable
   const attempted = assert.rejects(first.call("Room", "a", "echo", { n: 1 }), { type: "closed" })
+  await pass(100)
   gateway.endStreams()
   await pass(2000)
   const waiting = assert.rejects(first.call("Room", "b", "echo", { n: 2 }), { type: "closed" })
@@ -146,6 +147,18 @@ test("a call that was attempted a day ago is uncertain, and one that never was i
   await within(3000, second.synced())
   assert.deepEqual((await second.outbox()).map(entry => [entry.value, entry.problem.type]), [[{ n: 1 }, "uncertain"]])
   assert.deepEqual([...gateway.calls.values()].map(call => call.result), [{ n: 2 }])
+})
+
+test("closing with an outbox in memory waits for it, and says if that was in vain", async t => {
+  const { gateway, open, within } = worldOf(t)
+  gateway.room("a")
+  const [first, second] = [await open(), await open()]
+  for (const number of upTo(3)) await first.send("a", number)
+  await within(1000, first.close())
+  assert.deepEqual(gateway.values("a"), upTo(3))
+  gateway.intercept = unreachable
+  await second.send("a", 4)
+  await assert.rejects(within(12_000, second.close()), { type: "unsent" })
 })
 
 test("a failed save rejects the send, and stores nothing", async t => {

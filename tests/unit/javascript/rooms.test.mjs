@@ -104,6 +104,19 @@ test("joins and read positions wait for a connection, and a refused join spares 
   assert.deepEqual(errors.splice(0).map(error => [error.type, error.room]), [["forbidden", "closed door"]])
 })
 
+test("a read position from before a restore is not sent", async t => {
+  const { gateway, online, pass } = worldOf(t)
+  for (const number of upTo(3)) gateway.append("a", number)
+  const client = await online()
+  gateway.endStreams()
+  gateway.system = "restored"
+  gateway.room("a").messages.length = 1
+  await pass(100)
+  await client.read("a")
+  await pass(3000)
+  assert.deepEqual([gateway.room("a").position, (await client.room("a")).unread], [0, 1])
+})
+
 test("the storage keeps at most 2,000 live messages of a room", async t => {
   const { gateway, online, pass } = worldOf(t)
   const storage = sharedStorage()

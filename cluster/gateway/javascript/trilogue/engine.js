@@ -14,13 +14,14 @@ import { newId } from "./ids.js"
 import { IndexedDbStorage } from "./indexeddb_storage.js"
 import { Leader } from "./leader.js"
 import { MemoryStorage } from "./memory_storage.js"
-import { discard } from "./outbox.js"
+import { countersOf, discard } from "./outbox.js"
 import { takeOverReleasedPage } from "./released_page.js"
 import { RoomList } from "./room_list.js"
 import { forgetRooms } from "./rooms.js"
 import { Tabs } from "./tabs.js"
 import { Bell } from "./waiting.js"
 
+const DRAIN_MAX_MS = 10_000
 const FAREWELL_MAX_MS = 1000
 const EVENTS = ["change", "message", "delivered", "refused", "state", "signal", "activity", "reset", "error"]
 
@@ -113,6 +114,7 @@ export class Engine {
   }
 
   async #stop() {
+    const unsent = this.#storage instanceof MemoryStorage ? await this.#drain() : 0
     this.#tabs.close()
     this.#setState("closed")
     const farewell = new AbortController()
@@ -122,6 +124,17 @@ export class Engine {
     this.others.clear()
     await this.database.close()
     for (const call of this.calls.values()) call.reject(closedError())
+    if (unsent) throw failure("unsent", `Messages or calls in memory may not have reached the gateway: ${unsent}.`)
+  }
+
+  /** Gives the outbox some time, and returns the number of entries that are still unsent. */
+  async #drain() {
+    for (const deadline = Date.now() + DRAIN_MAX_MS; ;) {
+      const rings = this.progress.rings
+      const { unsent } = await this.database.read(countersOf)
+      if (!unsent || Date.now() >= deadline) return unsent
+      if (rings === this.progress.rings) await this.progress.wait(this.closed, deadline - Date.now())
+    }
   }
 
   /** Opens the storage, and returns the name by which the clients that share it find each other. */

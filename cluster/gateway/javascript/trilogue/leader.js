@@ -6,6 +6,7 @@
 /** @import { Notice } from "./records.js" */
 
 import { CHORES } from "./chores.js"
+import { failure } from "./errors.js"
 import { Sender } from "./sender.js"
 import { Stream } from "./stream.js"
 import { Bell } from "./waiting.js"
@@ -15,7 +16,6 @@ const CHORES_EVERY_MS = 30_000  // finds the work of a tab that was closed befor
 export class Leader {
   #stop = new AbortController()
   #due = { positions: new Bell(), edits: new Bell(), suspects: new Bell() }
-  #isOnline = false
   #stream
   #sender
 
@@ -25,15 +25,15 @@ export class Leader {
    */
   constructor(gateway, database, setState, report) {
     const { signal } = this.#stop
-    this.#stream = new Stream(gateway, database, state => {
-      this.#isOnline = state === "online"
-      setState(state)
-    }, report)
-    this.#sender = new Sender(gateway, database, signal, () => this.#isOnline)
+    this.#stream = new Stream(gateway, database, setState, report)
+    this.#sender = new Sender(gateway, database, signal, () => this.#stream.isReady)
     this.#stream.run(signal)
     this.#sender.run()
     for (const name of /** @type {const} */ (["positions", "edits", "suspects"])) {
-      this.#repeat(this.#due[name], () => gateway.persist(signal, () => CHORES[name](gateway, database)))
+      this.#repeat(this.#due[name], () => gateway.persist(signal, async () => {
+        if (!this.#stream.isReady) throw failure("offline", "The stream is not open.")
+        await CHORES[name](gateway, database)
+      }))
     }
   }
 

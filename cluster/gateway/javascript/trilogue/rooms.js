@@ -79,12 +79,13 @@ export function removeRoom(tx, name) {
  */
 export async function keepRow(tx, row, member) {
   const old = await getRoom(tx, row.session)
-  const room = old && (old.joining || old.life === row.life) ? old : newRoom(row.session)
+  const isNewLife = old && !old.joining && old.life !== row.life  // It was deleted. Its seqs continue.
+  const room = !old || isNewLife ? newRoom(row.session) : old
   const before = JSON.stringify(old)
-  if (old && room !== old) dropMessages(tx, room.name)
+  if (isNewLife) dropMessages(tx, room.name)
   if (room.joining) {
     if (!room.last) room.revision = row.revision  // Otherwise a sent message is stored already, and may have been edited.
-    Object.assign(room, { joining: false, life: row.life, startSeq: row.last_seq })
+    Object.assign(room, { joining: false, life: row.life, startSeq: isNewLife ? old.lastSeq : row.last_seq })
     await confirmJoin(tx, row)
   }
   const isNews = row.last_seq > room.streamSeq || row.revision > room.latestRevision

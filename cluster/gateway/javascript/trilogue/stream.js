@@ -127,6 +127,8 @@ function stateAfter(error) {
 }
 
 export class Stream {
+  /** Whether a connection has listed all rooms, so that the stored seqs are known to be this server's. */
+  isReady = false
   #gateway
   #database
   #setState
@@ -157,6 +159,7 @@ export class Stream {
       } catch (error) {
         if (!either.aborted) this.#fail(error)
       }
+      this.isReady = false
       await this.#gateway.backOff(this.#failures++, either)
     }
   }
@@ -180,6 +183,7 @@ export class Stream {
       hasBegun = true
       this.#wasOffline = false
       if (!events.some(event => event.name === "ready")) continue
+      this.isReady = true
       this.#failures = 0
       this.#reported = ""
       this.#setState("online")

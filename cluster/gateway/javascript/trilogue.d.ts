@@ -78,8 +78,8 @@ export interface Client {
   /** Asks for a new token, opens a new stream, and retries at once. Use it after a sign-in. */
   reconnect(): void
   /**
-   * Stops the client. The outbox stays in the storage. If that is memory, this waits up to 10 s for the outbox, and then rejects
-   * with "unsent". With `forget`, it closes all tabs' clients, and deletes the rooms and their messages from the storage.
+   * Stops the client. The outbox stays in the storage. If that is memory, this waits up to 10 s for the outbox, and rejects
+   * with "unsent" if entries remain. With `forget`, it closes all tabs' clients, and deletes the stored rooms and messages.
    */
   close(options?: { forget?: boolean }): Promise<void>
 }

@@ -108,7 +108,8 @@ export class FakeGateway {
   #get({ name, query }) {
     const { first, messages, edits } = this.room(name)
     if (query.get("view") === "edits") {
-      return json(edits.slice(Number(query.get("revision"))), 200, { "stream-revision": edits.length, "stream-up-to-date": true })
+      const headers = { "stream-revision": edits.length, "stream-up-to-date": true }
+      return json(edits.slice(Number(query.get("revision"))), 200, headers)
     }
     const after = query.get("offset") === "now" ? messages.length : Number(query.get("offset"))
     if (after < first - 1) return json({ type: "urn:trilogue:problem:trimmed" }, 410, { "stream-first-offset": first - 1 })

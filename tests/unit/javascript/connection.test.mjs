@@ -42,7 +42,8 @@ test("a slow upload and a slow download are not cut off", async t => {
     if (letters.length) body.enqueue(Buffer.from(letters.shift()))
     else body.close()
   }
-  gateway.intercept = request => isSend(request) ? delay(40_000).then(request.serve) : new Response(new ReadableStream({ pull }))
+  gateway.intercept = request =>
+    isSend(request) ? delay(40_000).then(request.serve) : new Response(new ReadableStream({ pull }))
   await client.send("a", "x".repeat(100_000))
   assert.deepEqual(await within(60_000, client.request("GET", "v1/slow")), [1, 2, 3])
   assert.deepEqual([gateway.requested("POST", "stream").length, await client.outbox()], [1, []])

@@ -15,7 +15,9 @@ test("a message is retried after 1, 3, 5 and 5 seconds, with jitter", async t =>
     return upTo(4).map(attempt => times[attempt] - times[attempt - 1])
   })
   for (const ofRoom of delays) {
-    for (const [index, ms] of [1000, 3000, 5000, 5000].entries()) assert.ok(Math.abs(ofRoom[index] - ms) <= ms / 5 + 100, ofRoom)
+    for (const [index, ms] of [1000, 3000, 5000, 5000].entries()) {
+      assert.ok(Math.abs(ofRoom[index] - ms) <= ms / 5 + 100, `${ofRoom}`)
+    }
   }
   assert.ok(new Set(delays.map(ofRoom => ofRoom[2])).size > 2)
 })

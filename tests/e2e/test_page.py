@@ -7,6 +7,7 @@ import json
 import re
 import uuid
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlencode
@@ -14,7 +15,8 @@ from urllib.parse import quote, urlencode
 import pytest
 from playwright.sync_api import Browser, BrowserContext, Locator, Page, Playwright, expect, sync_playwright
 
-from local_system.bare import TOKEN, BareSystem, serving
+import releases
+from local_system.bare import NEW, TOKEN, BareSystem, serving
 from local_system.browser import chromium
 from local_system.gateway import LocalGateway, token_of
 from local_system.proxy import BadHttpNetwork
@@ -77,7 +79,7 @@ class Device:
         """Return a signed-in tab that shows the room and has cached the page for offline use."""
         page = self.tab(token=token_of(self.member, **rights))
         expect(page.locator("#top")).not_to_be_empty()
-        page.evaluate("navigator.serviceWorker.ready.then(() => {})")
+        page.wait_for_function("() => navigator.serviceWorker.controller")
         return page
 
     def go_offline(self) -> None:
@@ -265,6 +267,59 @@ def test_connection_without_heartbeats_is_treated_as_dead(device: Device, room: 
     shows(page, ["before", "meanwhile"])
 
 
+def test_page_continues_after_the_browser_has_cleared_its_database(device: Device, room: Room) -> None:
+    room.post("before")
+    shows(page := device.signed_in(), ["before"])
+    clear = {"origin": page.evaluate("location.origin"), "storageTypes": "indexeddb"}
+    device.context.new_cdp_session(page).send("Storage.clearDataForOrigin", clear)
+    room.post("after")
+    shows(page, ["before", "after"])
+    write(page, "mine")
+    shows(page, ["before", "after", "mine"], ["stored"])
+
+
+@pytest.mark.parametrize("old_tab", ["closed", pytest.param("open", marks=pytest.mark.long)])
+def test_unsent_messages_of_the_released_page_are_stored_once_after_an_upgrade(
+    new_device: Callable[..., Device], system: BareSystem, room: Room, tmp_path: Path, old_tab: str
+) -> None:
+    """The first message is stored already, but its ack was lost. The new service worker replaces the released one."""
+    texts = ["ack lost", "never sent", "new"]
+    with LocalGateway(system, has_key=True) as gateway:
+        gateway.kill()
+        gateway.start(releases.install(releases.V0_3, tmp_path))
+        device = new_device(gateway)
+        old = device.signed_in()
+        assert not old.locator("#activity").count()
+        device.network.swallow_acks = True
+        write(old, *texts[:2])
+        shows(old, texts[:2], ["waiting"] * 2)
+        eventually(lambda: room.texts() == texts[:1], DEADLINE_S, "the first message is stored")
+        device.go_offline()
+        device.network.swallow_acks = False
+        gateway.kill()
+        gateway.start()
+
+        old.route("**/v1/**", lambda route: route.abort())  # Only the new service worker and its files get through.
+        device.go_online()
+        old.evaluate("""async () => {
+          const replaced = new Promise(resolve => navigator.serviceWorker.oncontrollerchange = resolve)
+          await (await navigator.serviceWorker.ready).update()
+          await replaced
+        }""")
+        device.go_offline()
+        old.close() if old_tab == "closed" else old.unroute("**/v1/**")
+        page = device.tab()
+        expect(page.locator("#activity")).to_be_attached()
+        write(page, texts[2])
+        shows(page, texts, ["waiting"] * 3)
+        device.go_online()
+        shows(page, texts, ["stored"] * 3)
+        page.reload()
+        write(page, "last")
+        shows(page, [*texts, "last"], ["stored"] * 4)
+    assert room.texts() == [*texts, "last"]
+
+
 # ---------------------------------------------------------------------- refusals
 
 
@@ -280,26 +335,48 @@ def test_refused_message_stays_visible_and_does_not_block_later_messages(device:
     assert room.texts() == ["later", "refused"]
 
 
-def test_messages_written_offline_recreate_a_session_that_was_deleted_meanwhile(device: Device, room: Room) -> None:
+def test_a_waiting_message_recreates_a_deleted_session_only_on_request(device: Device, room: Room) -> None:
     write(page := device.signed_in(), "old")
     shows(page, ["old"], ["stored"])
     device.go_offline()
-    write(page, "one", "two")
+    write(page, "late")
+    shows(page, ["old", "late"])
     room.ask("DELETE")
     device.go_online()
-    shows(page, ["one", "two"], ["stored"] * 2)
-    assert room.texts(after=1) == ["one", "two"]
+    shows(page, ["late"], ["not sent"])
+    assert room.texts(after=1) == []
+    press(page, "Try again")
+    shows(page, ["late"], ["stored"])
+    assert room.texts(after=1) == ["late"]
 
 
 def test_page_discards_the_messages_of_an_earlier_system_at_the_same_address(
-    device: Device, room: Room, client: SyncClient, gateway: LocalGateway
+    new_device: Callable[..., Device], system: BareSystem, room: Room, tmp_path: Path
 ) -> None:
     room.post("old", "older")
-    shows(page := device.signed_in(), ["old", "older"])
-    (other := Room(client, gateway)).post("new")  # Stands in for the same session in a new system.
-    page.route("**/v1/stream/**", lambda route: route.continue_(url=route.request.url.replace(room.name[-8:], other.name[-8:])))
-    device.network.cut()
-    shows(page, ["new"])
+    with LocalGateway(system, has_key=True) as earlier:
+        shows(page := new_device(earlier).signed_in(), ["old", "older"])
+    with BareSystem(tmp_path, stores=3, record=NEW._replace(cluster="another", log_id=8)) as other:
+        other.start(*other.stores, *other.sessions)
+        with ThreadPoolExecutor() as pool:  # Playwright occupies this thread's event loop.
+            pool.submit(other.take, "session-0").result()
+        with SyncClient(address=",".join(other.addresses), token=TOKEN) as client:
+            for text in ("new", "newer", "newest"):
+                client.send(room.name, json.dumps(text).encode(), sender="carol")
+        later = LocalGateway(other, has_key=True)
+        later.port = earlier.port
+        with later:
+            shows(page, ["new", "newer", "newest"])
+
+
+def test_a_removed_member_loses_the_session_and_its_messages(device: Device, room: Room, client: SyncClient) -> None:
+    room.post("confidential")
+    client.grant(device.member, room.name)
+    shows(page := device.signed_in(read=[], write=[], grants=True), ["confidential"])
+    client.revoke(device.member, room.name)
+    expect(page.locator("#problem")).to_have_text("You are no longer in this session.")
+    shows(page, [])
+    assert "confidential" not in page.evaluate(ALL_IN_INDEXED_DB)
 
 
 def test_messages_wait_for_a_new_token_when_the_old_one_has_expired(device: Device, room: Room) -> None:
@@ -307,8 +384,10 @@ def test_messages_wait_for_a_new_token_when_the_old_one_has_expired(device: Devi
     assert "token" not in page.url
     device.go_offline()
     write(page, "patient")
+    shows(page, ["patient"], ["waiting"])
     expire = "old => Object.keys(localStorage).filter(key => key.includes('token')).forEach(key => localStorage[key] = old)"
     page.evaluate(expire, token_of(device.member, valid_s=-1))
+    page.reload()
     device.go_online()
     page.get_by_label("Paste your token").fill(token_of(device.member))
     press(page, "Continue")
@@ -327,7 +406,39 @@ def test_a_member_sees_no_data_of_the_previous_member_who_used_the_browser(devic
     shows(page, ["hello"], ["stored"])
 
 
+def test_signing_out_ends_all_tabs_and_deletes_the_received_messages(device: Device, room: Room) -> None:
+    room.post("confidential")
+    tabs = [device.signed_in(), device.tab()]
+    shows(tabs[1], ["confidential"])
+    press(tabs[1], "Sign out")
+    for tab in tabs:
+        expect(tab.get_by_label("Paste your token")).to_be_visible()
+    assert "confidential" not in tabs[0].evaluate(ALL_IN_INDEXED_DB)
+    assert tabs[0].evaluate("localStorage.length") == 0
+
+
 # ---------------------------------------------------------------------- reading
+
+
+def test_members_see_who_is_here_and_who_is_typing(device: Device, new_device: Callable[..., Device]) -> None:
+    watcher, typist = new_device().signed_in(), device.signed_in()
+    activity = watcher.locator("#activity")
+    expect(activity).to_have_text(f"{device.member} is here")
+    box(typist).fill("hel")
+    expect(activity).to_have_text(f"{device.member} is typing…")
+    write(typist, "hello")
+    expect(activity).to_have_text(f"{device.member} is here")
+    typist.goto(device.address(session=""))
+    expect(activity).to_be_empty()
+
+
+def test_receipts_appear_once_a_new_token_allows_them(device: Device, room: Room, client: SyncClient) -> None:
+    write(page := device.signed_in(read=[room.name], write=[room.name]), "hello")
+    shows(page, ["hello"], ["stored"])
+    page.goto(device.address(token=token_of(device.member)))
+    client.send(f"{room.name}/seen", b'{"seen": 1}', sender="carol")
+    shows(page, ["hello"], ["read"])
+    expect(page.locator("#sessions li")).to_have_count(1)
 
 
 def test_sender_sees_its_messages_marked_as_read_once_the_recipient_has_opened_them(
@@ -342,7 +453,7 @@ def test_sender_sees_its_messages_marked_as_read_once_the_recipient_has_opened_t
     shows(sender, ["one", "two"], ["stored"] * 2)
     link.click()
     shows(sender, ["one", "two"], ["read"] * 2)
-    assert client.unread(phone.member) == {room.name: 0}
+    eventually(lambda: client.unread(phone.member) == {room.name: 0}, DEADLINE_S, "the read position is stored")
     press(reader, "Leave")
     expect(reader.get_by_role("navigation")).not_to_contain_text(room.name)
     assert client.unread(phone.member) == {}
@@ -365,6 +476,7 @@ def test_edits_reach_online_members_and_members_who_were_offline(new_device: Cal
     for device, page in zip(devices, pages, strict=True):
         device.go_online()
         shows(page, ["tea?", "This message was erased."])
+        expect(page.locator("#sessions .preview")).to_contain_text("This message was erased.")
         assert "my password" not in page.evaluate(ALL_IN_INDEXED_DB)
     assert room.texts() == ["tea?", ""]
 

@@ -1,120 +1,159 @@
-// Renders sessions and messages as elements. Text from other members is only ever inserted as text nodes.
+// Draws sessions and messages.
 
-import { me } from "./network.js"
+/** @import { Entry, Message, Room } from "./trilogue.js" */
+import { me } from "./account.js"
+import { $, avatar, element, keyedList, linkTo, say, tinted } from "./dom.js"
+
+/**
+ * @typedef {{ key: string, preview: string, when: string, unread: string, unsent: number, isOpen: boolean }} SessionRow
+ * @typedef {{ key: string | number, seq?: number, sender: string, at: number, text: string, state: string,
+ *   edit?: string | undefined, problem?: string | undefined, day?: string, leads?: boolean }} MessageRow
+ */
 
 const GROUP_GAP_MAX_MS = 5 * 60_000
 const NEWS_MAX_MESSAGES = 5
-const HUES = [25, 65, 140, 190, 240, 280, 320, 355]
+const PREVIEW_MAX_CHARACTERS = 120
+const NAMED_MAX_MEMBERS = 3
 const clock = new Intl.DateTimeFormat([], { timeStyle: "short" })
 const calendar = new Intl.DateTimeFormat([], { dateStyle: "full" })
+const shortDate = new Intl.DateTimeFormat([], { dateStyle: "short" })
 const moment = new Intl.DateTimeFormat([], { dateStyle: "medium", timeStyle: "short" })
 
-export const $ = id => document.getElementById(id)
-export const linkTo = name => `#${new URLSearchParams({ session: name })}`
+/** @param {any[]} values */
 export const textOf = values =>
   values.map(value => [value, value?.text].find(text => typeof text === "string") ?? JSON.stringify(value)).join("\n")
 
-/** Sets the text only if it changed, because screen readers announce every assignment. */
-export function say(id, text) {
-  if ($(id).textContent !== text) $(id).textContent = text
-}
+/** @param {Message & { shortened?: boolean }} message */
+const wordsOf = ({ edit, values, shortened }) =>
+  edit === "erased" ? "This message was erased." : textOf(values) || (shortened ? "…" : "(no text)")
 
-function element(tag, className, children, properties) {
-  const made = Object.assign(document.createElement(tag), className && { className }, properties)
-  made.append(...children.filter(Boolean))
-  return made
-}
+// Sessions
 
-function tinted(name, made) {
-  made.style.setProperty("--hue", HUES[[...name].reduce((sum, c) => (sum * 31 + c.codePointAt(0)) % 1009, 0) % HUES.length])
-  return made
-}
-
-function avatar(name) {
-  const [initial] = name.split("/").at(-1).match(/[\p{L}\p{N}\p{Extended_Pictographic}]/u) ?? "#"
-  return tinted(name, element("span", "avatar", [initial.toUpperCase()], { ariaHidden: "true" }))
-}
-
-/** Updates `list` to show `rows`. Unchanged rows are not touched, which preserves focus and selection. */
-function update(list, rows, draw) {
-  const keys = new Set(rows.map(row => row.key))
-  for (const item of [...list.children]) if (!keys.has(item.row.key)) item.remove()
-  const old = new Map([...list.children].map(item => [item.row.key, item]))
-  let next = list.firstChild
-  for (const row of rows) {
-    const item = old.get(row.key) ?? document.createElement("li"), drawn = JSON.stringify(row)
-    if (item === next) next = item.nextSibling
-    else list.insertBefore(item, next)
-    if (item.drawn === drawn) continue
-    const focused = item.contains(document.activeElement)
-    draw(Object.assign(item, { row, drawn }), row)
-    if (focused) (item.querySelector("a") ?? item).focus({ preventScroll: true })
-  }
-}
-
-export function showSessions(sessions, outbox, open) {
-  const unsent = name => outbox.filter(entry => entry.session === name).length
-  const rows = sessions.filter(({ name, listed }) => listed || name === open || unsent(name))
-    .map(({ name, unread }) => ({ key: name, unread, unsent: unsent(name), current: name === open }))
-  update($("sessions"), rows, (item, { key, unread, unsent, current }) => item.replaceChildren(element("a", "", [
+/** @type {(rows: SessionRow[]) => void} */
+const drawSessions = keyedList($("sessions"), (item, { key, preview, when, unread, unsent, isOpen }) => {
+  item.replaceChildren(element("a", "", [
     avatar(key),
-    element("span", "name", [element("bdi", "", [key]), unsent && element("small", "", [`${unsent} not sent yet`])]),
-    unread && element("span", "badge", [unread.toLocaleString(), element("span", "unseen", [" unread"])]),
-  ], { href: linkTo(key), title: key, ariaCurrent: current ? "page" : null })))
-  const total = rows.reduce((sum, row) => sum + row.unread, 0)
+    element("bdi", "name", [key]),
+    element("time", "", [when]),
+    element("small", "preview", [unsent ? `${unsent} not sent yet` : preview], { dir: "auto" }),
+    unread && element("span", "badge", [unread, element("span", "unseen", [" unread"])]),
+  ], { href: linkTo(key), title: key, ariaCurrent: isOpen ? "page" : null }))
+})
+
+/** Formatting a time costs more than the rest of a row, and few rows change at once. */
+let times = new Map()
+let timesDay = 0
+
+/**
+ * @param {Room[]} rooms the most recently active first
+ * @param {Entry[]} outbox
+ * @param {string | undefined} open
+ */
+export function showSessions(rooms, outbox, open) {
+  const midnight = new Date().setHours(0, 0, 0, 0)
+  const known = midnight === timesDay ? times : new Map()
+  times = new Map()
+  timesDay = midnight
+  const unsent = new Map()
+  for (const { room } of outbox) unsent.set(room, (unsent.get(room) ?? 0) + 1)
+  const names = new Set(rooms.map(room => room.name))
+  const others = [...new Set([open, ...unsent.keys()])].filter(name => name && !names.has(name))
+  /** @type {(Partial<Room> & { name: string })[]} */
+  const all = [...others.map(name => ({ name })), ...rooms]
+  drawSessions(all.map(({ name, last, unread, unreadCapped }) => {
+    if (last) times.set(last.at, known.get(last.at) ?? (last.at < midnight ? shortDate : clock).format(last.at))
+    return {
+      key: name,
+      preview: last ? `${last.sender === me ? "You" : last.sender}: ${wordsOf(last).slice(0, PREVIEW_MAX_CHARACTERS)}` : "",
+      when: last ? times.get(last.at) : "",
+      unread: unread ? `${unread}${unreadCapped ? "+" : ""}` : "",
+      unsent: unsent.get(name) ?? 0,
+      isOpen: name === open,
+    }
+  }))
+  const total = rooms.reduce((sum, room) => sum + room.unread, 0)
   document.title = `${total ? `(${total}) ` : ""}${open ? `${open} · ` : ""}trilogue`
 }
 
+/** @param {{ session: string, at: number | null }[]} sessions */
 export function suggest(sessions) {
   $("found").replaceChildren(...sessions.map(({ session, at }) => element("option", "", [], {
     value: session, label: at === null ? session : `${session} · ${moment.format(at)}`,  // Firefox shows only the label
   })))
 }
 
-function drawMessage(item, { seq, sender, at, values, edit, state, entry, day, leads }) {
-  const mine = sender === me, erased = edit === "erased"
-  const button = (value, text, more) => element("button", value, [text], { value, ...more })
-  item.className = [mine ? "mine" : "theirs", state, leads && "leads", edit].filter(Boolean).join(" ")
-  item.tabIndex = -1
-  const bubble = element("div", "bubble", [
-    tinted(sender, element("bdi", leads && !mine ? "sender" : "unseen", [mine ? "You" : sender])),
-    element("p", "text", [erased ? "This message was erased." : textOf(values) || "(no text)"], { dir: "auto" }),
-    element("small", "facts", [
-      edit === "replaced" && element("span", "", ["edited"]),
-      element("time", "", [clock.format(at)], seq && { title: `Message ${seq.toLocaleString()}` }),
-      mine && !erased && element("span", "state", [state === "refused" ? "not sent" : state]),
-    ]),
-    entry?.refused && element("p", "why", [entry.refused], { role: "alert" }),
-    entry?.refused && element("p", "choices", [button("tryAgain", "Try again"), button("discard", "Discard")]),
-  ])
-  const editor = mine && seq && !erased && button("edit", "Edit", { tabIndex: -1, ariaLabel: "Edit or erase" })
-  item.replaceChildren(element("div", "line", [leads && !mine && avatar(sender), bubble, editor]))
-  if (day) item.prepend(element("h3", "day", [day]))
+/** @param {{ typing: string[], present: string[] }} activity */
+export function showActivity({ typing, present }) {
+  const names = typing.length ? typing : present
+  const who = names.length > NAMED_MAX_MEMBERS ? `${names.length} members` : new Intl.ListFormat("en").format(names)
+  say("activity", who && `${who} ${names.length > 1 ? "are" : "is"} ${typing.length ? "typing…" : "here"}`)
 }
 
-/** Renders the messages, keeping the scroll position anchored to the message in view. */
+// Messages
+
+/** @type {(rows: MessageRow[]) => void} */
+const drawMessages = keyedList($("messages"), (item, { key, seq, sender, at, text, edit, state, problem, day, leads }) => {
+  const isMine = sender === me
+  const isErased = edit === "erased"
+  /** @type {(value: string, label: string, more?: object) => HTMLElement} */
+  const button = (value, label, more) => element("button", value, [label], { value, ...more })
+  item.className = [isMine ? "mine" : "theirs", state, leads && "leads", edit].filter(Boolean).join(" ")
+  item.tabIndex = -1
+  item.setAttribute("data-key", String(key))
+  const bubble = element("div", "bubble", [
+    tinted(sender, element("bdi", leads && !isMine ? "sender" : "unseen", [isMine ? "You" : sender])),
+    element("p", "text", [text], { dir: "auto" }),
+    element("small", "facts", [
+      edit === "replaced" && element("span", "", ["edited"]),
+      element("time", "", [clock.format(at)], seq ? { title: `Message ${seq.toLocaleString()}` } : {}),
+      isMine && !isErased && element("span", "state", [state === "refused" ? "not sent" : state]),
+    ]),
+    problem && element("p", "why", [problem], { role: "alert" }),
+    problem && element("p", "choices", [button("tryAgain", "Try again"), button("discard", "Discard")]),
+  ])
+  const editor = isMine && seq && !isErased && button("edit", "Edit", { tabIndex: -1, ariaLabel: "Edit or erase" })
+  item.replaceChildren(element("div", "line", [leads && !isMine && avatar(sender), bubble, editor]))
+  if (day) item.prepend(element("h3", "day", [day]))
+})
+
+/**
+ * Draws the messages, keeping the scroll position anchored to the message in view.
+ * @param {Message[]} messages
+ * @param {Entry[]} outbox
+ * @param {number} seen the last seq that another member has read
+ */
 export function showMessages(messages, outbox, seen) {
+  /** @type {MessageRow[]} */
   const rows = [
-    ...messages.map(message => ({ ...message, key: message.seq, state: stateOf(message, seen) })),
-    ...outbox.map(entry => ({
-      key: entry.value.id, sender: me, at: entry.at, values: [entry.value], state: entry.refused ? "refused" : "waiting", entry,
-    })),
+    ...messages.map(message => {
+      const { seq, sender, at, edit } = message
+      return { key: seq, seq, sender, at, edit, text: wordsOf(message), state: sender === me && seq <= seen ? "read" : "stored" }
+    }),
+    ...outbox.map(({ id, at, value, problem }) => (
+      { key: id, sender: me, at, text: textOf([value]), state: problem ? "refused" : "waiting", problem: problem?.message }
+    )),
   ]
   rows.forEach((row, index) => {
-    const before = rows[index - 1], day = calendar.format(row.at)
-    row.day = (!before || calendar.format(before.at) !== day) && day
-    row.leads = Boolean(row.day) || before.sender !== row.sender || row.at - before.at > GROUP_GAP_MAX_MS
+    const before = rows[index - 1]
+    const day = calendar.format(row.at)
+    row.day = before && calendar.format(before.at) === day ? "" : day
+    row.leads = !before || Boolean(row.day) || before.sender !== row.sender || row.at - before.at > GROUP_GAP_MAX_MS
   })
-  const bottom = item => item.getBoundingClientRect().bottom, top = $("scroller").getBoundingClientRect().top
-  const anchor = [...$("messages").children].find(item => bottom(item) > top), was = anchor && bottom(anchor)
-  update($("messages"), rows, drawMessage)
+  const bottom = (/** @type {Element} */ item) => item.getBoundingClientRect().bottom
+  const top = $("scroller").getBoundingClientRect().top
+  const anchor = [...$("messages").children].find(item => bottom(item) > top)
+  const was = anchor ? bottom(anchor) : 0
+  drawMessages(rows)
   if (anchor?.isConnected && bottom(anchor) !== was) $("scroller").scrollTop += bottom(anchor) - was
 }
 
-const stateOf = ({ sender, seq }, seen) => sender === me && seq <= seen ? "read" : "stored"
+/** @type {(rows: { key: number, text: string }[]) => void} */
+const drawNews = keyedList($("news"), (item, { text }) => item.replaceChildren(text))
 
-/** Announces messages to screen readers. The list is not a live region, or every older page would be read out. */
+/**
+ * Announces messages to screen readers. The list is not a live region, or every older page would be read out.
+ * @param {Message[]} messages
+ */
 export function announce(messages) {
-  update($("news"), messages.slice(-NEWS_MAX_MESSAGES).map(({ seq, sender, values }) => ({ key: seq, sender, values })),
-    (item, { sender, values }) => item.textContent = `${sender}: ${textOf(values)}`)
+  drawNews(messages.slice(-NEWS_MAX_MESSAGES).map(({ seq, sender, values }) => ({ key: seq, text: `${sender}: ${textOf(values)}` })))
 }

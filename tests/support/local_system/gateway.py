@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 import time
+from pathlib import Path
 from typing import Any
 
 import httpx
@@ -47,11 +48,12 @@ class LocalGateway:
         self.kill()
         assert "Traceback" not in self._log.read_text(), self._log.read_text()
 
-    def start(self) -> None:
-        """Start the gateway. A restart reuses the previous port."""
+    def start(self, code: Path | None = None) -> None:
+        """Start the gateway. A restart reuses the previous port. `code` selects another version (see `releases.install`)."""
+        environment = {**self._environment, "PYTHONPATH": str(code)} if code else self._environment
         command = [sys.executable, "-m", "trilogue.cluster", "gateway", "--port", str(self.port), *self._options]
         with self._log.open("a") as log:
-            self.process = subprocess.Popen(command, env=self._environment, stdout=subprocess.PIPE, stderr=log, text=True)
+            self.process = subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=log, text=True)
         line = self.process.stdout.readline()
         assert "://" in line, self._log.read_text()
         self.url = line.split()[-1]

@@ -1,0 +1,202 @@
+// The open session: which of its messages are shown, scrolling, and marking them as read.
+
+/** @import { Entry, Message, Room } from "./trilogue.js" */
+import { me } from "./account.js"
+import { client, messages as storedMessages, serial, tolerate } from "./database.js"
+import { $, say } from "./dom.js"
+import { receiptsOf, seenByOthers, sendReceipt, unsentMessages } from "./receipts.js"
+import { announce, showActivity, showMessages } from "./view.js"
+
+/**
+ * @typedef {{ room: Room | null, from: number, to: number, messages: Message[], outbox: Entry[], isWhole: boolean }} Shown
+ * @typedef {object} Chat
+ * @property {string} name
+ * @property {number | null} end The view shows `count` messages up to this seq. If it is null, it follows the newest.
+ * @property {number} count
+ * @property {Shown | null} shown
+ * @property {number} scrollTop
+ * @property {number | null} newAfter Later messages are announced to screen readers.
+ * @property {"unknown" | "joining" | "member"} membership
+ * @property {string} problem
+ */
+
+const PAGE_MESSAGES = 50
+const SHOWN_MAX_MESSAGES = 200
+const LOAD_AHEAD_PX = 400
+const AT_END_PX = 40
+const RECEIPT_EVERY_MS = 1000
+
+const drafts = new Map()
+const below = () => $("scroller").scrollHeight - $("scroller").scrollTop - $("scroller").clientHeight
+const focusChat = () => $(matchMedia("(pointer: coarse)").matches ? "scroller" : "text").focus()  // avoids the touch keyboard
+/** @type {Chat | null} */
+export let chat = null
+
+/** @param {string | null} name */
+export function openChat(name) {
+  if (name && name === chat?.name) return
+  if (chat) {
+    drafts.set(chat.name, $("text").value)
+    client.typing(chat.name, false)
+    client.presence(chat.name, false)
+  }
+  chat = name
+    ? { name, end: null, count: PAGE_MESSAGES, shown: null, scrollTop: 0, newAfter: null, membership: "unknown", problem: "" }
+    : null
+  $("chat").hidden = !chat
+  $("text").value = drafts.get(name) ?? ""
+  say("title", name ?? "")
+  for (const id of ["top", "problem", "activity"]) say(id, "")
+  showMessages([], [], 0)
+  announce([])
+  if (chat) focusChat()
+  else $("sessions").querySelector(/** @type {"a"} */ ("a[aria-current]"))?.focus()
+  render()
+}
+
+/**
+ * Joins a session that was opened by its name. Until the first list of rooms has arrived, it may be one of them.
+ * @param {Chat} open
+ */
+async function joinIfNeeded(open) {
+  if (open.membership === "member" || client.state === "connecting") return
+  const room = await client.room(open.name)
+  if (room && !room.joining) open.membership = "member"
+  if (room || open.membership !== "unknown") return
+  open.membership = "joining"
+  await client.join(open.name)
+  client.create(open.name).catch(tolerate)  // If this fails, the first message creates the session.
+}
+
+/**
+ * Reads the outbox first, so that a message that is delivered meanwhile appears twice, which can be detected, and not never.
+ * @param {Chat} open
+ * @returns {Promise<Shown>}
+ */
+async function readShown(open) {
+  const entries = (await unsentMessages()).filter(entry => entry.room === open.name)
+  const room = await client.room(open.name)
+  const { firstSeq, lastSeq } = room ?? { firstSeq: 1, lastSeq: 0 }
+  if (open.end !== null && (open.end < firstSeq || open.end > lastSeq)) open.end = null
+  const to = open.end ?? lastSeq
+  const from = Math.max(firstSeq, to - open.count + 1)
+  const messages = await storedMessages(open.name, from, to)
+  const ids = new Set(messages.filter(({ sender }) => sender === me).map(({ id, value }) => id ?? value?.id))
+  const outbox = to === lastSeq ? entries.filter(({ id }) => !ids.has(id)) : []
+  return { room, from, to, messages, outbox, isWhole: messages.length > to - from }
+}
+
+export const render = serial(async () => {
+  const open = chat
+  if (!open) return
+  await joinIfNeeded(open).catch(error => complain(error.message))
+  const shown = await readShown(open)
+  const { room, messages } = shown
+  const seen = messages.some(({ sender }) => sender === me) ? await seenByOthers(open.name) : 0
+  if (open !== chat) return
+  noteScrolling()
+  open.shown = shown
+  say("problem", open.problem || problemWords(open, room))
+  say("top", topWords(shown))
+  showMessages(messages, shown.outbox, seen)
+  showActivity(client.activity(open.name))
+  client.presence(open.name, Boolean(room?.write && !room.joining && !document.hidden))
+  keepAtEnd()
+  if (room && messages.length) open.newAfter ??= room.position || room.lastSeq - 1
+  if (open.end === null) announce(messages.filter(({ seq, sender, edit }) => sender !== me && seq > (open.newAfter ?? 0) && !edit))
+  loadMore()
+  if (room && isReading() && shown.to > room.position) markRead()
+})
+
+/** Whether the member is looking at the newest messages of the open session. */
+export const isReading = () => chat?.end === null && Boolean(chat.shown?.isWhole) && !document.hidden
+
+const markRead = serial(async () => {
+  if (!chat?.shown || !isReading()) return
+  const { name, shown: { to, messages } } = chat
+  const room = await client.room(name)
+  if (!room || to <= room.position) return
+  const theirs = messages.findLast(({ sender }) => sender !== me)
+  if (theirs && theirs.seq > room.position) await sendReceipt(name, theirs.seq)
+  await client.read(name, to)
+  if ((await client.room(receiptsOf(name)))?.unread) await client.read(receiptsOf(name))
+}, RECEIPT_EVERY_MS)
+
+/**
+ * @param {Chat} open
+ * @param {Room | null} room
+ */
+function problemWords({ membership }, room) {
+  if (!room) return membership === "member" ? "You are no longer in this session." : ""
+  if (room.deleted) return "This session was deleted."
+  return room.closed ? "This session is closed." : ""
+}
+
+/** @param {Shown} shown */
+function topWords({ room, from, isWhole }) {
+  if (!room || room.joining) return ""
+  if (from > room.firstSeq || !isWhole) return client.state === "online" ? "Loading…" : "Older messages need a connection."
+  return room.firstSeq > 1 ? "Older messages are no longer kept." : "This is the beginning of the session."
+}
+
+export function keepAtEnd() {
+  if (!chat) return
+  if (chat.end === null) $("scroller").scrollTop = $("scroller").scrollHeight
+  chat.scrollTop = $("scroller").scrollTop
+  $("newest").hidden = chat.end === null
+}
+
+export function noteScrolling() {
+  if (!chat?.shown) return
+  const { to, room } = chat.shown
+  const moved = $("scroller").scrollTop - chat.scrollTop
+  const before = chat.end
+  if (moved < 0 && below() > 1) chat.end ??= to
+  if (moved > 0 && below() < AT_END_PX && to === room?.lastSeq) chat.end = null
+  chat.scrollTop += moved
+  if (chat.end !== before) render()
+}
+
+/** Shifts the view by a page when the member scrolls near either end. */
+export const loadMore = serial(async () => {
+  const open = chat
+  if (!open?.shown?.room || !open.shown.isWhole) return
+  const { end, shown, shown: { room } } = open
+  let { from, to } = shown
+  if ($("scroller").scrollTop < LOAD_AHEAD_PX && from > room.firstSeq) {
+    from = Math.max(room.firstSeq, from - PAGE_MESSAGES)
+    to = Math.min(to, from + SHOWN_MAX_MESSAGES - 1)
+  } else if (below() < LOAD_AHEAD_PX && to < room.lastSeq) {
+    to = Math.min(room.lastSeq, to + PAGE_MESSAGES)
+    from = Math.max(from, to - SHOWN_MAX_MESSAGES + 1)
+  } else return
+  // Move only as far as the storage has messages. When the missing ones arrive, the page is drawn and this runs again.
+  const here = new Set((await storedMessages(open.name, from, to)).map(message => message.seq))
+  if (from < shown.from) {
+    from = shown.from
+    while (here.has(from - 1)) from--
+    if (from === shown.from) return
+  } else if (here.size <= to - from) return
+  const count = Math.max(PAGE_MESSAGES, to - from + 1)
+  if (open.end !== end || (end === null && count === open.count)) return
+  Object.assign(open, { count, end: end && to })
+  render()
+})
+
+export function goToNewest() {
+  if (chat) Object.assign(chat, { end: null, count: PAGE_MESSAGES, shown: chat.end === null ? chat.shown : null, problem: "" })
+  if (document.activeElement !== $("text")) focusChat()
+  render()
+}
+
+/** @param {string} problem */
+export function complain(problem) {
+  if (chat) chat.problem = problem
+  say("problem", problem)
+}
+
+/** Tries the open session again, which a new token may allow. */
+export function startOver() {
+  if (chat) Object.assign(chat, { membership: "unknown", problem: "" })
+  render()
+}

@@ -1,0 +1,56 @@
+"""Run a real nginx with its default settings in front of a gateway."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+from local_system.waiting import eventually
+from redis_server import missing
+from trilogue.bench.harness.redis_process import find_server
+from trilogue.cluster.config.ports import choose_ports
+
+START_DEADLINE_S = 60
+# Apart from `proxy_pass`, these lines only keep nginx in the foreground and its files in one directory.
+CONFIG = """
+daemon off;
+master_process off;
+pid nginx.pid;
+events {{}}
+http {{
+    access_log access.log;
+    client_body_temp_path body;
+    proxy_temp_path proxy;
+    fastcgi_temp_path fastcgi;
+    scgi_temp_path scgi;
+    uwsgi_temp_path uwsgi;
+    server {{
+        listen 127.0.0.1:{port};
+        location /chat/ {{ proxy_pass {gateway_url}/; }}
+    }}
+}}
+"""
+
+
+@contextlib.contextmanager
+def nginx(directory: Path, gateway_url: str) -> Iterator[str]:
+    """Yield the URL, with a path prefix, under which nginx serves the gateway."""
+    if not (program := find_server("nginx")):
+        missing("nginx")
+    port = choose_ports(("nginx",), "127.0.0.1", 0, {})["nginx"]
+    (directory / "nginx.conf").write_text(CONFIG.format(port=port, gateway_url=gateway_url))
+
+    def is_listening() -> bool:
+        assert process.poll() is None, (directory / "error.log").read_text()
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    with subprocess.Popen([program, "-p", directory, "-c", "nginx.conf", "-e", "error.log"]) as process:
+        try:
+            eventually(is_listening, START_DEADLINE_S, "nginx listens")
+            yield f"http://127.0.0.1:{port}/chat/"
+        finally:
+            process.kill()

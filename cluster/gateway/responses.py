@@ -22,6 +22,8 @@ JSON: Final = "application/json"
 NO_STORE: Final = b"cache-control", b"no-store"
 QUERY_PARAMETERS_MAX: Final = 1_024
 RETRY_SOON: Final = b"retry-after", b"1"
+WRITE_NOW: Final = "trilogue.write_now"
+"""The scope's key for a function that continues a streamed response without waiting, or else returns False (``server``)."""
 
 
 class Request(NamedTuple):

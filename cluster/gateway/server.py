@@ -34,7 +34,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.runtime.forks import keep_from_children
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.gateway.https import Certificate, TlsLayer
-from trilogue.cluster.gateway.responses import problem
+from trilogue.cluster.gateway.responses import WRITE_NOW, problem
 from trilogue.cluster.gateway.routing import Gateway
 
 FILES_SPARED = 256  # file descriptors reserved for connections to the system, and for lingering ones
@@ -308,12 +308,21 @@ class HttpConnection(HttpToolsProtocol):
             fields = [name + b": " + value for name, value in self.headers if name != b"upgrade"]
             self._head_without_upgrade = b"\r\n".join([first, *fields, b"", b""])
             return
+        cast(dict[str, Any], self.scope)[WRITE_NOW] = self._write_now
         super().on_headers_complete()
         if not self.cycle.keep_alive:
             self._linger_after_response()
         self._has_head, self._head_bytes = True, 0
         self._tracker.idle.pop(self, None)
         self._tracker.deadline_s[self] = self.loop.time() + limits.http_body_ms / 1000
+
+    def _write_now(self, body: bytes) -> bool:
+        """See `WRITE_NOW`. `body` must not be empty."""
+        cycle = self.cycle
+        if self.flow.write_paused or cycle.disconnected or not cycle.chunked_encoding or self.transport.is_closing():
+            return False
+        self.transport.write(b"%x\r\n%b\r\n" % (len(body), body))
+        return True
 
     def on_body(self, body: bytes) -> None:
         self._head_bytes = 0

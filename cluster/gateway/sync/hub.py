@@ -23,8 +23,9 @@ from trilogue.cluster.gateway.authentication import AdmittedRequest
 from trilogue.cluster.gateway.live import LiveReader
 from trilogue.cluster.gateway.responses import RETRY_SOON, BadRequest, query_of
 from trilogue.cluster.gateway.sync import events
+from trilogue.cluster.gateway.sync.output import Flusher
 from trilogue.cluster.gateway.sync.rooms import Rooms
-from trilogue.cluster.gateway.sync.stream import SyncStream
+from trilogue.cluster.gateway.sync.stream import SyncStream, Turns
 
 logger = logging.getLogger(__name__)
 
@@ -44,6 +45,8 @@ class SyncHub:
         self._tasks = Tasks(lambda name, error: logger.error("%s has ended", name, exc_info=error))
         self._clock = asyncio.get_running_loop().time
         self._rooms = Rooms(parts_of(client), open_client, self._tasks, self._clock)
+        self._flusher = Flusher()
+        self._turns = Turns()
         self._streams: set[SyncStream] = set()
         self._is_ticking = False
         self._is_closed = False
@@ -69,7 +72,7 @@ class SyncHub:
         if not self._is_ticking:
             self._is_ticking = True
             self._tasks.spawn(self._tick(), "the maintenance of sync streams")
-        stream = SyncStream(call, reader, self._rooms)
+        stream = SyncStream(call, reader, self._rooms, self._flusher, self._turns)
         self._streams.add(stream)
         try:
             await stream.run(events.event(b"hello", {"member": call.rights.name, "system": self._system}))
@@ -100,7 +103,7 @@ class SyncHub:
             for stream in self._streams:
                 if offline_ticks > OFFLINE_TICKS_MAX:
                     stream.fail(BadRequest(503, _OFFLINE))
-                stream.keep_alive(now_s)
+                stream.output.keep_alive(now_s)
             self._rooms.drop_unused()
             if tick % CHECK_ROUND_TICKS_MIN == 0:
                 self._rooms.begin_checks()

@@ -37,9 +37,6 @@ class Outlet(Protocol):
     member: str
     depth: int  # The number of a room's newest messages among which unread ones are counted.
 
-    def position_in(self, session: str) -> int:
-        """Return the member's newest known read position."""
-
     def offer(self, place: Place, event: bytes | None, suffix: bytes = b"") -> None:
         """Send an event to a current place. Send a row instead if `event` is None, or if the reader is slow."""
 
@@ -59,13 +56,14 @@ class Outlet(Protocol):
 class Place:
     """One stream's state in one room. While it `is_current`, the client has been told everything up to the room's head."""
 
-    __slots__ = ("is_capped", "is_current", "is_shown", "joined_at", "outlet", "position", "room", "unread")
+    __slots__ = ("is_capped", "is_current", "is_shown", "joined_at", "next_position", "outlet", "position", "room", "unread")
 
     def __init__(self, outlet: Outlet, room: Room, joined_at: int) -> None:
         self.outlet = outlet
         self.room = room
         self.joined_at = joined_at  # A moment (``loading``). The first row must reflect all trims before it.
-        self.position = 0
+        self.position = 0  # The read position for which `unread` is counted.
+        self.next_position = 0  # The newest known read position.
         self.unread = 0
         self.is_capped = False
         self.is_current = False
@@ -76,10 +74,11 @@ class Place:
         room = self.room
         first_seq = min(room.first_seq, room.head + 1)
         numbers = first_seq, room.head, room.properties.revision, room.properties.life, self.position, self.unread
-        flags = (b"unread_capped", self.is_capped), (b"closed", room.properties.closed), (b"deleted", room.is_deleted)
-        true_flags = b"".join(b'"%b":true,' % name for name, is_true in flags if is_true)
+        flags = b'"unread_capped":true,' if self.is_capped else b""
+        flags += b'"closed":true,' if room.properties.closed else b""
+        flags += b'"deleted":true,' if room.is_deleted else b""
         last = room.last if first_seq <= room.head else events.NO_MESSAGE
-        return _ROW % (json_of(room.name), *numbers, true_flags, b"true" if may_write else b"false", last)
+        return _ROW % (json_of(room.name), *numbers, flags, b"true" if may_write else b"false", last)
 
 
 @lru_cache(maxsize=16_384)
@@ -193,14 +192,13 @@ class Room:
 
     def missing_for(self, place: Place) -> int:
         """Return how many more senders a count for the place needs."""
-        outlet = place.outlet
-        return max(0, min(self._available_after(outlet.position_in(self.name)), outlet.depth) - len(self.senders))
+        return max(0, min(self._available_after(place.next_position), place.outlet.depth) - len(self.senders))
 
     def count(self, place: Place) -> None:
         """Count with the known senders (rule 2)."""
         outlet = place.outlet
         before = place.position, place.unread, place.is_capped
-        place.position = outlet.position_in(self.name)
+        place.position = place.next_position
         available = self._available_after(place.position)
         senders = self.senders[max(0, len(self.senders) - min(available, outlet.depth)) :]
         place.unread = len(senders) - senders.count(outlet.member) - senders.count(None)

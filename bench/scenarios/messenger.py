@@ -100,8 +100,8 @@ def _alternate(
             if count < members:  # The set-up, or a large run, has just ended.
                 until_idle(system, bench.progress)
             before.append(load.resident_bytes(load.server_pids(pids, server)))
-            options = {"members": count, "messages": messages, "crowd": crowd if number == len(counts) else 0}
-            runs.append(bench.run(load.run, pids, server, rooms, seed=bench.seed + number, **options))
+            in_crowd, seed = crowd if number == len(counts) else 0, bench.seed + number
+            runs.append(bench.run(load.run, pids, server, rooms, members=count, messages=messages, crowd=in_crowd, seed=seed))
         rooms = runs[-1].rooms
     bench.progress.about = ""
     # A process keeps much of the memory that it frees, so compare with the time before any member had connected.
@@ -145,6 +145,6 @@ def _table(runs: Sequence[MessengerRun]) -> Table:
     for run in runs:
         report, latency = run.report, Latency.of(run.report.waits_ns)
         figures = (latency.p50, latency.p99, *(us_each(report.cpu_s[role], report.messages) for role in SERVER_ROLES))
-        cells = (figure(run.connect_s), str(run.retries), *map(figure, figures), verdict_cell(report.verdict))
-        table.add_row(f"{run.members:,}", *cells)
+        cells = (figure(run.connect_s), str(run.retries), *map(figure, figures))
+        table.add_row(f"{run.members:,}", *cells, verdict_cell(report.verdict))
     return table

@@ -57,9 +57,9 @@ def messenger() -> Iterator[Messenger]:
             (folder / name).write_text(re.sub("|".join(ports), lambda port: ports[port[0]], code))
         (folder / "jwt.key").write_text(secrets.token_hex(32) + "\n")
         url = f"http://127.0.0.1:{web_port}"
-        web = scripts.python("-m", "flask", "--app", "backend", "run", "--port", web_port)
         address = re.search(r"(\S+) is up", scripts.start(SYSTEM).until("is up").output)[1]
         scripts.environment |= {"TRILOGUE_ADDRESS": address, "TRILOGUE_TOKEN_FILE": str(folder / "data/token")}
+        web = scripts.python("-m", "flask", "--app", "backend", "run", "--port", web_port)
         worker = scripts.command("handlers", "run", "messenger:app")
         gateway = scripts.command("gateway", "--port", gateway_port, "--key", "jwt.key", "--origin", url)
         for program, text in ((web, url), (gateway, "://"), (worker, "messenger")):

@@ -11,12 +11,14 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import NamedTuple
 
+import httpx
 import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from local_system.browser import chromium
 from local_system.scripts import DEADLINE_S, Running, Scripts
 from local_system.system import directory_on_disk
+from local_system.waiting import eventually
 
 ROOT = Path(__file__).parents[2]
 MANUAL = (ROOT / "docs/messenger.md").read_text()
@@ -34,6 +36,8 @@ WAIT_MS = DEADLINE_S * 1000
 class Messenger(NamedTuple):
     folder: Path
     url: str
+    gateway_url: str
+    scripts: Scripts
     worker: Running
 
 
@@ -64,7 +68,7 @@ def messenger() -> Iterator[Messenger]:
         gateway = scripts.command("gateway", "--port", gateway_port, "--key", "jwt.key", "--origin", url)
         for program, text in ((web, url), (gateway, "://"), (worker, "messenger")):
             program.until(text)
-        yield Messenger(folder, url, worker)
+        yield Messenger(folder, url, f"http://127.0.0.1:{gateway_port}", scripts, worker)
         for program in (web, gateway, worker):
             assert "Traceback" not in program.output
 
@@ -127,8 +131,15 @@ def test_only_the_member_who_has_not_read_a_message_is_notified(browser: Browser
     for name in ("zoe", "fay"):
         enter(eve, "#invite", name)
     fay.click("#rooms button")
+    # The handler waits, so that Fay reads in time however slow the machine is.
+    messenger.scripts.command("handlers", "pause", "messenger", "chat/garden").finish()
     enter(eve, "#say", "roses")
     shows(fay, "#messages li", "eve: roses")
+    with httpx.Client(trust_env=False, timeout=DEADLINE_S) as http:
+        http.headers["authorization"] = "Bearer " + http.post(f"{messenger.url}/token?name=fay").text
+        unread = f"{messenger.gateway_url}/v1/unread"
+        eventually(lambda: http.get(unread).json().get("chat/garden") == 0, DEADLINE_S, "Fay has read the message")
+    messenger.scripts.command("handlers", "resume", "messenger", "chat/garden").finish()
     output = messenger.worker.until("zoe has unread messages in garden").output  # The handler reaches her last.
     assert re.findall(r"(\w+) has unread messages in garden", output) == ["zoe"]
 

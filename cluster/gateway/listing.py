@@ -1,24 +1,18 @@
-"""Listing sessions (`GET /v1/sessions`) and reading from a point in time (the parameter `since`) over HTTP."""
+"""Listing sessions (`GET /v1/sessions`) and reading from a point in time (the parameter `since`) over HTTP. No I/O."""
 
 from __future__ import annotations
 
-import glob
 import re
-from collections.abc import Callable
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.messages import SessionInfo
 from trilogue.actors.protocol.name_filter import NameFilter
 from trilogue.actors.protocol.rights import Rights
-from trilogue.client.connection.links import Links
-from trilogue.client.reading.listing import list_sessions
 from trilogue.cluster.config.quantities import parse_time
-from trilogue.cluster.gateway.access import Access
 from trilogue.cluster.gateway.responses import BadRequest, HttpResponse, Request, json_response, query_of
 
 PAGE_SESSIONS, PAGE_SESSIONS_MAX = 100, 1_000
-GRANTS_PER_SEARCH: Final = 200
 _LIMIT: Final = re.compile(r"[1-9][0-9]{0,15}")
 _UNESCAPED_PLUS: Final = re.compile(r"(:\d\d(?:\.\d+)?) (\d\d(?::?\d\d)?)$")
 _PARAMETERS: Final = ("pattern", "prefix", "after", "limit")
@@ -42,22 +36,6 @@ def listing_query_of(request: Request, rights: Rights) -> ListingQuery:
         raise BadRequest(400, "limit must be a whole number, 1 or more")
     wanted = NameFilter(given.get("pattern", "*"), given.get("prefix", ""), tuple(rights.read))
     return ListingQuery(wanted, given.get("after", ""), min(int(limit), PAGE_SESSIONS_MAX))
-
-
-async def find_page(links: Links, query: ListingQuery, access: Access, charge: Callable[[], None]) -> list[SessionInfo]:
-    """Return the page of the sessions that the member's patterns or grants allow. `charge` is called for each long search."""
-    wanted, after, limit = query
-    await access.refresh()
-    page = await list_sessions(links, wanted, after, limit, charge)
-    granted = sorted(name for name in access.granted if name > after and name.startswith(wanted.prefix))
-    for at in range(0, len(granted), GRANTS_PER_SEARCH):
-        if len(page) == limit and page[-1].session < granted[at]:
-            break
-        literals = tuple(map(glob.escape, granted[at : at + GRANTS_PER_SEARCH]))
-        found = await list_sessions(links, wanted._replace(readable=literals), after, limit, charge)
-        known = {one.session: one for one in (*page, *found) if access.may("read", one.session)}
-        page = sorted(known.values())[:limit]
-    return page
 
 
 def listed(query: ListingQuery, page: list[SessionInfo]) -> HttpResponse:

@@ -83,6 +83,7 @@ from trilogue.cluster.gateway.responses import (
     json_response,
     problem,
 )
+from trilogue.cluster.gateway.session_search import find_page
 from trilogue.cluster.gateway.signals import SignalRoute
 from trilogue.cluster.gateway.static_files import static_file
 from trilogue.cluster.gateway.streams import FIRST, NOW, StreamPage, StreamReadQuery
@@ -546,7 +547,7 @@ class Gateway:
         try:
             async with asyncio.timeout(limits.http_answer_ms / 1000):
                 charge = partial(self._charge, call, limits.records_sessions_max)
-                page = await listing.find_page(self._parts.links, query, call.access, charge)
+                page = await find_page(self._parts.links, query, call.access, charge)
         except TimeoutError:
             return problem(503, "the search has taken too long: give a prefix, or a pattern that starts with more text")
         self._charge(call, len(page))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import shutil
 import subprocess
 import sys
@@ -15,6 +16,7 @@ from members import begun, keyed_gateway, member
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client import Client
 from trilogue.cluster import App, Context, launch
+from trilogue.cluster.config.ports import free_port
 from trilogue.testing import at_every_crash_point
 
 app = App("rooms")
@@ -42,13 +44,13 @@ async def has_status(http, status: int) -> bool:
 
 
 @at_every_crash_point
-def test_an_actors_grants_take_effect_wherever_its_worker_crashes(durable):
-    durable.start(app)
-    room = durable.client.actor(Room, "a")
+def test_an_actors_grants_take_effect_wherever_its_worker_crashes(trilogue_system):
+    trilogue_system.start(app)
+    room = trilogue_system.client.actor(Room, "a")
     room.invite("ann")
     room.hand_over("ann", "bob")
-    durable.settle()
-    assert (durable.client.grants("ann"), durable.client.grants("bob")) == ({}, {"a": "read"})
+    trilogue_system.settle()
+    assert (trilogue_system.client.grants("ann"), trilogue_system.client.grants("bob")) == ({}, {"a": "read"})
 
 
 def test_a_revocation_reaches_a_gateway_whose_writer_hangs_and_a_cut_off_gateway_refuses(tmp_path):
@@ -99,7 +101,8 @@ def test_retention_spares_grants(tmp_path):
 
 def test_a_running_gateway_gets_the_grants_of_a_restored_backup(tmp_path):
     data, backup = tmp_path / "data", tmp_path / "backup"
-    start = partial(launch, data=data, in_process=True, allow_tmpfs=True)
+    port = free_port(random.sample(range(20_000, 30_000, 20), 50))
+    start = partial(launch, data=data, in_process=True, allow_tmpfs=True, listen=f"127.0.0.1:{port}")
     clusters = [start(partitions=2)]
     connect = partial(Client, "admin", address=clusters[0].address, token=clusters[0].token)
 

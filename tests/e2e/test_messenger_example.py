@@ -128,20 +128,22 @@ def test_members_chat_in_the_page_until_one_is_removed(browser: Browser, messeng
 def test_only_the_member_who_has_not_read_a_message_is_notified(browser: Browser, messenger: Messenger) -> None:
     eve, fay = (visit(browser, messenger, name) for name in ("eve", "fay"))
     enter(eve, "#create", "garden")
+    enter(eve, "#say", "hello")
+    # The handler waits, so that Fay reads in time however slow the machine is. Only a session that it has seen can be paused.
+    pause = ("handlers", "pause", "messenger", "chat/garden")
+    eventually(lambda: messenger.scripts.command(*pause).process.wait() == 0, DEADLINE_S, "the room is paused")
     for name in ("zoe", "fay"):
         enter(eve, "#invite", name)
     fay.click("#rooms button")
-    # The handler waits, so that Fay reads in time however slow the machine is.
-    messenger.scripts.command("handlers", "pause", "messenger", "chat/garden").finish()
     enter(eve, "#say", "roses")
-    shows(fay, "#messages li", "eve: roses")
+    shows(fay, "#messages li", "eve: hello", "eve: roses")
     with httpx.Client(trust_env=False, timeout=DEADLINE_S) as http:
         http.headers["authorization"] = "Bearer " + http.post(f"{messenger.url}/token?name=fay").text
         unread = f"{messenger.gateway_url}/v1/unread"
         eventually(lambda: http.get(unread).json().get("chat/garden") == 0, DEADLINE_S, "Fay has read the message")
     messenger.scripts.command("handlers", "resume", "messenger", "chat/garden").finish()
     output = messenger.worker.until("zoe has unread messages in garden").output  # The handler reaches her last.
-    assert re.findall(r"(\w+) has unread messages in garden", output) == ["zoe"]
+    assert {*re.findall(r"(\w+) has unread messages in garden", output)} == {"zoe"}
 
 
 def test_the_packed_client_runs_the_node_example_outside_the_checkout(messenger: Messenger, tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ import os, sys, time
 from trilogue.cluster import App
 app = App("rooms")
 
-@app.handler("orders")
+@app.on("orders")
 def handle(ctx, event):
     (ctx.grant if event.body == b"grant" else ctx.revoke)("ann", "room")
 
@@ -63,7 +63,7 @@ def test_an_old_worker_keeps_an_unsent_revocation_for_a_current_one(tmp_path, mo
 
             await client.grant("ann", "room")
             await client.send("orders", b"revoke")
-            await asyncio.to_thread(start(None, "dies").wait, PATIENCE_S)
+            assert await asyncio.to_thread(start(None, "dies").wait, PATIENCE_S) == 0
             old = start(released)
             await until(is_parked)
             assert await has({"room": "write"})

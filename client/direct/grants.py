@@ -126,7 +126,7 @@ class Grants:
         return self._tasks.spawn(run(), "trilogue-grants")
 
     async def _compact(self, session: str) -> None:
-        table, _ = await self.read(session, self._tables.pop(session, None) or GrantTable())
+        table, _ = await self.read(session, self._tables.pop(session, GrantTable()))
         if table.is_bloated:  # A kept table also counts the entries that another client has trimmed since.
             table, _ = await self.read(session, GrantTable())
         if not table.is_bloated:

@@ -34,7 +34,7 @@ POLL_PATIENCE_S: Final = 0.5
 """A long poll that is this late is replaced by an ordinary request, which notices if the partition has moved."""
 POLL_PAUSE_S: Final = 0.02
 RETRY_S: Final = 0.25
-FIRST_READS_AT_ONCE_MAX: Final = 64
+FIRST_READS_AT_ONCE_MAX: Final = 512
 IDLE_S: Final = 60.0
 IDLE_GRANTS_MAX: Final = 500_000
 MEMBER_WEIGHT_GRANTS: Final = 16

@@ -25,7 +25,7 @@ from trilogue.cluster import App
 app = App("rooms")
 
 @app.on("orders")
-def handle(ctx, event):
+def handle(event, ctx):
     (ctx.grant if event.body == b"grant" else ctx.revoke)("ann", "room")
 
 if "dies" in sys.argv:  # between the commit and its sends

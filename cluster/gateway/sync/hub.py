@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 
 OFFLINE_TICKS_MAX: Final = 16
 TICK_S: Final = 0.5
-CHECKED_ROOMS_PER_TICK: Final = 100
+CHECKED_ROOMS_PER_TICK: Final = 50
 CHECK_ROUND_TICKS_MIN: Final = 10
 _OFFLINE: Final = "the gateway cannot reach the system: try again"
 

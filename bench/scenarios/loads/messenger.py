@@ -210,6 +210,7 @@ class _Members:
         await http.request("GET", "sync", token=self._tokens[number])
         async for event, data in _events(http):
             if event == "rooms":
+                self._parent.done += len(data)
                 for gap in filter(None, map(inbox.take_row, data)):
                     await self._fetch(number, gap)
             elif event == "messages":
@@ -218,7 +219,6 @@ class _Members:
                 inbox.listed.discard(data["session"])
             elif event == "ready":
                 self.ready.add(number)
-            self._parent.done += event == "ready"
             self._changed.set()
 
     async def _fetch(self, number: int, gap: Gap) -> None:
@@ -260,7 +260,7 @@ class _Run:
 
     async def connect(self) -> float:
         """Connect all members, and return the seconds until all were ready."""
-        self._parent.enter("connecting", len(self.members.inboxes))
+        self._parent.enter("opening rooms", len(self.members.inboxes) * limits.ROOMS_EACH)
         began = time.monotonic()
         self.members.connect()
         await self.members.until(self.members.are_ready)

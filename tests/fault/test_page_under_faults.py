@@ -176,7 +176,7 @@ def test_every_screen_ends_equal_to_the_log(tmp_path: Path, people: int, message
         chat(members, messages, [fault for _ in range(rounds) for fault in rng.sample(faults, len(faults))], rng)
         for kill in kills:
             kill.result()
-        eventually(lambda: all([has_sent_all(member) for member in members]), DEADLINE_S, "all outboxes are empty")
+        eventually(lambda: all(map(has_sent_all, members)), DEADLINE_S, "all outboxes are empty")
 
         for room in ROOMS:
             log = [(one.seq, one.sender, json.loads(one.body)["text"]) for one in client.history(room, limit=messages + 1)]

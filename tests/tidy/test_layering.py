@@ -19,7 +19,7 @@ MODULES = sorted(path for folder in ("root", *FOLDERS) for path in (ROOT / folde
 PROTOCOL = sorted((ROOT / "actors" / "protocol").rglob("*.py"))
 ALLOWED_IN_PROTOCOL = {
     "__future__", "array", "bisect", "collections", "dataclasses", "enum", "hashlib", "itertools", "msgpack", "struct",
-    "fnmatch", "functools", "re", "typing", "unicodedata", "zlib_ng",
+    "fnmatch", "functools", "json", "re", "typing", "unicodedata", "zlib_ng",
 }  # fmt: skip
 
 
@@ -39,8 +39,8 @@ def imported(path: Path) -> set[str]:
 def test_protocol_is_pure(path: Path) -> None:
     """The protocol may import only the listed modules: no clock, randomness, files or event loop."""
     foreign = {name for name in imported(path) if not name.startswith("trilogue.actors.protocol")}
-    for_warnings = {"inspect", "warnings"} if path.name == "deprecation.py" else set()
-    assert {name.partition(".")[0] for name in foreign} <= ALLOWED_IN_PROTOCOL | for_warnings
+    own = {"deprecation.py": {"inspect", "warnings"}, "grants.py": {"sys"}}.get(path.name, set())  # `sys` is for `intern`.
+    assert {name.partition(".")[0] for name in foreign} <= ALLOWED_IN_PROTOCOL | own
 
 
 @pytest.mark.parametrize("path", MODULES, ids=lambda path: str(path.relative_to(ROOT)))
@@ -60,7 +60,8 @@ def test_every_package_of_the_tree_is_declared() -> None:
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"]
     in_tree = {"trilogue." + ".".join(path.parent.relative_to(ROOT).parts) for path in MODULES}
     in_tree = in_tree - {"trilogue.root"} | {"trilogue"}
-    assert in_tree | {"trilogue.cluster.gateway.page", "trilogue.cluster.gateway.console.page"} == set(declared)
+    without_python = ("page", "console.page", "javascript", "javascript.trilogue")
+    assert in_tree | {f"trilogue.cluster.gateway.{name}" for name in without_python} == set(declared)
 
 
 def test_there_is_no_import_cycle() -> None:

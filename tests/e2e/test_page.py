@@ -312,7 +312,10 @@ def test_unsent_messages_of_the_released_page_are_stored_once_after_an_upgrade(
         expect(page.locator("#activity")).to_be_attached()
         write(page, texts[2])
         shows(page, texts, ["waiting"] * 3)
+        page.route("**/v1/sync", lambda route: route.abort())  # The stream would reveal the lost ack, and prevent the retry.
         device.go_online()
+        eventually(lambda: page.title() and texts[2] in room.texts(), DEADLINE_S, "all is sent")  # `title()` pumps events.
+        page.unroute("**/v1/sync")
         shows(page, texts, ["stored"] * 3)
         page.reload()
         write(page, "last")

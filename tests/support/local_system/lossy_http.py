@@ -17,6 +17,8 @@ API_REQUEST = re.compile(rb"[A-Z]+ /v1/\S* HTTP/1\.1\r\n")
 class _Link:
     """The state of one connection from a browser."""
 
+    to_browser: asyncio.StreamWriter
+    is_event_stream: bool = False
     is_silent: bool = False
     loses_response: bool = False
 
@@ -46,7 +48,7 @@ class LossyHttp(BadNetwork):
 
     async def _serve(self, address: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         host, _, port = self._random.choice(self._gateways).rpartition(":")
-        link = _Link()
+        link = _Link(writer)
         with contextlib.suppress(OSError, asyncio.CancelledError), contextlib.ExitStack() as stack:
             stack.callback(writer.transport.abort)
             self._links.add(link)
@@ -65,7 +67,16 @@ class LossyHttp(BadNetwork):
                     self.faults["lost request"] += 1
                     return
                 link.loses_response = self._random.random() < self.loss
+                link.is_event_stream = data.startswith(b"GET /v1/sync")
+                if link.loses_response and data.startswith(b"POST /v1/stream/"):
+                    self._cut_event_streams()
             writer.write(data)
+
+    def _cut_event_streams(self) -> None:
+        """A stream would tell the sender that its message is stored, and then it would never send a duplicate."""
+        for link in self._links:
+            if link.is_event_stream and not link.is_silent:
+                link.to_browser.transport.abort()
 
     async def _pass_responses(self, link: _Link, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(OSError):
@@ -73,7 +84,7 @@ class LossyHttp(BadNetwork):
                 if link.loses_response:
                     self.faults["lost response"] += 1
                     break
-                if not link.is_silent:
+                if not link.is_silent and not writer.is_closing():
                     writer.write(data)
         if not link.is_silent:
             writer.close()

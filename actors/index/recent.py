@@ -263,7 +263,7 @@ class Recent:
         self.size_bytes += size
 
     def _after_gap(self, session: str, first_seq: int, last_seq: int) -> RecentSession:
-        """Begin a session anew after removed records (rule 2). The fold that covers them also covers its earlier entries."""
+        """Begin a session again after removed records (rule 2). The fold that covers them also covers its earlier entries."""
         if first_seq <= last_seq or not self.whole_from:
             violated("session {!r} has a gap at seq {}", session, first_seq)
         self.size_bytes += self._raise_trim(session, first_seq)

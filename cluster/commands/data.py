@@ -147,7 +147,7 @@ def verify(
         from trilogue.cluster.admin.backup.writing import open_place
 
         if repair or (address, data, export) != (None, None, None):
-            raise UsageError("--backup checks a backup by itself: leave out --address, --data, --export and --repair")
+            raise UsageError("--backup checks only a backup: leave out --address, --data, --export and --repair")
         with reporting_interruption("reading the backup", "nothing was changed"), progress_bars() as bars:
             report = verify_place(open_place(backup), bars)
         end_with(report, json, _print_verified, report["ok"])

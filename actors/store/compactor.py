@@ -310,7 +310,8 @@ class Compactor:
 
     def _count_filled(self, index: PartitionIndex, segments: set[int]) -> Iterator[None]:
         """Flag those of these segments to which backfill may have brought erased bodies."""
-        if index.has_folds:  # The index no longer says where the bodies of folded messages were.
+        # The index no longer says where the bodies of folded messages were. Each erasure and deletion leaves properties.
+        if index.has_folds and (self._indexes.disk_index.filled("properties", index.partition) or index.revised_in_memory()):
             for segment in segments:
                 self._gone_bytes[segment] = self._gone_bytes.get(segment, 0) | HAS_ERASED
         yield from self._count_erasures(index, segments)

@@ -227,7 +227,7 @@ def json_keys(value: Any, path: str = "") -> Iterator[str]:
 _DEPENDS_ON_STATE = re.compile(
     r"\.actors\.[^.]+\.(refusals|counts\.refusals|took_ms|workers|record|losses|troubles|gave_up|register\.gone)[.\[]"
     r"|\.actors\.[^.]+\.(damage|scrubber\.bad|index\.indexed_upto)[.\[]|\.register\.gone\."
-    r"|\.balance|\.actors\.[^.]+\.(balance\.|move\[)"
+    r"|\.balance|\.last_backup\.|\.actors\.[^.]+\.(balance\.|last_backup\.|move\[)"
 )
 """Parts of `status` whose keys depend on what has happened; `record` is a stored format, which the golden files guard."""
 

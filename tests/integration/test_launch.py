@@ -163,6 +163,7 @@ def test_status_has_the_expected_keys_and_values(system: Any) -> None:
     assert set(status) == {
         "format", "cluster", "data", "addresses", "started_by", "ray", "logs", "partitions", "stores", "spare_sessions",
         "failovers", "missing", "register", "may_lose", "protects_against", "actors", "retention", "gateways",
+        "last_backup",
     }  # fmt: skip
 
 

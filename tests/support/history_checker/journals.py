@@ -16,7 +16,8 @@ with flags 0 is a frame of a partition's log. All other records hold their own s
                intervals and those that this store knew to be committed. With `first` 1 and `prev_crc` 1, nothing remains
     16 FILL    a backfilled frame
     32 THIN    a compacted frame, which replaces the original: its 64-byte header, then its records. Trimmed runs become GONE
-               [7, session, sender_id, first_n, first_seq, stored_at_us, messages, keys]
+               [7, session, sender_id, first_n, first_seq, stored_at_us, messages, keys]. Folded records become OMITTED [18, …].
+               With version 2 it is a span: the frames after its `committed_upto` up to its index, whose inner CRCs are unknown
     64 CLOSED  another segment follows
     128 GAP    unreadable data was omitted here
 
@@ -46,6 +47,21 @@ MAGIC = b"\x7fTRL"
 FRAME, HEAD, FENCE, RAISED, JOIN, FILL, THIN, CLOSED = 0, 1, 2, 4, 8, 16, 32, 64
 NOTHING_YET = 1 << 64
 Bytes = bytes | mmap
+
+
+class _UnknownCrc(int):
+    """The CRC of a frame inside a span, which matches any other."""
+
+    __hash__ = int.__hash__
+
+    def __eq__(self, _other: object) -> bool:
+        return True
+
+    def __ne__(self, _other: object) -> bool:
+        return False
+
+
+UNKNOWN_CRC = _UnknownCrc()
 
 
 class Frame(NamedTuple):
@@ -231,6 +247,7 @@ class _Record(NamedTuple):
     payload: bytes | None
     offset: int
     following: int
+    is_span: bool = False
 
 
 class _Head(NamedTuple):
@@ -241,6 +258,15 @@ class _Head(NamedTuple):
     previous: int
     original: int
     end: int
+
+
+def _frames_of(record: _Record, last: int, frame: Frame) -> list[tuple[int, Frame]]:
+    """Return the frame with its index, or all frames of a span."""
+    if not record.is_span:
+        return [(last, frame)]
+    indexes = range(frame.committed_upto + 1, last + 1)
+    crcs = [frame.prev_crc, *[UNKNOWN_CRC] * (len(indexes) - 1), frame.crc]
+    return [(at, frame._replace(prev_crc=crcs[k], crc=crcs[k + 1], committed_upto=at - 1)) for k, at in enumerate(indexes)]
 
 
 class _Log:
@@ -312,7 +338,8 @@ class _Log:
         try:
             if record.payload is not None or record.flags not in (FRAME, THIN):
                 raise _Bad("no readable frame")
-            self._put(record.partition, *self._frame(number, data, record))
+            for index, frame in _frames_of(record, *self._frame(number, data, record)):
+                self._put(record.partition, index, frame)
         except _Bad:
             self._settled = set()
         return min(record.following, end)
@@ -346,13 +373,13 @@ class _Log:
         _, version, codec, flags, log, partition, epoch, index, prev_crc, count, size, upto, payload_crc, own_crc = fields
         if data[offset : offset + 4] != MAGIC or crc32(data[offset : offset + HEADER.size - 4]) != own_crc:
             return None
-        if (version, codec, log) != (1, 1, self._log_id):
+        if version not in (1, 2) or (codec, log) != (1, self._log_id):
             return None
         start, following = offset + HEADER.size, offset + HEADER.size + -(-size // 8) * 8
         payload: bytes | None = data[start : start + size]
         if payload is None or crc32(payload) != payload_crc or data[start + size : following] != bytes(-size % 8):
             payload = None
-        return _Record(flags, partition, epoch, index, prev_crc, count, upto, own_crc, payload, offset, following)
+        return _Record(flags, partition, epoch, index, prev_crc, count, upto, own_crc, payload, offset, following, version == 2)
 
     def _headers(self, data: Bytes, offset: int) -> Iterator[_Record]:
         """Yield all plausible record headers from `offset` on, except those inside intact records."""
@@ -389,7 +416,7 @@ class _Log:
                 records = msgpack.unpackb(record.payload[HEADER.size * (record.flags == THIN) :], raw=False, use_list=True)
             except ValueError as error:
                 raise _Bad(f"undecodable records: {error}") from None
-            if len(records) != header.count:
+            if len(records) != header.count and not any(one[0] == 18 for one in records):
                 raise _Bad(f"{len(records)} records where the header says {header.count}")
         fields = header.epoch, header.crc, header.committed_upto, records, header.prev_crc
         extent = number, record.offset, record.following
@@ -402,7 +429,8 @@ class _Log:
         if record.flags != FRAME and not self._belongs(number, record):
             raise _Bad(f"a record that belongs in segment {record.count} at byte {record.index}")
         if record.flags in (FRAME, THIN):
-            self._put(partition, *self._frame(number, data, record))
+            for index, frame in _frames_of(record, *self._frame(number, data, record)):
+                self._put(partition, index, frame)
         elif record.flags in (FENCE, JOIN):
             self._holding(partition).obey(record.epoch)
             if record.flags == JOIN:
@@ -417,7 +445,10 @@ class _Log:
             held = holding.held(index) if index >= holding.base else None
             if self._settled is None and frame.crc != (holding.base_prev if index == holding.base - 1 else held and held.crc):
                 self._contents.damage.append(f"partition {partition} frame {index} was backfilled, but was not missing")
-            holding.fill(index, frame._replace(extent=(number, record.offset, record.following)))
+            for at, part in reversed(
+                _frames_of(inner, index, frame._replace(extent=(number, record.offset, record.following)))
+            ):
+                holding.fill(at, part)
         elif record.flags not in (RAISED, CLOSED) and (record.flags != HEAD or record.offset):
             self._settled = set()  # a GAP
 

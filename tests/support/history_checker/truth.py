@@ -10,6 +10,7 @@ upto, time] deletes the messages of all frames up to `upto`. EXPIRY [13, [[patte
 session by the first rule that matches its name, but spares the last `kept` of those messages. Each store later compacts the
 bodies independently, and keeps GONE records with the numbers. A body is read from any store that still has it. A message
 compacted on all stores keeps its seq, but its mark is unknown. No store may compact a message that no logged trim covers.
+A store may remove a record altogether only if a fold restates it (`folds`).
 """
 
 from __future__ import annotations
@@ -22,12 +23,14 @@ from fnmatch import fnmatchcase
 from typing import Any, NamedTuple
 
 from history_checker.anomalies import Anomaly, Kind
+from history_checker.folds import OMITTED, restated_by
 from history_checker.history import mark_of
-from history_checker.journals import Frame, StoreContents
+from history_checker.journals import UNKNOWN_CRC, Frame, StoreContents
 from history_checker.register import Ensembles, ReplicaRange
 
 RUN, FLOOR, KEYED, GONE, EXPIRY = 1, 4, 6, 7, 13
 WITH_MESSAGES = RUN, KEYED, GONE
+NUMBERED = *WITH_MESSAGES, 2, 3
 OUTBOX_ID_CHARACTERS = 33  # A slash and 32 hex digits follow the sender's name.
 ANY = 1 << 64  # Higher than any epoch.
 
@@ -61,6 +64,7 @@ class Truth:
     trims: dict[str, int] = field(default_factory=dict)  # session -> its messages below this seq are trimmed
     named: set[str] = field(default_factory=set)  # Marks of compacted messages that an ack or a reader identified.
     floored: dict[str, int] = field(default_factory=dict)  # session -> the first seq that retention has spared
+    folded: dict[tuple[str, str, int], int] = field(default_factory=dict)  # (session, sender_id, n) -> its seq, or 0 for a skip
 
     def trimmed(self, session: str) -> int:
         """Return the seq below which logged trims allow the session's messages to be deleted."""
@@ -112,7 +116,7 @@ class Truth:
                     numbers.append(first_n + k)
             case [5, session, before, _]:
                 self.trims[session] = max(before, self.trims.get(session, 1))
-            case [4 | 8 | 13, _, _]:
+            case [4 | 8 | 13, _, _] | [17 | 18, *_]:
                 pass
             case [3, session, sender_id, n, seq, _, _]:
                 self.aliases[session, sender_id, n] = seq
@@ -146,11 +150,21 @@ def truth_of(
                 )
             continue
         frames = _Agreement(partition, declared, holders, copies, anomalies).frames()
-        for _, frame in frames:
+        restated = [*restated_by(record for _, frame in frames for record in frame.records)]
+        for record in restated:
+            truth.add_record(record)
+            truth.folded |= _seqs_of(record)
+        for index, frame in frames:
             for record in frame.records:
-                truth.add_record(record, frame.epoch)
+                if not (seqs := _seqs_of(record)).keys() & truth.folded.keys():
+                    truth.add_record(record, frame.epoch)
+                elif not seqs.items() <= truth.folded.items():
+                    where = f"partition {partition} frame {index}"
+                    anomalies.append(Anomaly(Kind.STORES_DISAGREE, where, f"a fold contradicts {str(record)[:100]}"))
         for session, session_floor in _floors(frames):
             truth.floored[session] = max(session_floor, truth.floored.get(session, 1))
+        if early := [record for record in restated if record[0] == GONE and record[4] >= truth.trimmed(record[1])]:
+            anomalies.append(Anomaly(Kind.NOT_TRIMMED, f"partition {partition}", f"{early[0]} is folded, but not trimmed"))
         for store in holders:
             anomalies += _gone_too_early(store, partition, frames, truth)
     return truth, anomalies
@@ -181,8 +195,14 @@ def _gone_too_early(
         if held is None or not held.thin or held.crc != agreed.crc:
             continue
         where = f"{store.name}, partition {partition} frame {index}"
-        for own, whole in zip(held.records, agreed.records, strict=True):
-            if own[0] == GONE:
+        kept = {_identity(record): record for record in held.records}
+        has_omitted = any(record[0] == OMITTED for record in held.records)
+        for whole in agreed.records:
+            if (own := kept.get(_identity(whole))) is None:
+                is_restated = _seqs_of(whole).keys() <= truth.folded.keys()
+                if whole[0] != OMITTED and not (has_omitted and is_restated):
+                    yield Anomaly(Kind.STORES_DISAGREE, where, f"this store lacks {str(whole)[:100]}")
+            elif own[0] == GONE:
                 before = truth.trimmed(own[1])
                 if own[4] + own[6] > before:
                     text = f"{own[1]} {own[4]} to {own[4] + own[6] - 1} though its trims and retention end at {before}"
@@ -191,6 +211,19 @@ def _gone_too_early(
                     yield Anomaly(Kind.STORES_DISAGREE, where, f"this store has {str(own)[:100]}, others {str(whole)[:100]}")
             elif own != whole:
                 yield Anomaly(Kind.STORES_DISAGREE, where, f"this store has {str(own)[:100]}, others {str(whole)[:100]}")
+
+
+def _seqs_of(record: list[Any]) -> dict[tuple[str, str, int], int]:
+    """Return the seq for each (session, sender_id, n) that the record consumes. A skip has the seq 0."""
+    if record[0] not in NUMBERED:
+        return {}
+    seq = record[4] if record[0] != 2 else 0
+    return {(record[1], record[2], record[3] + k): seq + k for k in range(_messages(record) or 1)}
+
+
+def _identity(record: list[Any]) -> str:
+    """Return what identifies a record within its frame, whether or not it is compacted."""
+    return repr(record[1:4] if record[0] in NUMBERED else record)
 
 
 def _messages(record: list[Any]) -> int:
@@ -205,11 +238,11 @@ def _together(frames: Sequence[Frame]) -> Frame:
     whole = next((frame for frame in frames if not frame.thin), None)
     if whole is not None:
         return whole
-    first = frames[0]
-    if any(len(frame.records) != len(first.records) for frame in frames):
-        return first
-    rows = zip(*(frame.records for frame in frames), strict=True)
-    return first._replace(records=[next((one for one in row if one[0] != GONE), row[0]) for row in rows])
+    records: dict[str, list[Any]] = {}
+    for record in (record for frame in frames for record in frame.records):
+        if records.setdefault(_identity(record), record)[0] == GONE:
+            records[_identity(record)] = record
+    return frames[0]._replace(records=[*records.values()])
 
 
 class _Agreement:
@@ -256,7 +289,11 @@ class _Agreement:
             holding = store.partitions[partition]
             if index <= holding.committed_upto and (frame := holding.at(index)) is not None:
                 found[store.name] = frame
-        if len({frame.crc if frame is not None else None for frame in found.values()}) > 1:
+        crcs = {
+            frame.crc if frame is not None else None for frame in found.values() if not frame or frame.crc is not UNKNOWN_CRC
+        }
+        epochs = {frame.epoch if frame is not None else None for frame in found.values()}
+        if len(crcs) > 1 or len(epochs) > 1:
             seen = ", ".join(f"{name} {f'{frame.crc:08x}' if frame else 'nothing'}" for name, frame in found.items())
             self._report(Kind.STORES_DISAGREE, where, seen)
         there = [frame for frame in found.values() if frame is not None]

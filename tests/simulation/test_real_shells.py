@@ -135,7 +135,7 @@ sys.path.append({str(REPLAY.parents[1] / "support")!r})
 from trilogue.client.reading import subscriptions
 from virtual_time import virtual_time
 with pytest.MonkeyPatch.context() as monkeypatch, virtual_time(monkeypatch):
-    used = [next(subscriptions._numbers) for _ in range(200)]
+    used = [next(subscriptions.subscription_numbers) for _ in range(200)]
 runpy.run_path({str(REPLAY)!r}, run_name="__main__")
 """
 

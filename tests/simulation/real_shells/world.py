@@ -129,9 +129,8 @@ class World:
         no_threads = SimpleNamespace(Thread=lambda **_: SimpleNamespace(start=lambda: None))
         queues = SimpleNamespace(SimpleQueue=lambda: _Jobs(self))
         plant([(sqlite_file, "queue", queues), (sqlite_file, "threading", no_threads)])
-        plant(
-            [(subscriptions, "subscription_numbers", itertools.count(1))]
-        )  # Higher numbers would change the sizes of wire messages.
+        # Higher numbers would change the sizes of wire messages.
+        plant([(subscriptions, "subscription_numbers", itertools.count(1))])
 
 
 class _CapturedStderr:

@@ -1,8 +1,9 @@
 """Decodes folds from the format description alone.
 
 FOLD [17, session, after_frame, upto_frame, first_seq, before, packed, time] restates a session's deleted messages. Of those
-with one `after_frame`, the last counts. `packed` is zlib-compressed msgpack: [[[sender_id, first_n, last_n] …], [place …], [size …],
-[[piece, n] …]]. A positive size is a run, 0 a skip, and -k an alias of seq k. OMITTED [18, …] stands for removed records.
+with one `after_frame`, the last counts. `packed` is zlib-compressed msgpack: [[[sender_id, first_n, last_n] …], [place …],
+[size …], [[piece, n] …]]. A positive size is a run, 0 a skip, and -k an alias of seq k. OMITTED [18, …] stands for removed
+records.
 """
 
 from __future__ import annotations

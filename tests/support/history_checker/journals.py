@@ -217,11 +217,19 @@ class StoreContents:
 
 
 def read_store(directory: Path) -> StoreContents:
-    """Parse the log in `directory`."""
+    """Parse the log in `directory`. It is read again if the store has begun a segment meanwhile, as for a release."""
+    while True:
+        paths = sorted(directory.glob("journal-*.trl"))
+        contents = _read_files(directory, paths)
+        if sorted(directory.glob("journal-*.trl")) == paths:
+            return contents
+
+
+def _read_files(directory: Path, paths: Sequence[Path]) -> StoreContents:
     identity = json.loads((directory / "store.json").read_bytes())
     contents = StoreContents(directory.name, identity=(identity.get("store", ""), identity.get("incarnation", 0)))
     segments: list[tuple[int, Bytes]] = []
-    for path in sorted(directory.glob("journal-*.trl")):
+    for path in paths:
         with path.open("rb") as file:
             segments.append((int(path.stem[8:]), mmap(file.fileno(), 0, prot=PROT_READ) if path.stat().st_size else b""))
     read_segments(segments, identity["log_id"], contents)

@@ -261,15 +261,14 @@ class HttpConnection(HttpToolsProtocol):
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
-        if self in self._tracker.lingering:
+        if self._ignores_input:
             self.heard_s = self.loop.time()
             self._discard(len(data))
             return
         self._expect_head()
         self._head_bytes += len(data)
-        if not self._ignores_input:
-            self._unset_keepalive_if_required()
-            self._parse(data)
+        self._unset_keepalive_if_required()
+        self._parse(data)
         if self._head_bytes > (most := self._tracker.limits.http_head_bytes_max):
             self.refuse(431, f"a request's headers have {most} bytes at most")
 

@@ -39,6 +39,8 @@ class Refusing:
     def end_streams(self) -> None: ...
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+        if scope["method"] == "GET":  # The pipelined request's body arrives meanwhile.
+            await asyncio.sleep(0.2)
         await send({"type": "http.response.start", "status": 413, "headers": [(b"content-length", b"0")]})
         await send({"type": "http.response.body"})
 

@@ -95,6 +95,7 @@ class SessionActorStatus(ProcessStatus):
     subscriptions: int
     workers: dict[str, dict[str, bool]]  # {group: {worker: whether it owns the partition}}
     outdated_groups: NotRequired[list[str]]  # those with a worker of an earlier release
+    worker_versions: NotRequired[dict[str, int]]  # the lowest wire version, by group
     blocking_calls: NotRequired[dict[str, list[BlockingCall]]]  # by group
     waiting_bytes: int
     refuses_messages: NotRequired[str]  # names a full replica; the partition still serves reads and deletions

@@ -29,6 +29,7 @@ from trilogue.client.handlers.resources import Resources
 from trilogue.client.handlers.tracebacks import stack_of
 from trilogue.client.parts import ClientParts
 from trilogue.client.workers.call_outcomes import CallOutcomes
+from trilogue.client.workers.call_tasks import SuspensionPolicy
 from trilogue.client.workers.dispatcher import Dispatcher
 from trilogue.client.workers.effects import (
     CallHandlerEffect,
@@ -140,6 +141,7 @@ class ProbedPartition(_PartitionWorker):
     _worker: ProbedWorker
     _dispatcher: _VirtualDispatcher
     _dispatcher_class = _VirtualDispatcher
+    suspensions = SuspensionPolicy(linger_s_per_entry=0, brief_wait_us=0)
 
     def __init__(self, worker: ProbedWorker, access: PartitionAccess) -> None:
         super().__init__(worker, access)

@@ -164,6 +164,7 @@ class SessionActor:
             "subscriptions": services.readers.count if services else 0,
             "workers": services.partition.feeds.workers if services else {},
             "outdated_groups": services.partition.feeds.outdated_groups if services else [],
+            "worker_versions": services.partition.feeds.worker_versions if services else {},
             "blocking_calls": blocking_calls_in(services.partition) if services else {},
             "waiting_bytes": services.partition.sequencer.waiting_bytes if services else 0,
             "refuses_messages": log.space.refusal,

@@ -24,7 +24,7 @@ from uuid import UUID
 
 import msgpack
 
-from trilogue.actors.protocol.errors import InvalidSession
+from trilogue.actors.protocol.errors import InvalidSession, UsageError
 from trilogue.actors.protocol.ids import check_session
 
 CALL: Final = 1
@@ -124,3 +124,10 @@ def session_of(class_name: str, actor_id: object) -> str:
     if not actor_id:
         raise InvalidSession(f"the id of an actor of {class_name} is empty: give it at least one character")
     return check_session("/".join((class_name, actor_id)))
+
+
+def check_name(what: str, name: object) -> str:
+    """Return the name of a call, a step, a wait or a timer, or raise `UsageError`."""
+    if not isinstance(name, str) or not 0 < len(name) <= 255:
+        raise UsageError(f"{name!r} is not a valid {what} name: pass a string of 1 to 255 characters")
+    return name

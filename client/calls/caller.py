@@ -51,8 +51,11 @@ class StoredCalls(Protocol):
     async def is_done(self, group: str, session: str, seq: int) -> bool:
         """Implement `CallHandle.done`."""
 
-    async def cancel(self, group: str, session: str, seq: int) -> bool:
+    async def cancel(self, group: str, session: str, seq: int, running: bool) -> bool:
         """Implement `CallHandle.cancel`."""
+
+    async def signal(self, group: str, session: str, seq: int, name: str, value: bytes, key: str | None) -> bool:
+        """Implement `CallHandle.signal`. `value` is in the value codec."""
 
     async def schedules(self, group: str, session: str, method: str, timeout_s: float | None) -> list[PendingSchedule]:
         """Implement `ActorMethod.schedules`."""

@@ -1,4 +1,4 @@
-"""Why a stored call was cancelled before it began, and the outcome that its caller then gets. Pure."""
+"""Why a stored call was cancelled, and the outcome that its caller then gets. Pure."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ class Cancellation(IntEnum):
 
     TIMED_OUT = 1
     REQUESTED = handler_sessions.REQUESTED
+    STOPPED = 3  # It had begun. A commit has a stop for such a call instead (``durable.signals``).
 
 
 _OUTCOMES: Final[dict[int, bytes]] = {
@@ -22,6 +23,7 @@ _OUTCOMES: Final[dict[int, bytes]] = {
         CallTimeout.__name__, "the call had not begun when its caller's timeout ended"
     ).to_outcome(),
     Cancellation.REQUESTED: handler_sessions.CANCELLED_OUTCOME,
+    Cancellation.STOPPED: handler_sessions.STOPPED_OUTCOME,
 }
 
 

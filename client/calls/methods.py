@@ -10,7 +10,7 @@ from typing import Any, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast
 from trilogue.actors.protocol.errors import InvalidRange
 from trilogue.actors.protocol.ids import check_key
 from trilogue.actors.protocol.messages import Ack
-from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, pack_call
+from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, check_name, pack_call
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.pending_schedules import ScheduledCall
@@ -215,15 +215,34 @@ class CallHandle(Generic[R]):
         method = self._method
         return await method._caller().stored.is_done(method._group, method._session, self.seq)
 
-    async def cancel(self) -> bool:
+    async def cancel(self, *, running: bool = False) -> bool:
         """Cancel the call unless it has begun, and return whether it is cancelled. No worker is needed.
 
         A cancelled call never takes effect. Its callers at once get a `CallFailed` that is a `TerminalError`, and whose
         `type_name` is "CallCancelled". Raises `Forbidden` for a token with rights, `UsageError` if there is no such call, and
         `VersionMismatch` while a worker or the SessionActor runs an earlier release. After `Unavailable`, repeat this call.
+
+        With `running`, a call that has begun is stopped: its method gets `asyncio.CancelledError` once, and may compensate.
+        The result is False if the call ends first. To find that out, this waits up to 10 s for a connected worker.
         """
         method = self._method
-        return await method._caller().stored.cancel(method._group, method._session, self.seq)
+        return await method._caller().stored.cancel(method._group, method._session, self.seq, running)
+
+    async def signal(self, name: str, value: Any = True, *, key: str | None = None) -> bool:
+        """Store a value for the call's `Context.receive`, and return True. Return False if the call has ended or is cancelled.
+
+        The signal is kept until the call receives it or ends. No worker is needed. Signals with the same name and `key` count
+        once, so pass a key if you repeat this call after `Unavailable`.
+
+        Raises `InvalidArguments` if the call is suspended for this signal, and refuses the value's type within 2 s. Raises
+        `MessageTooLarge` above 64 KiB, `Overloaded` if too many signals wait, and otherwise the errors of `cancel`.
+        """
+        from trilogue.client.values.typed_value import TypedValue
+
+        method, name = self._method, check_name("signal", name)
+        packed = TypedValue(Any, f"signal {name!r}").dump_untyped(value)
+        key = None if key is None else check_key(key)
+        return await method._caller().stored.signal(method._group, method._session, self.seq, name, packed, key)
 
     def __repr__(self) -> str:
         return f"<call {self.seq} to actor {self._method._session!r}>"
@@ -304,9 +323,13 @@ class SyncCallHandle(Generic[R]):
         """Return whether the call has ended or is cancelled, like `CallHandle.done`."""
         return self._run(self._async.done)
 
-    def cancel(self) -> bool:
-        """Cancel the call unless it has begun, like `CallHandle.cancel`."""
-        return self._run(self._async.cancel)
+    def cancel(self, *, running: bool = False) -> bool:
+        """Cancel the call unless it has begun, or stop it if it is `running`, like `CallHandle.cancel`."""
+        return self._run(lambda: self._async.cancel(running=running))
+
+    def signal(self, name: str, value: Any = True, *, key: str | None = None) -> bool:
+        """Store a value for the call's `Context.receive`, like `CallHandle.signal`."""
+        return self._run(lambda: self._async.signal(name, value, key=key))
 
     def __repr__(self) -> str:
         return repr(self._async)

@@ -10,7 +10,7 @@ from typing import Any, Final, Generic, NamedTuple, NoReturn, ParamSpec, Protoco
 from typing_extensions import TypeVar
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.client.calls.call_messages import SCHEDULE, SEND, UNSCHEDULE, Arguments, ReplyTarget, pack_call
+from trilogue.client.calls.call_messages import SCHEDULE, SEND, UNSCHEDULE, Arguments, ReplyTarget, check_name, pack_call
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
 from trilogue.client.calls.methods import DEFAULT_TIMEOUT_S, check_timeout
 from trilogue.client.calls.schedules import Duration, check_schedule_name, new_schedule
@@ -246,10 +246,3 @@ class OneWayMethod(Generic[P, R]):
         if {*method.required} - {first}:
             raise UsageError(f"{method.label} cannot receive a reply: only its first parameter may lack a default")
         return ReplyTarget(session, method.name, first)
-
-
-def check_name(what: str, name: object) -> str:
-    """Return the name of a call, a step or a timer, or raise `UsageError`."""
-    if not isinstance(name, str) or not 0 < len(name) <= 255:
-        raise UsageError(f"{name!r} is not a valid {what} name: pass a string of 1 to 255 characters")
-    return name

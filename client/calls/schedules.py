@@ -79,9 +79,9 @@ def new_schedule(
         _check_cron(cron, timezone)
     return Schedule(
         "" if name is None else check_schedule_name(name),
-        UNSET if after is None else _microseconds("after", after, -math.inf),
+        UNSET if after is None else microseconds_in("after", after, -math.inf),
         UNSET if at is None else max(0, (at - _EPOCH) // _MICROSECOND),
-        0 if every is None else _microseconds("every", every, INTERVAL_S_MIN),
+        0 if every is None else microseconds_in("every", every, INTERVAL_S_MIN),
         cron or "",
         timezone,
     )
@@ -114,7 +114,8 @@ def check_schedule_name(name: object) -> str:
     return name
 
 
-def _microseconds(name: str, duration: object, least_s: float) -> int:
+def microseconds_in(name: str, duration: object, least_s: float) -> int:
+    """Convert the `Duration` that the argument `name` has. A negative one counts as 0. Raises `InvalidRange`."""
     seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
     if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not least_s <= seconds <= DELAY_S_MAX:
         least = f"at least {least_s:g} s and " if least_s > 0 else ""

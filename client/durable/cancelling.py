@@ -1,4 +1,5 @@
 """Cancels stored calls that have not begun, and timers that have not fired, so that they never run. No worker is needed.
+A call that has begun can get a stop instead (``signals``).
 
 The cancellation is an amendment of the actor's commit. A commit does not show that a brief call is running, so the connected
 workers are asked first (``protocol.delivery.contests``). Only what a crashed worker had begun stays unknown.
@@ -19,15 +20,18 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.client.calls.cancellations import Cancellation, is_cancellation
 from trilogue.client.connection.queries import History, needs
 from trilogue.client.durable.amending import CommitConflict, NumberedCommit, amend_commit
-from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit
+from trilogue.client.durable.commits import SIGNALLED, GroupSessionNames, HandlerCommit
 from trilogue.client.durable.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.durable.record_io import with_timers
+from trilogue.client.durable.signalling import check_workers, poll_commit
+from trilogue.client.durable.signals import stop_of
 from trilogue.client.durable.timers import without
 from trilogue.client.durable.trails import with_timer
 from trilogue.client.parts import ClientParts
 
 CANCELLED_CALLS_MAX: Final = 4_096
 """The most cancelled calls that wait in one actor's session. Further calls can be cancelled once the actor has passed these."""
+STOP_VERDICT_S_MAX: Final = 10.0
 
 
 class Verdict(Enum):
@@ -36,23 +40,34 @@ class Verdict(Enum):
     CANCELLED = auto()
     BEGUN = auto()  # A commit shows that it has begun.
     RUNNING = auto()  # Only a worker knows that it has begun. After a crash of that worker, it can be cancelled.
+    STOPPING = auto()  # It has begun, and has a stop.
     NO_ROOM = auto()  # The actor has `CANCELLED_CALLS_MAX` cancelled calls.
 
 
 async def cancel_calls(
-    access: PartitionAccess, names: GroupSessionNames, session: str, seqs: Collection[int], why: Cancellation
+    access: PartitionAccess,
+    names: GroupSessionNames,
+    session: str,
+    seqs: Collection[int],
+    why: Cancellation,
+    *,
+    stops: bool = False,
 ) -> dict[int, Verdict]:
-    """Try once to cancel these calls. The result omits those for which another commit came first. Raises `Unavailable`."""
+    """Try once to cancel these calls. The result omits those for which another commit came first. Raises `Unavailable`.
+
+    With `stops`, each call that has begun and not ended gets a stop.
+    """
     verdicts: dict[int, Verdict] = {}
     added: list[int] = []
+    stopped: list[int] = []
 
     async def change(newest: NumberedCommit) -> HandlerCommit | None:
         commit = newest.commit
         verdicts.update({seq: Verdict.BEGUN for seq in seqs if commit.has_begun(seq)})
         verdicts.update({seq: Verdict.CANCELLED for seq in seqs if seq in commit.cancelled})
-        if not (waiting := sorted({*seqs} - verdicts.keys())):
-            return None
-        begun_upto = max((one.seq for one in await _contest(access, names, session, newest.number)), default=0)
+        waiting = sorted({*seqs} - verdicts.keys())
+        begun = await _contest(access, names, session, newest.number) if waiting else []
+        begun_upto = max((one.seq for one in begun), default=0)
         for seq in waiting:
             if seq <= begun_upto:
                 verdicts[seq] = Verdict.RUNNING
@@ -60,13 +75,28 @@ async def cancel_calls(
                 verdicts[seq] = Verdict.NO_ROOM
             else:
                 added.append(seq)
-        return commit._replace(cancelled={**commit.cancelled, **dict.fromkeys(added, int(why))}) if added else None
+        if stops:
+            stopped.extend(seq for seq in seqs if seq > commit.cursor and verdicts.get(seq) in (Verdict.BEGUN, Verdict.RUNNING))
+        changed = _with_stops(commit, stopped)
+        if added:
+            changed = changed._replace(cancelled={**commit.cancelled, **dict.fromkeys(added, int(why))})
+        return None if changed is commit else changed
 
     try:
-        await amend_commit(access, names, session, change, wakes=False)
+        await amend_commit(access, names, session, change, wakes=False, signals=stops)
     except CommitConflict:
-        return verdicts
-    return verdicts | dict.fromkeys(added, Verdict.CANCELLED)
+        return {seq: verdict for seq, verdict in verdicts.items() if seq not in stopped}
+    return verdicts | dict.fromkeys(added, Verdict.CANCELLED) | dict.fromkeys(stopped, Verdict.STOPPING)
+
+
+def _with_stops(commit: HandlerCommit, seqs: Collection[int]) -> HandlerCommit:
+    """Return the commit with stops for these calls. If the first has failed, its next attempt is due at once."""
+    if not (new := [stop for stop in map(stop_of, seqs) if stop not in commit.signals]):
+        return commit
+    parked = commit.parked
+    if parked is not None and parked.attempts and not parked.timer and parked.seq in seqs and commit.claim is None:
+        parked = parked._replace(retry_us=SIGNALLED)
+    return commit._replace(signals=[*commit.signals, *new], parked=parked)
 
 
 async def _contest(access: PartitionAccess, names: GroupSessionNames, session: str, number: int) -> list[Begun]:
@@ -92,27 +122,42 @@ async def check_call_exists(history: History, session: str, seq: int) -> None:
         raise UsageError(f"{session!r} has no call {seq}")
 
 
-async def cancel_call(parts: ClientParts, group: str, session: str, seq: int) -> bool:
+async def cancel_call(parts: ClientParts, group: str, session: str, seq: int, *, running: bool = False) -> bool:
     """Implement `CallHandle.cancel`."""
 
     async def once(access: PartitionAccess, names: GroupSessionNames) -> bool:
         await check_call_exists(access.history, session, seq)
-        if await access.links.ask(
+        has_workers = running and await check_workers(access, group)
+        if not running and await access.links.ask(
             access.log, lambda status: group in status.get("outdated_groups", [group]), MessageType.STATUS
         ):
             raise VersionMismatch(f"an earlier release would still run the call: upgrade all machines and {group}'s workers")
-        verdict = (await cancel_calls(access, names, session, [seq], Cancellation.REQUESTED)).get(seq)
-        if verdict is Verdict.CANCELLED:
+        verdict = (await cancel_calls(access, names, session, [seq], Cancellation.REQUESTED, stops=running)).get(seq)
+        if verdict is Verdict.CANCELLED or (verdict is Verdict.STOPPING and not has_workers):
             return True
-        if verdict in (Verdict.BEGUN, Verdict.RUNNING):
-            _, commit = await access.newest_commit(names, session)
-            return await _has_passed_cancelled(parts, group, session, seq, commit.cursor)
+        if verdict is not None and verdict is not Verdict.NO_ROOM:
+            return await _was_cancelled(access, names, session, seq, running)
         if verdict is Verdict.NO_ROOM:
             raise Overloaded(f"{session!r} has {CANCELLED_CALLS_MAX:,} cancelled calls that it has not reached: let it run")
         await access.wake(names, session)  # This pauses a busy worker briefly, so that the next attempt wins.
         raise Unavailable(f"a worker kept changing {session!r} concurrently: try again")
 
     return await retry_until(parts.links.deadline(), partial(with_partition_for, parts, group, session, once))
+
+
+async def _was_cancelled(access: PartitionAccess, names: GroupSessionNames, session: str, seq: int, running: bool) -> bool:
+    """Return whether a call that has begun is cancelled. It may end before it gets its stop, so this waits for the worker."""
+    stop = stop_of(seq)
+
+    def is_decided(commit: HandlerCommit) -> bool:
+        return stop.token in commit.taken or stop not in commit.signals or commit.needs_operator
+
+    _, commit = await access.newest_commit(names, session)
+    if running and not is_decided(commit):
+        commit = await poll_commit(access.parts, names.group, session, is_decided, STOP_VERDICT_S_MAX) or commit
+    if running and (stop.token in commit.taken or stop in commit.signals):
+        return True
+    return await _has_passed_cancelled(access.parts, names.group, session, seq, commit.cursor)
 
 
 async def _has_passed_cancelled(parts: ClientParts, group: str, session: str, seq: int, cursor: int) -> bool:

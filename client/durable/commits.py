@@ -35,6 +35,7 @@ from trilogue.actors.protocol.format.headers import Content, HeadedBody, joined,
 from trilogue.actors.protocol.ids import RESERVED, partition_of, sender_id_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.client.durable.log_guard import GUARD, LOG_KEY, NO_SKIP, without_guard
+from trilogue.client.durable.signals import Signal, Suspension, Taken, remaining
 from trilogue.client.durable.timers import TimerIndex, Timers, UnreadTimers, first_due_us, first_of, without
 from trilogue.client.durable.trails import with_skipped, with_timer
 
@@ -46,6 +47,8 @@ WRITER: Final = sender_id_of("$", SHARED_ID)
 SPAN_US: Final = 600_000_000
 AT_ONCE: Final = 0
 """The due time of a wake-up that fires immediately. Operator commands use it to make a worker reload a session."""
+SIGNALLED: Final = 1
+"""Like `AT_ONCE`, but the worker does not pause the session, because the new commit is already stored."""
 REMOVED: Final = b""
 """The body of the checkpoint that marks a group as removed."""
 RESULTS_MAX: Final = 32
@@ -117,7 +120,7 @@ NO_LOGS: Final = RecordLogs()
 class HandlerCommit(NamedTuple):
     """The complete state of a session after its messages up to `cursor` were handled. Treat the fields as immutable.
 
-    The order of the fields is the stored format. Append a new field with a default, and set it by name.
+    The order of the fields is the stored format. Add a new field after `taken`, with a default, and set it by name.
     """
 
     cursor: int
@@ -148,11 +151,16 @@ class HandlerCommit(NamedTuple):
     # (identity, n, {seq: sender name}): the handlers that await some of the `results`. `identity` and `n` are as in `archive`,
     # for the latest message of ``kept_outcomes``. This commit sends that message if it archives any such result.
     awaited_by: Sequence[Any] = ()
+    taken: Taken = {}  # noqa: RUF012  # The tokens of the latest signals that calls have got.
+    # ``log_guard`` says where these two are stored.
+    signals: Sequence[Signal] = ()
+    suspension: Suspension | None = None  # Set if the unfinished event only waits.
 
     def packed(self) -> bytes:
         """Serialize the commit. Its record logs must be up to date (`LogsWrite`)."""
         stored = self._with_grant_numbers(+1)
-        body: bytes = pack(stored if self.logs is None else stored._stored_with(self.logs))
+        is_plain = self.logs is None and not self.signals and self.suspension is None
+        body: bytes = pack((stored if is_plain else stored._stored_with(self.logs or NO_LOGS))[:_STORED_FIELDS])
         return body
 
     def _with_grant_numbers(self, shift: int) -> HandlerCommit:
@@ -176,9 +184,9 @@ class HandlerCommit(NamedTuple):
             fields["steps"] = {**self.steps, LOG_KEY: logs.journal}
         if logs.timers:
             fields["timers"] = {LOG_KEY: (first_due_us(self.timers), logs.timers)}
-        if logs.journal or logs.timers:
+        if logs.journal or logs.timers or self.signals or self.suspension:
             fields["sends"] = [*without_guard(self.sends), GUARD]
-            fields["cancelled"] = {**self.cancelled, NO_SKIP: 0}
+            fields["cancelled"] = {**self.cancelled, NO_SKIP: (self.signals, self.suspension)}
         return self._replace(**fields)
 
     def size_without_logs(self) -> int:
@@ -281,15 +289,17 @@ class HandlerCommit(NamedTuple):
         is_running = bool(self.steps or self.claim) and not self.steps_timer
         return is_running or (self.parked is not None and self.parked.seq == seq and self.parked.attempts > 0)
 
-    def only_adds_cancellations_to(self, earlier: HandlerCommit) -> bool:
-        """Return whether this commit is `earlier` with more cancelled calls."""
-        return len(self.cancelled) > len(earlier.cancelled) and self._lasting_fields() == earlier._lasting_fields()
+    def only_amends(self, earlier: HandlerCommit) -> bool:
+        """Return whether this commit is `earlier` with more cancelled calls or more signals."""
+        has_more = len(self.cancelled) > len(earlier.cancelled) or len(self.signals) > len(earlier.signals)
+        has_earlier = [*self.signals[: len(earlier.signals)]] == [*earlier.signals]
+        return has_more and has_earlier and self._lasting_fields() == earlier._lasting_fields()
 
     def _lasting_fields(self) -> tuple[bytes, ...]:
-        """Serialize the commit without its cancellations, and without what a worker changes in memory between commits."""
+        """Serialize the commit without what `only_amends` allows, and without what a worker changes between commits."""
         logs = self.logs or NO_LOGS
         rest = self._replace(cancelled={}, alarm_us=0, call_seqs=(), timers={} if logs.timers else self.timers, logs=None)
-        return pack(rest), logs.journal, logs.timers
+        return pack(rest._replace(signals=())), logs.journal, logs.timers
 
     def passing_cancelled(self, outcome: bytes, number: int) -> HandlerCommit:
         """Return commit `number`, which ends the next message, a cancelled call, with this outcome."""
@@ -298,7 +308,7 @@ class HandlerCommit(NamedTuple):
         passed = self._replace(
             cursor=seq, cancelled=cancelled, claim=None, parked=None, trail=with_skipped(self.trail, seq, seq)
         )
-        return passed.with_results(self, {seq: outcome}, number)
+        return passed._replace(signals=remaining(self.signals, seq, {})).with_results(self, {seq: outcome}, number)
 
     def contents_of(self, sends: Iterable[Send]) -> list[list[Any]]:
         """Rejoin the bodies of this commit's sends with their headers. Return a list of `Content` for each send."""
@@ -379,6 +389,8 @@ class HandlerCommit(NamedTuple):
             trail=trail,
             call_seqs=self.call_seqs if steps else (),
             cancelled={seq: why for seq, why in self.cancelled.items() if seq > parked.seq},
+            signals=remaining(self.signals, parked.seq, {}),
+            suspension=self.suspension if steps else None,
         )
 
     def paused(self, now_us: int) -> HandlerCommit:
@@ -401,12 +413,13 @@ def rank_of(identity: int) -> int:
 
 def commit_of(body: bytes) -> HandlerCommit:
     """Deserialize a commit, ignoring fields from later versions."""
-    items = unpack(body)[: len(HandlerCommit._fields)]
+    items = unpack(body)[:_STORED_FIELDS]
     for at, kind in _NESTED:
         if at < len(items) and items[at] is not None:
             items[at] = kind(*items[at][: len(kind._fields)])
     commit = HandlerCommit(*items)._with_grant_numbers(-1)
-    return _with_logs(commit) if commit.logs or LOG_KEY in commit.steps or LOG_KEY in commit.timers else commit
+    is_guarded = NO_SKIP in commit.cancelled or LOG_KEY in commit.steps or LOG_KEY in commit.timers
+    return _with_logs(commit) if commit.logs or is_guarded else commit
 
 
 def _with_logs(stored: HandlerCommit) -> HandlerCommit:
@@ -415,15 +428,20 @@ def _with_logs(stored: HandlerCommit) -> HandlerCommit:
     steps = dict(stored.steps)
     journal = steps.pop(LOG_KEY, b"")
     first_us, timer_log = stored.timers.get(LOG_KEY, (0, b""))
+    waits: Any = stored.cancelled.get(NO_SKIP)
+    signals, suspension, *_ = waits or ((), None)
     return stored._replace(
+        signals=[Signal(*one[: len(Signal._fields)]) for one in signals],
+        suspension=suspension and Suspension(*suspension[: len(Suspension._fields)]),
         timers=UnreadTimers(first_us) if timer_log else stored.timers,
         steps=steps,
         sends=without_guard(stored.sends),
         cancelled={seq: why for seq, why in stored.cancelled.items() if seq != NO_SKIP},
-        logs=RecordLogs(journal, timer_log, spent),
+        logs=RecordLogs(journal, timer_log, spent) if journal or timer_log or spent else None,
     )
 
 
+_STORED_FIELDS: Final = HandlerCommit._fields.index("signals")
 _NESTED: Final[list[tuple[int, Any]]] = [
     (HandlerCommit._fields.index("parked"), Parked),
     (HandlerCommit._fields.index("claim"), Claim),

@@ -1,4 +1,4 @@
-"""Keeps release 0.3.0 from misreading a commit that has a record log (``record_logs``). Pure.
+"""Keeps release 0.3.0 from misreading a commit that has a record log, signals or a suspension. Pure.
 
 That release drops the fields that it does not know, so everything is stored in fields that it preserves:
 
@@ -7,6 +7,7 @@ That release drops the fields that it does not know, so everything is stored in 
 2. The commit has one more send, `GUARD`, which every SessionActor refuses because its number is too high. A worker runs nothing
    until a commit's sends are stored. It parks and lists the session instead, and a current worker resumes it from that list.
 3. Only `skip` drops a refused send. It compares the seqs of the cancelled calls, and so fails on `NO_SKIP` before it writes.
+   The signals and the suspension (``signals``) are stored as that key's value.
 """
 
 from __future__ import annotations

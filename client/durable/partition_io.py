@@ -31,6 +31,7 @@ from trilogue.client.durable.commits import (
     AT_ONCE,
     CHECKPOINTS,
     REMOVED,
+    SPAN_US,
     WRITER,
     GroupSessionNames,
     HandlerCommit,
@@ -199,9 +200,9 @@ class PartitionAccess:
         """Delete the session if its last seq is `if_head`. `seq` is as in a `Mutation`."""
         return await self.parts.mutations.once(Mutation(session, DELETE, if_head=if_head, seq=seq), "operator", self.layout)
 
-    async def wake(self, names: GroupSessionNames, session: str) -> None:
-        """Make the partition's worker reload the session."""
-        await self.note(names.alarms(AT_ONCE), pack((AT_ONCE, session)))
+    async def wake(self, names: GroupSessionNames, session: str, due_us: int = AT_ONCE) -> None:
+        """Make the partition's worker reload the session at this time."""
+        await self.note(names.alarms(due_us // SPAN_US), pack((due_us, session)))
 
     async def groups(self) -> dict[str, bool]:
         """Return {group: whether it still exists} for every group that was ever created in this partition."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import secrets
 from functools import partial
 from itertools import starmap
 from typing import Final
@@ -15,6 +16,8 @@ from trilogue.client.durable.cancelling import cancel_call, check_call_exists
 from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.durable.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.durable.record_io import with_timers
+from trilogue.client.durable.signalling import signal_call
+from trilogue.client.durable.signals import Signal, token_of
 from trilogue.client.durable.timers import UnreadTimers
 from trilogue.client.parts import ClientParts
 
@@ -42,10 +45,17 @@ class CommittedCalls:
             return False
         return True
 
-    async def cancel(self, group: str, session: str, seq: int) -> bool:
+    async def cancel(self, group: str, session: str, seq: int, running: bool) -> bool:
         """See `StoredCalls`."""
         self._parts.links.routes.trust.need_all_rights("cancel calls")
-        return await cancel_call(self._parts, group, session, seq)
+        return await cancel_call(self._parts, group, session, seq, running=running)
+
+    async def signal(self, group: str, session: str, seq: int, name: str, value: bytes, key: str | None) -> bool:
+        """See `StoredCalls`."""
+        self._parts.links.routes.trust.need_all_rights("signal calls")
+        await check_call_exists(self._parts.history, session, seq)
+        token = token_of(seq, name, secrets.token_hex() if key is None else key)
+        return await signal_call(self._parts, group, session, Signal(seq, name, token, value))
 
     async def schedules(self, group: str, session: str, method: str, timeout_s: float | None) -> list[PendingSchedule]:
         """See `StoredCalls`."""

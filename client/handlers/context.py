@@ -20,10 +20,11 @@ from trilogue.actors.protocol.format.headers import Content, HeadedBody, Headers
 from trilogue.actors.protocol.ids import check_writable
 from trilogue.actors.protocol.messages import Message
 from trilogue.client import tracing
-from trilogue.client.calls.call_messages import SEND, ActorId
+from trilogue.client.calls.call_messages import SEND, ActorId, check_name
 from trilogue.client.calls.interface import ActorInterface
-from trilogue.client.calls.one_way import OutgoingCall, check_name
+from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.calls.references import OneWayRef
+from trilogue.client.calls.schedules import Duration, microseconds_in
 from trilogue.client.calls.unfinished import Expression
 from trilogue.client.connection.queries import LIMIT_MAX, check_count
 from trilogue.client.handlers.former_paths import pickled_by_former_path
@@ -31,6 +32,7 @@ from trilogue.client.handlers.resources import resource_in
 from trilogue.client.handlers.retries import RetryPolicy
 from trilogue.client.handlers.running_call import RunningCall
 from trilogue.client.handlers.steps.once import in_step
+from trilogue.client.handlers.steps.waits import Waits, decoder_for
 from trilogue.client.outbox.outbox import as_bytes, with_headers
 
 A = TypeVar("A")
@@ -93,9 +95,10 @@ class Context:
     def now(self) -> datetime:
         """The time at which the call or message was stored, or the timer was due, in UTC.
 
-        It is equal in every attempt and in a rebuild, and follows a test's virtual clock.
+        After `sleep` or `receive`, it is the time at which that wait ended. It is equal in every attempt and in a rebuild, and
+        follows a test's virtual clock.
         """
-        return EPOCH + timedelta(microseconds=self._call.event.at_us)
+        return EPOCH + timedelta(microseconds=self._call.event_us)
 
     @property
     def random(self) -> Random:
@@ -244,6 +247,43 @@ class Context:
         self._check_async("once")
         retry = options.pop("retry") if _is_step_policy(options.get("retry"), work) else None
         return self._call.steps().run(check_name("step", name), work, arguments, options, retry)
+
+    def sleep(self, name: str, duration: Duration) -> Awaitable[None]:
+        """Sleep durably, for seconds or a `timedelta`: ``await ctx.sleep("cooling off", timedelta(days=1))``.
+
+        The due time is recorded under the name, so a crash or a deploy does not change it. A loop may repeat a name. While a
+        call only waits, it has no task, and later runs again from its start with its recorded steps. The actor stays occupied.
+        """
+        delay_us = microseconds_in("duration", duration, -math.inf)
+        return self._waits("sleep").wait(check_name("sleep", name), delay_us)
+
+    @overload
+    def receive(self, name: str, type: type[T], /) -> Awaitable[T]: ...
+
+    @overload
+    def receive(self, name: str, type: type[T], /, *, timeout: Duration | None) -> Awaitable[T | None]: ...
+
+    @overload
+    def receive(self, name: str, type: Any = Any, /, *, timeout: Duration | None = None) -> Awaitable[Any]: ...
+
+    def receive(self, name: str, type: Any = Any, /, *, timeout: Duration | None = None) -> Awaitable[Any]:
+        """Wait durably for this call's next signal with this name (`CallHandle.signal`), and return its value.
+
+        Return None if the timeout comes first. A signal that came early is returned at once, and each is returned only once.
+        The value is validated like an argument with the hint `type`. If it does not fit, the wait continues. See also `sleep`.
+        """
+        call, waits = self._call, self._waits("receive")
+        if call.runner is None or (call.event.timer and timeout is None):
+            raise UsageError("ctx.receive would wait forever: only a call to an actor can get signals, unless it is scheduled")
+        delay_us = None if timeout is None else microseconds_in("timeout", timeout, -math.inf)
+        package = call.runner.interface.cls.__module__.partition(".")[0]
+        return waits.wait(check_name("signal", name), delay_us, decoder_for(type, package))
+
+    def _waits(self, what: str) -> Waits:
+        self._check_async(what)
+        if in_step.get():
+            raise UsageError(f"ctx.{what} in a step would repeat the step's work after the wait: call it outside `ctx.once`")
+        return self._call.waits()
 
     def history(self, last: int = 100) -> Awaitable[list[Message]]:
         """Return the session's `last` untrimmed messages up to this event, oldest first: ``await ctx.history(last=40)``."""

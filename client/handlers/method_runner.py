@@ -204,9 +204,9 @@ class ActorRunner:
         """Apply a SCHEDULE or UNSCHEDULE message that the running actor sends to itself. It is part of the current event."""
         call = unpack_call(body)
         assert call is not None
-        event, now_us = running.event, running.now_us()
+        event_us, now_us = running.event_us, running.now_us()
         # A scheduled call that keeps scheduling itself for a past time must let the waiting calls run.
-        set_at = scheduled_calls.SetAt(event.at_us, now_us, now_us if event.timer else event.at_us)
+        set_at = scheduled_calls.SetAt(event_us, now_us, now_us if running.event.timer else event_us)
         scheduled_calls.apply(running.timers, call, OWN, set_at)
 
     # ------------------------------------------------------------------ failures, for the dispatcher

@@ -20,6 +20,7 @@ from trilogue.client.handlers.steps.awaited_calls import AwaitedCalls
 from trilogue.client.handlers.steps.branches import Branch
 from trilogue.client.handlers.steps.loop_hooks import Scope
 from trilogue.client.handlers.steps.once import Steps
+from trilogue.client.handlers.steps.waits import Waits
 from trilogue.client.handlers.timer_table import TimerTable
 from trilogue.client.values.collections.references import State
 
@@ -101,6 +102,13 @@ class RunningCall(Protocol):
 
     def steps(self) -> Steps:
         """Return the current event's steps."""
+
+    def waits(self) -> Waits:
+        """Return the current event's sleeps and signals."""
+
+    @property
+    def event_us(self) -> int:
+        """The time of the current event, or that at which its last wait has ended."""
 
     def drawing_branch(self) -> Branch:
         """Return the branch whose random series the running code uses."""

@@ -212,6 +212,13 @@ class Replay:
     async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
         violated("a replay has sent a call")
 
+    async def stop_call(self, call: OutgoingCall, seq: int) -> None:
+        """Do nothing, because the worker has stopped the call."""
+
+    async def wait(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:
+        self._needs_steps = True
+        self._refuse("needs the outcome of a sleep or a signal, which is not stored any more, or never came")
+
     async def history(self, session: str, after: int, upto: int) -> list[Message]:
         try:
             return await self._access.parts.history.left(session, after, upto)

@@ -4,6 +4,7 @@
 2. Once a commit shows that a call has begun, it is awaited without a limit, and without further requests. Any cycle of waiting
    actors includes a call that has not begun, so rule 1 ends every deadlock.
 3. An outcome that retention has deleted is read from the ``durable.kept_outcomes``.
+4. The call of a stopped caller is cancelled, or gets a stop. If its worker runs an earlier release, it may run on.
 """
 
 from __future__ import annotations
@@ -14,12 +15,15 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapp
 from functools import partial
 from typing import Final, Generic, TypeVar
 
-from trilogue.actors.protocol.errors import NoResult, Unavailable
+from trilogue.actors.protocol.errors import NoResult, Unavailable, VersionMismatch
 from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
 from trilogue.client.calls.one_way import OutgoingCall
+from trilogue.client.durable.amending import CommitConflict
 from trilogue.client.durable.cancelling import Verdict, cancel_calls
+from trilogue.client.durable.commits import GroupSessionNames
 from trilogue.client.durable.kept_outcomes import find_kept
-from trilogue.client.durable.partition_io import retry_forever, with_partition_for
+from trilogue.client.durable.partition_io import PartitionAccess, retry_forever, with_partition_for
+from trilogue.client.durable.signalling import check_workers
 from trilogue.client.parts import ClientParts
 
 T = TypeVar("T")
@@ -56,6 +60,7 @@ class _ByActor(Generic[T]):
         try:
             async with shared.turn:
                 if ticket not in shared.answers:
+                    await asyncio.sleep(0)  # Let the other calls of a `gather` join.
                     asked = {one: wanted for one, wanted in shared.seqs.items() if one not in shared.answers}
                     found = await self._work(*actor, {*asked.values()})
                     shared.answers |= {one: found.get(wanted) for one, wanted in asked.items() if one in shared.seqs}
@@ -73,6 +78,7 @@ class CallOutcomes:
     def __init__(self, parts: ClientParts) -> None:
         self._parts = parts
         self._overdue = _ByActor(self._cancel)  # Separate commits would conflict.
+        self._unwanted = _ByActor(self._stop)
         self._expired = _ByActor(self._find_kept)
         self._requests = asyncio.Semaphore(ACTORS_AT_ONCE_MAX)
 
@@ -111,6 +117,28 @@ class CallOutcomes:
                 return await with_partition_for(self._parts, group, session, cancel)
         except Unavailable:
             return {}
+
+    async def stop(self, call: OutgoingCall, seq: int) -> None:
+        """Apply rule 4 to the stored call `seq`."""
+
+        async def once() -> None:
+            if await self._unwanted.answer(call, seq) is None:
+                raise CommitConflict(f"a worker kept changing {call.session!r} concurrently")
+
+        await retry_forever(once)
+
+    async def _stop(self, group: str, session: str, seqs: Collection[int]) -> Mapping[int, Verdict]:
+        async def once(access: PartitionAccess, names: GroupSessionNames) -> Mapping[int, Verdict]:
+            try:
+                await check_workers(access, group)
+            except VersionMismatch:
+                return dict.fromkeys(seqs, Verdict.BEGUN)
+            if not (verdicts := await cancel_calls(access, names, session, seqs, Cancellation.REQUESTED, stops=True)):
+                await access.wake(names, session)  # This pauses a busy worker briefly, so that the next attempt wins.
+            return verdicts
+
+        async with self._requests:
+            return await retry_forever(partial(with_partition_for, self._parts, group, session, once))
 
     async def _find_kept(self, group: str, session: str, seqs: Collection[int]) -> Mapping[int, bytes]:
         find = partial(find_kept, session=session, seqs=seqs)

@@ -1,4 +1,4 @@
-"""Runs a partition's handler calls in asyncio tasks, and manages their timeouts, cancellation, claims and leftover tasks."""
+"""Runs a partition's handler calls in asyncio tasks, and manages their timeouts, suspension, claims and leftover tasks."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Hashable
+from contextvars import Context
 from dataclasses import dataclass, field
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
 
 from trilogue.actors.runtime.tasks import Tasks, Timer
@@ -29,6 +30,19 @@ HAND_OVER_S: Final = 5.0
 SUSPECTS_AT_ONCE_MAX: Final = 32
 ISOLATION_S_MAX: Final = 30.0
 STRAY_GRACE_S: Final = 0.1  # If a handler cancels a task without awaiting it, the task gets this long to finish.
+COPY_MESSAGE_S: Final = 5.0  # A call that has awaited actors for this long copies its message to its journal.
+UNWINDING_S_MAX: Final = 1.0  # The task of a suspended call is cancelled if it takes longer than this to end.
+LOOK_AGAIN_S_MIN: Final = 0.01
+LOOK_AGAIN_S_MAX: Final = 60.0
+
+
+class SuspensionPolicy(NamedTuple):
+    """When a call that only waits is suspended. Its replay takes time for each entry of its journal, so it lingers for each."""
+
+    linger_s_per_entry: float = 0.001
+    linger_s_max: float = 30.0
+    brief_wait_us: int = 1_000_000  # A call that is due within this time keeps its task.
+
 
 _sessions_of_children: Final = WeakKeyDictionary[asyncio.Task[Any], str]()
 
@@ -41,6 +55,8 @@ def session_of(task: asyncio.Task[Any]) -> str | None:
 
 class CallHost(Host, Protocol):
     """The services that a partition's worker provides to its running handler calls."""
+
+    suspensions: SuspensionPolicy
 
     def owns(self, handled: HandledSession) -> bool:
         """Return whether this worker owns the session's share."""
@@ -119,8 +135,9 @@ class _Running:
     permit: Permit | None = None
     has_permit: bool = False
     has_slot: bool = False
-    waits: int = 0  # The number of calls to actors that it awaits.
+    waits: int = 0  # The number of its sleeps, and of the signals and calls to actors that it awaits.
     steps: int = 0  # The number of its running steps.
+    look: asyncio.TimerHandle | None = None  # Set while it may be suspended, or has to copy its message.
     adjusting: asyncio.Lock | None = None
     changed_s: float = 0.0  # When a step or a wait last began or ended.
     end_isolation: Callable[[], None] | None = None  # Set while the call is suspected of killing workers.
@@ -162,11 +179,16 @@ class RunningCalls:
             one.call.end()
             self._interrupt(one, None)
 
+    def signalled(self, handled: HandledSession) -> None:
+        """Give the session's call its new signals, if it is still running."""
+        if (one := self._running.get(handled)) is not None:
+            one.call.signalled()
+
     @contextlib.asynccontextmanager
     async def waiting(self, handled: HandledSession | None, *, is_step: bool) -> AsyncIterator[None]:
-        """Mark a block in which the session's call waits for a step, or else for another actor.
+        """Mark a block in which the session's call waits for a step, or else for another actor, a signal or a time.
 
-        While a call waits only for actors, it gives up its permit and its slot, because those actors may need them.
+        While a call only waits for the latter, it gives up its permit and its slot, because other actors may need them.
         """
         if handled is None or (one := self._running.get(handled)) is None:
             yield
@@ -175,11 +197,37 @@ class RunningCalls:
         one.waits += not is_step
         try:
             await self._adjust(one)
+            if not is_step and one.call.is_waiting:
+                self._look_soon(one)
             yield
         finally:
             one.steps -= is_step
             one.waits -= not is_step
+            if one.call.is_waiting:
+                self._look_soon(one)
             await self._adjust(one)
+
+    def _look_soon(self, one: _Running, delay_s: float | None = None) -> None:
+        """Suspend the call after a delay, unless a branch is busy. Such a branch gives no notice, so the look is repeated."""
+        policy = self._host.suspensions
+        if delay_s is None:
+            delay_s = min(one.call.journal_entries * policy.linger_s_per_entry, policy.linger_s_max)
+        if one.look is not None:
+            one.look.cancel()
+        if not one.call.is_over:
+            one.look = self._loop.call_later(delay_s, self._look, one, delay_s, context=Context())
+
+    def _look(self, one: _Running, delay_s: float) -> None:
+        one.look = None
+        if one.call.is_waiting:
+            if (result := one.call.suspend(self._host.now_us() + self._host.suspensions.brief_wait_us)) is None:
+                self._look_soon(one, min(max(2 * delay_s, LOOK_AGAIN_S_MIN), LOOK_AGAIN_S_MAX))
+            else:
+                self._finish(one, result)
+                last_resort = self._loop.call_later(UNWINDING_S_MAX, one.task.cancel)
+                one.task.add_done_callback(lambda _: last_resort.cancel())
+        elif delay_s == COPY_MESSAGE_S and one.call.copy_message():
+            self._tasks.spawn(one.call.keep(), "trilogue-claim")
 
     async def _adjust(self, one: _Running) -> None:
         """Take or give back the call's permit and slot, according to what it waits for."""
@@ -310,6 +358,8 @@ class RunningCalls:
         one.call.is_over = True
         if one.timeout is not None:
             one.timeout.cancel()
+        if one.look is not None:
+            one.look.cancel()
 
     def _sweep(self) -> None:
         """Claim the sessions of slow calls.
@@ -333,6 +383,8 @@ class RunningCalls:
                 self._host.still_running(handled)
                 if is_owned and (one.began_s is None or awaited_s >= SWEEP_S):
                     del self._swept[handled]
+                    if one.waits and one.look is None:
+                        self._look_soon(one, COPY_MESSAGE_S)
         if self._swept:
             self._sweep_timer.after(SWEEP_S)
 

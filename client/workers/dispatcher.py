@@ -41,6 +41,7 @@ session with new messages begins. Rules 17 to 21 are in ``claims``.
 
 Rules 27 to 29, about states in change logs, are in ``state_keeper``.
 Rules 30 to 33, about journals and timers in record logs, are in ``log_keeper``.
+Rules 34 to 37, about sleeps, signals and stops, are in ``long_calls``.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ from typing import TYPE_CHECKING, Any, Final
 from trilogue.actors.protocol.delivery.contests import Begun
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, share_of
 from trilogue.actors.protocol.format.headers import Content
-from trilogue.actors.protocol.format.records import REPLACED, Run, headers_of
+from trilogue.actors.protocol.format.records import REPLACED, RUN, Run, headers_of
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, sender_id_of, sender_of
 from trilogue.actors.protocol.invariants import violated
@@ -61,6 +62,7 @@ from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, Wr
 from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
 from trilogue.client.durable.commits import (
     AT_ONCE,
+    SIGNALLED,
     SPAN_US,
     Claim,
     GroupSessionNames,
@@ -70,6 +72,7 @@ from trilogue.client.durable.commits import (
     pack,
 )
 from trilogue.client.durable.record_logs import LogsWrite, unread_log, without_records
+from trilogue.client.durable.signals import Timeouts, remaining
 from trilogue.client.durable.state_log import INLINE_BYTES_MAX, MANIFEST, StoredState
 from trilogue.client.durable.timers import first_due_us
 from trilogue.client.workers.backlog import Arrival, Backlog
@@ -95,6 +98,7 @@ from trilogue.client.workers.effects import (
     ResumeCallEffect,
     SearchMessagesEffect,
     SendEffect,
+    SignalCallEffect,
     TrimLogsEffect,
     TrimSessionEffect,
     Waiter,
@@ -107,6 +111,7 @@ from trilogue.client.workers.effects import (
 from trilogue.client.workers.failures import Failures
 from trilogue.client.workers.imports import displaced_writes, pause_before
 from trilogue.client.workers.log_keeper import parked_without_log, with_cached_timers
+from trilogue.client.workers.long_calls import first_stopped, is_due, kept_message, precede
 from trilogue.client.workers.next_commits import commit_after, has_run_cancelled, passing_deleted, starting_after, with_callers
 from trilogue.client.workers.partition_progress import NEVER, PartitionProgress
 from trilogue.client.workers.pending_events import (
@@ -132,7 +137,7 @@ TURNS_AT_ONCE_MAX: Final = 64
 # Trim old commits when their total size is about this large, even if there are fewer than `commits_kept_max`.
 SUPERSEDED_BYTES_MAX: Final = 512 * 1024
 _NO_COMMIT: Final = HandlerCommit(0)
-_NOTHING: Final = pack(_NO_COMMIT)
+_NO_TIMEOUTS: Final[Timeouts] = {}
 _ON_DEMAND: Final = Claiming.ON_DEMAND  # A global is faster to read than an enum's attribute.
 _new = tuple.__new__  # Twice as fast as a `NamedTuple`'s constructor, but it needs all fields.
 
@@ -293,7 +298,7 @@ class Dispatcher:
 
     def defers(self, alarm: Alarm) -> bool:
         """See `Sessions`."""
-        if not self._waits.sessions or alarm.due_us == AT_ONCE or alarm.session in self.busy:
+        if not self._waits.sessions or alarm.due_us <= SIGNALLED or alarm.session in self.busy:
             return False
         return (handler := self._handler_for(alarm.session)) is not None and self._waits.defers(handler.pattern, alarm)
 
@@ -302,6 +307,7 @@ class Dispatcher:
         # An operator's wake-up pauses a busy session briefly. Otherwise the worker's commits would always beat the operator's.
         if due_us == AT_ONCE and session in self.busy:
             self.busy[session].delay_ms = self._limits.operator_ms
+        if session in self.busy and (due_us <= SIGNALLED or (self.busy[session].is_called and due_us != NEVER)):
             self.busy[session].must_check = True
         if (handler := self.busy[session].handler if session in self.busy else self._handler_for(session)) is not None:
             handled = self.busy.get(session) or self._wake(session, handler)
@@ -340,6 +346,7 @@ class Dispatcher:
         handled.begun_seq = 0
         handled.begun_timer = handled.begins_above = None
         handled.stored = handled.next_stored = None
+        handled.signals = ()
         self.backlog.finish(handled)
         self.progress.has_changed = True
         if not handled.is_new and self.owns(handled.session):
@@ -377,7 +384,7 @@ class Dispatcher:
         """Advance the session until it is blocked, waits for its call or is idle. Do nothing if it is blocked already."""
         while (phase := handled.phase) is READY or phase is RUNNING:
             commit = handled.commit
-            if handled.delay_ms and (handled.refused or not (handled.unsent or handled.results or phase is RUNNING)):
+            if handled.delay_ms and _may_pause(handled):
                 self.backlog.finish(handled)
                 self._waits.add(handled)
                 self._block(handled, Phase.DELAYED, DelayEffect(handled, handled.delay_ms))
@@ -404,7 +411,7 @@ class Dispatcher:
         self._block(handled, Phase.READING, ReadMessagesEffect(handled, seq, upto))
 
     def _begin_next(self, handled: HandledSession, commit: HandlerCommit) -> bool:
-        """Start the session's next event (rules 4, 6, 10, 18 and 25). Return False if there is nothing to do."""
+        """Start the session's next event (rules 4, 6, 10, 18, 25 and 34). Return False if there is nothing to do."""
         parked, claim = commit.parked, commit.claim
         if commit.is_forgotten:
             self._block(handled, Phase.DELETING, DeletePastEffect(handled, commit.cursor, handled.number))
@@ -422,6 +429,10 @@ class Dispatcher:
         if is_claimed and handled.number not in (handled.claims.dead, handled.claims.expired):
             self._block(handled, Phase.CHECKING, CheckCommitEffect(handled, claim))
             return True
+        if commit.suspension is not None and not is_due(commit, self.now_us):
+            if commit.suspension.due_us and not commit.alarm_us:
+                self._commit(handled, commit)
+            return handled.is_blocked or handled.delay_ms > 0
         if commit.logs is not None and unread_log(commit):
             self._load_log(handled, commit)
             return True
@@ -449,6 +460,11 @@ class Dispatcher:
                 self._pass_cancelled(handled, commit)
                 return
             runs = runs_up_to(runs, seq - 1)
+        if commit.signals and runs and (stopped := first_stopped(commit)) is not None:
+            if stopped == commit.cursor + 1:
+                self._commit(handled, *self._failures.after_stop(handled, commit, ()))
+                return
+            runs = runs_up_to(runs, stopped - 1)
         state = self.states.state_of(handled, commit.state) if commit.state.startswith(MANIFEST) else commit.state
         if state is None:
             self.backlog.finish(handled)
@@ -467,6 +483,7 @@ class Dispatcher:
         handled.has_had_call = True
         handled.enter(RUNNING)
         handled.is_called, handled.called_us = True, self.now_us
+        handled.signals = commit.signals
         if commit.call_seqs or handled.call_seqs:
             self._note_call_seqs(handled, commit)
         self.effects.append(effect)
@@ -487,8 +504,8 @@ class Dispatcher:
         handled.number = number
         handled.commit_bytes = len(body or b"")
         commit = _NO_COMMIT if body is None else commit_of(body).renamed(self._names)
-        # A commit that only cancels calls of a session that has handled nothing does not say where the session begins.
-        handled.is_new = body is None or (bool(commit.cancelled) and commit._replace(cancelled={}) == commit_of(_NOTHING))
+        # A commit that only cancels or signals calls of a session that has handled nothing does not say where it begins.
+        handled.is_new = body is None or (not commit.cursor and commit.only_amends(_NO_COMMIT) and not commit.alarm_us)
         if not handled.is_new:
             has_fired = 0 < commit.alarm_us <= max(handled.fired_us, self.now_us)
             handled.commit = commit._replace(alarm_us=0) if has_fired else commit
@@ -539,6 +556,10 @@ class Dispatcher:
         elif (last_deleted := min(last_gone, deleted_upto)) > commit.cursor:
             handled.tries = 0
             self._commit(handled, passing_deleted(commit, last_deleted))
+        elif last_gone > commit.cursor and (kept := kept_message(commit)) is not None:
+            handled.waiting, handled.waiting_bytes = [], 0
+            run = Run(RUN, handled.session, kept.sender_id, 0, commit.cursor + 1, kept.stored_at_us, [], [kept.body])
+            self._keep(handled, run, [kept.headers] if kept.headers else ())
         elif last_gone > commit.cursor:
             reason = f"messages {commit.cursor + 1} to {last_gone} were trimmed before they were handled"
             self._commit(handled, commit._replace(parked=Parked(reason, self.now_us, last_gone), claim=None))
@@ -593,15 +614,22 @@ class Dispatcher:
         handled.commit = None
 
     def rebase(self, effect: RebaseEffect, number: int, body: bytes | None) -> None:
-        """Let the call continue or commit on the loaded commit if that only cancels later messages (rule 22)."""
+        """Let the call continue or commit on the loaded commit if that only amends the former (rules 22 and 35)."""
         handled, superseded, write = effect
         handled.unblock(Phase.REBASING)
         newest = _NO_COMMIT if body is None else commit_of(body).renamed(self._names)
         progress = superseded if write is None else write.commit
-        if newest.only_adds_cancellations_to(superseded) and not any(map(progress.has_begun, newest.cancelled)):
-            handled.number, handled.commit = number, superseded._replace(cancelled=newest.cancelled)
+        added = newest.signals[len(superseded.signals) :]
+        is_late = any(map(progress.has_begun, newest.cancelled)) or (write is not None and precede(added, handled.timed_out))
+        if newest.only_amends(superseded) and not is_late:
+            handled.number = number
+            handled.commit = superseded._replace(cancelled=newest.cancelled, signals=newest.signals)
+            if added and handled.is_called:
+                handled.signals = newest.signals
+                self.effects.append(SignalCallEffect(handled))
             if write is not None:
-                self._write(handled, write.commit._replace(cancelled=newest.cancelled), write.waiter)
+                signals = [*progress.signals, *remaining(added, progress.cursor, {})]
+                self._write(handled, progress._replace(cancelled=newest.cancelled, signals=signals), write.waiter)
         elif write is not None and write.waiter is not None:
             self.effects.append(ResumeCallEffect(write.waiter, False))
         self._advance(handled)
@@ -731,6 +759,9 @@ class Dispatcher:
         cursor, sends, waiter = result.cursor, result.sends, result.waiter
         if last is not None and last.cancelled and has_run_cancelled(last, result):
             last = handled.commit = None
+        handled.timed_out = _NO_TIMEOUTS if result.waits is None else result.waits.timed_out
+        if last is not None and handled.timed_out and precede(last.signals, handled.timed_out):
+            last = handled.commit = None
         if last is None or (last.parked is not None and last.needs_operator):
             if waiter is not None:
                 self.effects.append(ResumeCallEffect(waiter, False))
@@ -752,10 +783,11 @@ class Dispatcher:
             if following := self._failures.after_failure(handled, last, commit, result, self.now_us):
                 self._commit(handled, *following)
         elif waiter is None:
-            if (sends or result.steps_timer) and (warning := count_echo(handled, last, commit, sends, self.now_us)):
+            may_echo = (sends or result.steps_timer) and commit.suspension is None
+            if may_echo and (warning := count_echo(handled, last, commit, sends, self.now_us)):
                 self.effects.append(warning)
             self._commit(handled, commit, sends)
-        elif result.is_claim and cursor == last.cursor and self._holds(last) and not sends and not result.journal:
+        elif result.is_claim and cursor == last.cursor and self._holds(last) and not (sends or result.journal or result.waits):
             # Concurrent steps share one claim. All earlier sends are stored by now, so their seqs are known.
             self._note_call_seqs(handled, last)
             self.effects.append(ResumeCallEffect(waiter, True))
@@ -827,6 +859,8 @@ class Dispatcher:
             if handled.commit is None or handled.commit.parked is None or not parked.retry_us:
                 sends = [*sends, (self._names.parked, handled.session.encode())]
             due_us = parked.retry_us or None
+        elif commit.suspension is not None:
+            due_us = commit.suspension.due_us or None
         elif commit.timers:
             due_us = first_due_us(commit.timers)
         elif commit.alarm_us:
@@ -896,6 +930,7 @@ class Dispatcher:
                 self.states.cache.put_timers(handled.session, commit.logs)
             handled.number = number
             handled.commit = commit
+            handled.signals, handled.timed_out = commit.signals, _NO_TIMEOUTS
             handled.unsent = commit.writes(self._names, handled.session)
             handled.commit_bytes, handled.is_new = len(body), False
             if waiter is not None:
@@ -933,3 +968,10 @@ class Dispatcher:
         if handled.refused and (following := self._failures.after_refusal(write, outcome, self.now_us)):
             self._commit(handled, *following)
         self._advance(handled)
+
+
+def _may_pause(handled: HandledSession) -> bool:
+    """Return whether the session's delay can begin. A running call pauses before its next commit."""
+    if handled.unsent:
+        return handled.refused
+    return handled.results[0].waiter is not None if handled.results else handled.refused or handled.phase is not RUNNING

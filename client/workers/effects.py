@@ -15,6 +15,7 @@ from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.invariants import violated
 from trilogue.client.durable.commits import Claim, HandlerCommit, Parked, Send
 from trilogue.client.durable.record_logs import LogsWrite
+from trilogue.client.durable.signals import Signal, Suspension, Taken, Timeouts
 from trilogue.client.durable.state_log import LogWrite, StoredState
 from trilogue.client.durable.timers import Timers
 from trilogue.client.values.collections.references import State
@@ -53,6 +54,15 @@ class Waiter(Protocol):
         """Let the call continue."""
 
 
+class WaitReport(NamedTuple):
+    """What a call's waits and its stop have done since its previous report (``long_calls``)."""
+
+    taken: Taken = {}  # noqa: RUF012
+    timed_out: Timeouts = {}  # noqa: RUF012
+    suspension: Suspension | None = None
+    is_stopped: bool = False  # True if the event has ended because of its stop.
+
+
 class CallResult(NamedTuple):
     """The progress that a handler call reports to the dispatcher. It covers the work since the call's previous report.
 
@@ -77,6 +87,7 @@ class CallResult(NamedTuple):
     stored: StoredState | None = None  # The dispatcher sets this once it has written the state's chunks.
     journal: Sequence[bytes] = ()  # New entries for the log of the unfinished event. That log ends when `steps` is empty.
     seqs_logged: int = 0  # That log has the seqs of this many awaited calls, so the commit's `call_seqs` can omit them.
+    waits: WaitReport | None = None
 
 
 class Claiming(Enum):
@@ -162,6 +173,8 @@ class HandledSession:
     must_check: bool = False  # True if the call's commit may be outdated.
     must_renew: bool = False  # True if the call's claim must be renewed.
     call_seqs: Sequence[Any] = ()  # The commit's `call_seqs`, when the running call began or last claimed the session.
+    signals: Sequence[Signal] = ()  # Those of the last commit that the running call has built on.
+    timed_out: Timeouts = field(default_factory=dict)  # That of the report whose commit is being written.
     echoes: int = 0  # Number of consecutive commits whose events were all caused by the handler itself.
 
     # the commit's sends
@@ -289,6 +302,12 @@ class CancelCallEffect(NamedTuple):
     handled: HandledSession
 
 
+class SignalCallEffect(NamedTuple):
+    """Notify the session's call that `HandledSession.signals` has new ones. There is no response event."""
+
+    handled: HandledSession
+
+
 class CheckCommitEffect(NamedTuple):
     """Get the newest commit's number, and whether the claim's worker is alive. Respond with `Dispatcher.checked`."""
 
@@ -409,6 +428,7 @@ Effect = (
     | WriteLogsEffect
     | TrimLogsEffect
     | CancelCallEffect
+    | SignalCallEffect
     | CheckCommitEffect
     | DeletePastEffect
     | WarnEffect

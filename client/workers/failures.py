@@ -8,12 +8,14 @@ from functools import partial
 from typing import Final, NamedTuple
 from zlib import crc32
 
+from trilogue.actors.protocol.format.handler_sessions import Results
 from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, Content, unpack_headers
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.conditional_writes import Written
 from trilogue.actors.protocol.timing.backoff import retry_after_s
+from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
 from trilogue.client.durable.commits import (
     HandlerCommit,
     Parked,
@@ -26,7 +28,7 @@ from trilogue.client.workers.effects import (
     HandledSession,
     SendEffect,
 )
-from trilogue.client.workers.pending_events import failed_event, policy_of
+from trilogue.client.workers.pending_events import failed_event, next_message, policy_of
 
 MEMORY_DELAY_S_MAX: Final = 3  # A longer retry delay is committed instead of kept in memory.
 
@@ -54,6 +56,8 @@ class Failures:
         """
         failure, before = result.failure, last.parked if commit.cursor == last.cursor else None
         assert failure is not None
+        if result.waits is not None and result.waits.is_stopped:
+            return self.after_stop(handled, commit, result.sends)
         policy = policy_of(handled, commit, failure)
         if result.is_outdated and policy.attempts is not None:  # A deploy needs more time than the policy may allow.
             policy = replace(DEFAULT_RETRY, dead_letter=policy.dead_letter)
@@ -73,6 +77,14 @@ class Failures:
         if commit.cursor > last.cursor or last.claim is not None or commit.steps != last.steps or result.journal:
             return NextCommit(commit, result.sends)
         return None
+
+    def after_stop(self, handled: HandledSession, commit: HandlerCommit, sends: Sequence[tuple[str, Content]]) -> NextCommit:
+        """End the stopped call that follows `commit`, and answer its caller or its `on_error` method (rule 36)."""
+        seq, outcome, runner = commit.cursor + 1, cancelled_outcome(Cancellation.STOPPED), handled.handler.runner
+        replies = [] if runner is None else runner.error_replies(next_message(handled, commit.cursor), outcome)
+        handled.tries = 0
+        ended = commit._replace(parked=Parked("", 0, seq)).skipped()._replace(alarm_us=commit.alarm_us, sends=())
+        return NextCommit(_answered(handled, ended, {seq: outcome}), [*sends, *replies])
 
     def after_deaths(self, effect: CallHandlerEffect, now_us: int) -> NextCommit:
         """Give up on an event that keeps killing its workers (rule 19)."""
@@ -105,12 +117,8 @@ class Failures:
         headers = unpack_headers(packed)
         commit = commit.skipped()._replace(alarm_us=commit.alarm_us, sends=())
         if answer is not None:
-            assert handled.commit is not None
-            results = {done: outcome for done, outcome in commit.results.items() if done > handled.commit.cursor}
-            commit, sends = (
-                commit.with_results(handled.commit, {**results, **answer.results}, handled.number + 1),
-                [*sends, *answer.sends],
-            )
+            commit = _answered(handled, commit, answer.results)
+            sends = [*sends, *answer.sends]
         if target is not None and has_target:
             group = self._group
             session = handled.session
@@ -142,3 +150,10 @@ class Failures:
             reason = f"session {last_send.session!r} refuses the handler's messages: {HEADERS_NEED_UPGRADE}"
         parked = Parked(reason, now_us, commit.cursor, refused=refused)
         return NextCommit(commit._replace(parked=parked, next_n={}, claim=None))
+
+
+def _answered(handled: HandledSession, commit: HandlerCommit, answers: Results) -> HandlerCommit:
+    """Return the session's next commit with these results beside its own."""
+    assert handled.commit is not None
+    results = {done: outcome for done, outcome in commit.results.items() if done > handled.commit.cursor}
+    return commit.with_results(handled.commit, {**results, **answers}, handled.number + 1)

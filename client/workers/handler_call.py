@@ -11,6 +11,7 @@ A *call* runs a handler on one timer, or on the pending messages in order. It do
 5. A call takes no further message once it has run for `call_ms`, has run a step, or has half filled a commit that has
    sends or results. It also ends before a message that was stored after a timer was due, and when the session is forgotten.
 6. Before a failed event is retried, its running steps get `LAST_STEPS_S_MAX` to end, so that the retry does not repeat them.
+7. An event is *stopped* if its handler has got a stop, and raises `CancelledError`. It may also return, or fail as usual.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.calls.unfinished import Expression
 from trilogue.client.durable.commits import Parked, listed_seqs
+from trilogue.client.durable.signals import Signal, stop_of
 from trilogue.client.durable.state_log import commit_bytes_of
 from trilogue.client.durable.states import StateCodec, largest_fields
 from trilogue.client.handlers.context import SEND_OVERHEAD_BYTES, Context
@@ -40,17 +42,19 @@ from trilogue.client.handlers.event import Event, EventWithHeaders
 from trilogue.client.handlers.resources import Resources
 from trilogue.client.handlers.retries import attempts_allowed_by
 from trilogue.client.handlers.running_call import MethodRunner
-from trilogue.client.handlers.steps.attempt import Attempt
+from trilogue.client.handlers.steps.attempt import Attempt, Superseded
 from trilogue.client.handlers.steps.awaited_calls import AwaitedCalls
 from trilogue.client.handlers.steps.branches import Branch
-from trilogue.client.handlers.steps.journal import Kind
+from trilogue.client.handlers.steps.journal import Entry, KeptMessage, Kind
 from trilogue.client.handlers.steps.loop_hooks import Scope
 from trilogue.client.handlers.steps.once import Steps
 from trilogue.client.handlers.steps.recorder import Recorder
+from trilogue.client.handlers.steps.stopping import Stop
+from trilogue.client.handlers.steps.waits import Waits
 from trilogue.client.handlers.timer_table import TimerTable
 from trilogue.client.handlers.tracebacks import traceback_of
 from trilogue.client.values.collections.references import State
-from trilogue.client.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
+from trilogue.client.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession, WaitReport
 
 # A call with more messages than this always gets an asyncio task. That is cheaper than checking each for an async method.
 BODIES_CHECKED_MAX: Final = 16
@@ -83,6 +87,12 @@ class Host(Protocol):
     async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
         """Wait for the outcome of a stored call to an actor, and cancel the call if it has not begun within its timeout."""
 
+    async def stop_call(self, call: OutgoingCall, seq: int) -> None:
+        """Cancel a stored call to an actor, or store a stop for it if it has begun."""
+
+    async def wait(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:
+        """Wait until `woken` is done, or until the time `due_us` unless that is 0. Suspend the call if it only waits."""
+
     async def history(self, session: str, after: int, upto: int) -> list[Message]:
         """Return the untrimmed messages with `after` < seq <= `upto`, retrying until the system responds."""
 
@@ -103,6 +113,7 @@ class HandlerCall:
         "_may_begin",
         "_steps",
         "_stored_steps",
+        "_waits",
         "chain",
         "cursor",
         "event",
@@ -125,6 +136,7 @@ class HandlerCall:
         "sends",
         "sends_bytes",
         "session",
+        "stop",
         "timers",
     )
 
@@ -167,6 +179,8 @@ class HandlerCall:
         self._awaited_positions: list[int] = []
         self._awaited: AwaitedCalls | None = None
         self._steps: Steps | None = None
+        self._waits: Waits | None = None
+        self.stop: Stop | None = None
         self._attempt: Attempt | None = None
         self.scope: Scope | None = None
         self._claimed_at = -1  # The last handled seq when this call last claimed the session.
@@ -191,6 +205,8 @@ class HandlerCall:
                     self.scope.branches = None
                 if self._stored_steps:
                     self._own_attempt()  # A replay must see the handler's first timers.
+                if self._stored_steps or self.handled.signals:
+                    self.signalled()
                 if spans is not None:
                     span = spans.processing(event, handler, self.own_sender[1:].partition("/")[0])
                 returned = function(event, context)
@@ -199,6 +215,8 @@ class HandlerCall:
                 elif returned is not None and inspect.isawaitable(returned):
                     raise UsageError("the handler returned an awaitable: write it as `async def`")
                 has_recorded = self._attempt is not None
+                if self.stop is not None:
+                    await self._finish_stop(self.stop)
                 if has_recorded or self.expressions:
                     self._check_event()
                 state, context.state = codec.save(context.state)
@@ -216,7 +234,10 @@ class HandlerCall:
                 span.__exit__(type(error), error, error.__traceback__)
             if self._steps is not None and self._steps.is_working and isinstance(error, Exception):
                 await self._await_last_steps(self._steps, error)
-            self.outcome = self._failed(error)
+            if self.stop is not None and not self.is_over and not isinstance(error, GeneratorExit):
+                self.outcome = await self._failed_with_stop(self.stop, error)
+            else:
+                self.outcome = self._failed(error)
         else:
             self.is_over = True
             self.outcome = self._result()
@@ -237,6 +258,22 @@ class HandlerCall:
             with suppress(TimeoutError, asyncio.CancelledError):
                 async with asyncio.timeout(LAST_STEPS_S_MAX):
                     await steps.idle()
+
+    async def _finish_stop(self, stop: Stop) -> None:
+        if self._awaited is not None:
+            self._awaited.pass_on_stop()
+        await stop.finish()
+
+    async def _failed_with_stop(self, stop: Stop, error: BaseException) -> CallResult:
+        """Apply rule 7."""
+        try:
+            await self._finish_stop(stop)
+        except (Exception, Superseded) as unstopped:
+            return self._failed(error if isinstance(unstopped, Superseded) and isinstance(error, Exception) else unstopped)
+        if not stop.is_delivered or not isinstance(error, asyncio.CancelledError):
+            return self._failed(error)
+        result = self.end("the call was stopped")
+        return result._replace(waits=(result.waits or WaitReport())._replace(is_stopped=True))
 
     def _failed(self, error: BaseException) -> CallResult:
         if self._awaited is not None and self._awaited.must_restart and self._effect.claiming is not Claiming.NEVER:
@@ -296,6 +333,8 @@ class HandlerCall:
         self.is_over = True
         if self._attempt is not None:
             self._attempt.close()
+        if self.stop is not None:
+            self.stop.close()
         if reason is None:
             return self._result()
         if self._awaited is not None:
@@ -387,6 +426,89 @@ class HandlerCall:
             self._awaited = AwaitedCalls(self._own_attempt(), self, chain)
         return self._awaited
 
+    # ------------------------------------------------------------------ waits and stops
+
+    def waits(self) -> Waits:
+        """See `RunningCall`."""
+        if self._waits is None:
+            self._waits = Waits(self._own_attempt(), self)
+            self.copy_message()
+        return self._waits
+
+    @property
+    def event_us(self) -> int:
+        """See `RunningCall`."""
+        return self.event.at_us if self._waits is None else max(self.event.at_us, self._waits.woken_us)
+
+    def signals(self) -> Sequence[Signal]:
+        """See `WaitsHost`."""
+        return [one for one in self.handled.signals if one.seq == self.event.seq]
+
+    def wait(self, woken: asyncio.Future[None], due_us: int) -> Awaitable[None]:
+        """See `WaitsHost`."""
+        return self.host.wait(self.handled, woken, due_us)
+
+    def signalled(self) -> None:
+        """Give the current event its new signals, and its stop."""
+        if self.is_over or self.scope is None or not self.scope.has_task:
+            return
+        was_stopped = self._attempt is not None and self._attempt.journal.get(Kind.STOPPED, "") is not None
+        if self.stop is None and (was_stopped or stop_of(self.event.seq) in self.handled.signals):
+            self.stop = Stop(self._own_attempt())
+        if self._waits is not None:
+            self._waits.signalled()
+
+    def stop_call(self, call: OutgoingCall, seq: int) -> Awaitable[None]:
+        """See `AwaitingHost`."""
+        return self.host.stop_call(call, seq)
+
+    def copy_message(self) -> bool:
+        """Add the event's message to the journal (``long_calls``, rule 37). Return whether it was added."""
+        event, recorder = self.event, self._own_attempt().recorder
+        if event.timer or recorder.journal.get(Kind.MESSAGE, "") is not None:
+            return False
+        headers = event.packed_headers if type(event) is EventWithHeaders else b""
+        with suppress(MessageTooLarge):
+            recorder.check_room(len(event.body) + len(headers))
+            recorder.add(Entry(Kind.MESSAGE, "", 0, KeptMessage(self.sender_id, event.at_us, event.body, headers)))
+            return True
+        return False
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether any branch is in a sleep, or waits for a signal."""
+        return self._waits is not None and self._waits.is_waiting
+
+    @property
+    def journal_entries(self) -> int:
+        """The length of the current event's journal."""
+        return 0 if self._attempt is None else len(self._attempt.journal.entries)
+
+    def suspend(self, after_us: int) -> CallResult | None:
+        """End the call and return what to commit, if its event only waits, and is not due until the time `after_us`."""
+        if self._waits is None or self.is_over or (self.stop is not None and not self.stop.is_settled):
+            return None
+        if (suspension := self._waits.suspension()) is None or 0 < suspension.due_us <= after_us:
+            return None
+        result = self.end()
+        self._waits.unwind()
+        return result._replace(waits=(result.waits or WaitReport())._replace(suspension=suspension))
+
+    def _wait_report(self) -> WaitReport | None:
+        taken: dict[bytes, str] = {}
+        timed_out: dict[str, set[bytes]] = {}
+        if self._waits is not None:
+            taken, self._waits.taken = self._waits.taken, {}
+            timed_out, self._waits.timed_out = self._waits.timed_out, {}
+        if self.stop is not None and self.stop.is_delivered and not self.stop.is_reported:
+            self.stop.is_reported = True
+            taken[stop_of(self.event.seq).token] = ""
+        if not (taken or timed_out):
+            return None
+        return WaitReport(taken, {(self.event.seq, name): known for name, known in timed_out.items()})
+
+    # ------------------------------------------------------------------ commits
+
     def _room_bytes(self) -> int:
         used_bytes = commit_bytes_of(self._done_state, self.limits) + self.sends_bytes + self.timers.commit_bytes
         return self.limits.commit_bytes_max - used_bytes
@@ -450,6 +572,8 @@ class HandlerCall:
         if self._attempt is not None:
             steps, entries = self._attempt.recorder.report()
             result = result._replace(steps=steps, journal=entries)
+        if self._waits is not None or self.stop is not None:
+            result = result._replace(waits=self._wait_report())
         if self._awaited is not None:
             positions, self._awaited_positions = self._awaited_positions, []
             self._recount_sends()

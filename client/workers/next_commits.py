@@ -11,11 +11,13 @@ from trilogue.client.durable.commits import (
     Parked,
     listed_seqs,
 )
+from trilogue.client.durable.signals import remaining
 from trilogue.client.durable.trails import with_timer
 from trilogue.client.workers.effects import (
     CallResult,
     PendingRun,
 )
+from trilogue.client.workers.long_calls import with_signals
 
 _new_commit = HandlerCommit.__new__  # Calling the class would first pack the arguments into a tuple and a dict.
 
@@ -50,6 +52,8 @@ def commit_after(last: HandlerCommit, result: CallResult, state: bytes, number: 
         omitted, seqs = listed_seqs(last.call_seqs)
         call_seqs = [-result.seqs_logged, *seqs[result.seqs_logged - omitted :]] if result.seqs_logged else last.call_seqs
         commit = commit._replace(call_seqs=call_seqs).awaiting(result.sends, result.awaited_positions, number)
+    if result.waits is not None or last.signals or last.taken:
+        commit = with_signals(commit, last, result.waits)
     if result.forgets:
         commit = commit._replace(state=b"", timers={}, trail=None, is_forgotten=True)
     return commit
@@ -74,8 +78,9 @@ def with_callers(commit: HandlerCommit, last: HandlerCommit, runs: Sequence[Pend
 
 
 def starting_after(seq: int, stored: HandlerCommit) -> HandlerCommit:
-    """Return the commit from which a new session starts. `stored` is the commit that may have cancelled some of its calls."""
-    return HandlerCommit(seq, cancelled={other: why for other, why in stored.cancelled.items() if other > seq})
+    """Return the commit from which a new session starts. `stored` is the commit that may cancel or signal some of its calls."""
+    cancelled = {other: why for other, why in stored.cancelled.items() if other > seq}
+    return HandlerCommit(seq, cancelled=cancelled, signals=remaining(stored.signals, seq, {}))
 
 
 def passing_deleted(commit: HandlerCommit, upto: int) -> HandlerCommit:
@@ -88,5 +93,5 @@ def passing_deleted(commit: HandlerCommit, upto: int) -> HandlerCommit:
 
 def has_run_cancelled(last: HandlerCommit, result: CallResult) -> bool:
     """Return whether the call has begun a message that was cancelled while the call was running."""
-    is_in_message = not result.steps_timer and (result.waiter is not None or result.failure is not None)
+    is_in_message = not result.steps_timer and (result.waiter is not None or result.failure is not None or bool(result.steps))
     return min(last.cancelled) <= result.cursor + is_in_message

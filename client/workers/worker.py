@@ -68,7 +68,7 @@ from trilogue.client.handlers.steps import loop_hooks
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.workers.call_outcomes import CallOutcomes
-from trilogue.client.workers.call_tasks import Children, Isolation, RunningCalls
+from trilogue.client.workers.call_tasks import Children, Isolation, RunningCalls, SuspensionPolicy
 from trilogue.client.workers.contested import Contested
 from trilogue.client.workers.dispatcher import Dispatcher
 from trilogue.client.workers.effects import (
@@ -92,6 +92,7 @@ from trilogue.client.workers.effects import (
     ResumeCallEffect,
     SearchMessagesEffect,
     SendEffect,
+    SignalCallEffect,
     TrimLogsEffect,
     TrimSessionEffect,
     WarnEffect,
@@ -323,6 +324,7 @@ class _PartitionWorker:
     """A worker's I/O for one partition: it executes the dispatcher's effects, and is the `CallHost` of the handler calls."""
 
     _dispatcher_class: Callable[..., Dispatcher] = Dispatcher
+    suspensions = SuspensionPolicy()
 
     def __init__(self, worker: HandlerWorker, access: PartitionAccess) -> None:
         self._worker = worker
@@ -604,6 +606,8 @@ class _PartitionWorker:
                 effect.waiter.set_result(effect.is_stored)
         elif isinstance(effect, CancelCallEffect):
             self._calls.cancel(effect.handled)
+        elif isinstance(effect, SignalCallEffect):
+            self._calls.signalled(effect.handled)
         elif isinstance(effect, CheckCommitEffect):
             self._checks.add(effect.handled.session, effect)
         elif isinstance(effect, WriteCheckpointEffect):  # That of a former partition goes to its ended log, and fails.
@@ -831,10 +835,11 @@ class _PartitionWorker:
 
     def _report(self, dispatcher: Dispatcher, handled: HandledSession, result: CallResult | None) -> None:
         if result is not None and (failure := result.failure) is not None and handled.commit is not None:
+            is_stopped = result.waits is not None and result.waits.is_stopped
             what = f"timer {failure.timer!r}" if failure.timer else f"message {failure.seq}"
-            if result.error is None:
+            if result.error is None and not is_stopped:
                 logger.warning("%s has failed at %s (see `trilogue handlers status`): %s", handled.sender, what, failure.reason)
-            elif not is_expected(result.error):
+            elif result.error is not None and not is_expected(result.error):
                 logger.warning("%s has failed at %s, whose caller gets the error: %s", handled.sender, what, failure.reason)
         dispatcher.call_reported(handled, result)
 
@@ -861,6 +866,18 @@ class _PartitionWorker:
         self._now().call_awaits(handled)
         async with self._calls.waiting(handled, is_step=False):
             return await self._worker.outcomes.outcome_of(call, seq)
+
+    async def stop_call(self, call: OutgoingCall, seq: int) -> None:
+        await self._worker.outcomes.stop(call, seq)
+
+    async def wait(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:
+        if not woken.done() and not 0 < due_us <= self.now_us():
+            self._now().call_awaits(handled)
+            async with self._calls.waiting(handled, is_step=False):
+                await self._until_woken(handled, woken, due_us)
+
+    async def _until_woken(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:
+        await asyncio.wait([woken], timeout=max(0, due_us - self.now_us()) / 1e6 + 0.001 if due_us else None)
 
     async def _in_thread(self, function: Callable[[], Any], reserve: Hashable) -> Any:
         """Run `function` in a daemon thread.

@@ -330,6 +330,11 @@ class Feeds:
         return [group for group, followers in self.groups.items() if _lowest_version(followers.values()) < SHARES_SINCE]
 
     @property
+    def worker_versions(self) -> dict[str, int]:
+        """Return the lowest wire version among each group's workers."""
+        return {group: _lowest_version(followers.values()) for group, followers in self.groups.items()}
+
+    @property
     def blocking_calls(self) -> list[tuple[WorkerSlot, str, int]]:
         """Return each blocked worker with the session whose call blocks it, and the time in ms of its first report."""
         return [(one.slot, *one.blocking) for followers in self.groups.values() for one in followers.values() if one.blocking]

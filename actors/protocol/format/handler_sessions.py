@@ -39,15 +39,10 @@ FORGOTTEN_FIELD: Final = 17
 REQUESTED: Final = 2
 """In a commit's cancellations, the reason of a call that a program or an operator has cancelled."""
 CANCELLED_TYPE: Final = "CallCancelled"
-# The outcome is a `TerminalError`. Otherwise a method that awaits the call would be retried, and would make the call again.
-CANCELLED_OUTCOME: Final[bytes] = b"\x02" + msgpack.packb(
-    (
-        CANCELLED_TYPE,
-        "the call was cancelled before it began",
-        "",
-        [f"{TerminalError.__module__}:{TerminalError.__name__}"],
-        b"",
-    )
+# The outcomes are a `TerminalError`. Otherwise a method that awaits the call would be retried, and would make the call again.
+CANCELLED_OUTCOME, STOPPED_OUTCOME = (
+    b"\x02" + bytes(msgpack.packb((CANCELLED_TYPE, text, "", [f"{TerminalError.__module__}:{TerminalError.__name__}"], b"")))
+    for text in ("the call was cancelled before it began", "the call was stopped while it was running")
 )
 
 Results = Mapping[int, bytes]

@@ -1,4 +1,4 @@
-"""One attempt at an event that makes requests: what steps and awaited calls have in common. Rules:
+"""One attempt at an event that makes requests: what steps, awaited calls and waits have in common. Rules:
 
 1. A request first replays the recorded failures of its subject, one for each time that it is made. It then gets the recorded
    result. If there is none, its work runs.
@@ -72,6 +72,7 @@ class Attempt:
         self._checking = asyncio.Lock()
         self._committing = asyncio.Lock()
         self._saving: asyncio.TimerHandle | None = None
+        self._saving_s = 0.0  # When that timer is due.
         self._saves: set[asyncio.Task[None]] = set()
         branches.listener = self
 
@@ -175,12 +176,12 @@ class Attempt:
         self._record_timers()
 
     def arrive(self, request: Request, kind: Kind, value: Any) -> Entry:
-        """Give a new outcome its place, and record it unless it is a failure."""
+        """Give a new outcome its place, and record it unless it is a failure or a wait's."""
         assert request.subject is not None
         entry = Entry(kind, request.subject, self.order.place_for(request), value)
         self._record_timers()
         self.order.enqueue(request, entry)
-        return entry if kind in FAILURES else self.recorder.add(entry)
+        return entry if kind in FAILURES or kind == Kind.WOKEN else self.recorder.add(entry)
 
     async def deliver(self, request: Request, entry: Entry) -> None:
         """Wait until the branch may have this outcome."""
@@ -256,10 +257,15 @@ class Attempt:
                 self._committed = count
                 self._checks += 1
 
-    def commit_soon(self) -> None:
+    def commit_soon(self, within_s: float = UNSAVED_S_MAX) -> None:
         """Commit the outcomes so far, unless the attempt ends first (rule 3)."""
-        if self._saving is None:
-            self._saving = asyncio.get_running_loop().call_later(UNSAVED_S_MAX, self._save, context=Context())
+        loop = asyncio.get_running_loop()
+        if self._saving is not None:
+            if self._saving_s <= loop.time() + within_s:
+                return
+            self._saving.cancel()
+        self._saving_s = loop.time() + within_s
+        self._saving = loop.call_later(within_s, self._save, context=Context())
 
     def _save(self) -> None:
         self._saving = None

@@ -7,13 +7,14 @@
    wrong one, the attempt starts again and avoids that. If new work may have relied on the wrong outcome, the attempt fails.
 4. An outcome never changes, and the called actor keeps it. So the handler may see it before it is committed.
 5. If a call fails, and the attempt then fails without having acted on that, the next attempt makes a new call.
+6. The calls that were made before a stop are stopped once the handler gives them up (``stopping``).
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
@@ -28,7 +29,8 @@ from trilogue.client.handlers.steps.attempt import Attempt
 from trilogue.client.handlers.steps.caught import OpenFailure
 from trilogue.client.handlers.steps.journal import JOURNAL_BYTES_MAX, CallRecord, Entry, Kind
 from trilogue.client.handlers.steps.matching import CallMatcher, Mismatch, SendMatcher, call_record, digest_of
-from trilogue.client.handlers.steps.replay_order import Request
+from trilogue.client.handlers.steps.replay_order import QUIET_ITERATIONS, Request
+from trilogue.client.handlers.steps.stopping import Stop
 
 CHAIN_CALLS_MAX: Final = 64
 INLINE_OUTCOMES_BYTES_MAX: Final = 64 * 1024  # While the journal must stay in the commit, it omits outcomes beyond this size.
@@ -41,6 +43,7 @@ class AwaitingHost(Protocol):
     """The services that a handler call provides to its awaited calls."""
 
     sends: list[Send]  # The current event's sends that have not left.
+    stop: Stop | None
 
     def send_early(self, sends: Sequence[Send], awaited_positions: Sequence[int], record_bytes: int) -> None:
         """Add these sends to the call's next commit. If they do not fit, raise `MessageTooLarge` and change nothing."""
@@ -53,6 +56,9 @@ class AwaitingHost(Protocol):
 
     async def outcome_of(self, call: OutgoingCall, seq: int) -> bytes:
         """Wait for the outcome of a stored call."""
+
+    def stop_call(self, call: OutgoingCall, seq: int) -> Awaitable[None]:
+        """Cancel a stored call, or store a stop for it if it has begun."""
 
 
 @dataclass(slots=True, eq=False)
@@ -85,11 +91,13 @@ class AwaitedCalls:
         self._failed: dict[int, None] = {}  # The calls whose failures have reached this attempt.
         self._names: set[tuple[str, str, str]] = set()
         self._sending = asyncio.Lock()
+        self._stoppable: dict[Request, OutgoingCall] = {}
+        self._unwanted: dict[int, OutgoingCall] = {}  # Those that are about to be stopped, by their indexes.
 
     async def result(self, call: OutgoingCall, value_of: Callable[[bytes], Any]) -> Any:
         """Send the call, unless an earlier attempt has. Return `value_of` its outcome, which raises a failure."""
         attempt, label = self._attempt, f"the call of {call.method} to {call.session!r}"
-        with attempt.request() as request, self._named(call):
+        with attempt.request() as request, self._named(call), self._stopped_with_caller(request, call):
             index = await self._index_of(call, request)
             await attempt.replay_failure(request, label)
             outcome = await self._outcome(call, request, index)
@@ -102,6 +110,42 @@ class AwaitedCalls:
                 if outcome.startswith(ERROR) and self._journal.get(Kind.CAUGHT, index) is None:
                     attempt.failed(OpenFailure(Entry(Kind.CAUGHT, index), index, None, error), request.branch)
                 raise
+
+    @contextlib.contextmanager
+    def _stopped_with_caller(self, request: Request, call: OutgoingCall) -> Iterator[None]:
+        if self._host.stop is None or not self._host.stop.is_delivered:
+            self._stoppable[request] = call
+        try:
+            yield
+        except asyncio.CancelledError:
+            self._pass_on_stop(request)
+            raise
+        finally:
+            self._stoppable.pop(request, None)
+
+    def pass_on_stop(self) -> None:
+        """Stop the calls that branches still await, because the stopped handler has ended (rule 6)."""
+        for request in [*self._stoppable]:
+            self._pass_on_stop(request)
+
+    def _pass_on_stop(self, request: Request) -> None:
+        stop, index, call = self._host.stop, request.subject, self._stoppable.pop(request, None)
+        if call is None or stop is None or not stop.is_delivered or self._attempt.is_closed:
+            return
+        if isinstance(index, int) and self._journal.get(Kind.RETURNED, index) is None:
+            if not self._unwanted:
+                stop.pass_on(self._stop_unwanted)
+            self._unwanted[index] = call
+
+    async def _stop_unwanted(self) -> None:
+        """Stop the calls together. Otherwise the end of one could let the next call to the same actor begin."""
+        for _ in range(QUIET_ITERATIONS):
+            await asyncio.sleep(0)
+        await self._attempt.commit()  # An attempt that lacks the stop must not find a call stopped.
+        self._attempt.check()
+        calls, self._unwanted = self._unwanted, {}
+        stored = [(call, await self._seq_of(index)) for index, call in calls.items()]
+        await asyncio.gather(*(self._host.stop_call(call, seq) for call, seq in stored if seq))
 
     def fail(self) -> None:
         """Note that the attempt has failed (rule 5)."""

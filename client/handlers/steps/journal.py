@@ -1,7 +1,8 @@
 """The *journal* of an unfinished event: what its attempts have requested, and the outcomes in the order of their arrival. Pure.
 
-A *request* is a step or an awaited call. The journal is a list of entries that only grows. Each is stored as the msgpack array
-``[kind, subject, place, value]``. The *subject* is a step's name, an awaited call's index, or an asyncio timer's id.
+A *request* is a step, an awaited call or a wait. The journal is a list of entries that only grows. Each is stored as the
+msgpack array ``[kind, subject, place, value]``. The *subject* is a step's name, an awaited call's index, or the id of a
+wait or an asyncio timer.
 Later attempts repeat the entries that have a *place*, in the order of their places (``replay_order``). An entry may be added
 long after it got its place, as when a failure turns out to have been caught.
 
@@ -47,6 +48,10 @@ class Kind(IntEnum):
     FIRED = 13  # Whether the timer has cancelled a request.
     SHARED_SERIES = 14  # None. An earlier release began the event, so all branches draw from one random series.
     GUESSED = 15  # The journal's `works` when a call with other arguments first took this call's record.
+    WAITING = 16  # The due time of a wait, or 0 if it has none.
+    WOKEN = 17  # A wait's `Woken`.
+    STOPPED = 18  # The position in the code at which the handler got its stop.
+    MESSAGE = 19  # A `KeptMessage`.
 
 
 FAILURES: Final = (Kind.FAILED, Kind.TIMED_OUT, Kind.CANCELLED)
@@ -64,6 +69,15 @@ class StepResult(NamedTuple):
 
     packed: bytes
     mark: Any = None
+
+
+class KeptMessage(NamedTuple):
+    """A copy of the event's message, which retention may remove while the event waits."""
+
+    sender_id: str
+    stored_at_us: int
+    body: bytes
+    headers: bytes
 
 
 class CallRecord(NamedTuple):

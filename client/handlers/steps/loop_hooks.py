@@ -35,6 +35,11 @@ class Scope:
         self._ordering: FrameType | None = None  # The frame of the `as_completed` that is creating tasks.
         self._ordered: Iterator[Any] = iter(())
 
+    @property
+    def has_task(self) -> bool:
+        """Whether the handler is running in a task."""
+        return self._task is not None
+
     def enter(self) -> Scope:
         """Observe the tasks and timers of the current context."""
         _scope.set(self)

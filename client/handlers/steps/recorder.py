@@ -57,7 +57,7 @@ class Recorder:
             self._repeated_bytes += 2 * len(pack(entry.subject))
         elif entry.kind in (Kind.FAILED, Kind.CALLED):
             self._repeated_bytes += size_bytes
-        if entry.kind not in (Kind.REQUESTED, Kind.SET, Kind.STORED, Kind.RETRIED):
+        if entry.kind not in (Kind.REQUESTED, Kind.SET, Kind.STORED, Kind.RETRIED, Kind.MESSAGE):
             self.decisive = len(self.journal.entries)
         return entry
 

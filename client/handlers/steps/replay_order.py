@@ -16,7 +16,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from contextvars import Context
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from trilogue.client.handlers.steps.branches import Branch, Branches, BranchTimer
 from trilogue.client.handlers.steps.journal import CallRecord, Entry, Journal, Kind, Subject
@@ -31,7 +31,7 @@ UNINTERRUPTED_OUTCOMES_MAX: Final = 256
 
 @dataclass(slots=True, eq=False)
 class Request:
-    """A step or an awaited call, from the moment at which a branch makes it until the branch has its outcome."""
+    """A step, an awaited call or a wait, from the moment at which a branch makes it until the branch has its outcome."""
 
     branch: Branch
     began_s: float
@@ -43,12 +43,19 @@ class Request:
     is_nested: bool = False  # True within a step. A replay that skips that step does not repeat it, so it has no place.
 
 
+class Gate(NamedTuple):
+    """Waits for an entry that belongs to no request or timer."""
+
+    may_pass: Callable[[], bool]
+    on_pass: Callable[[], None]
+
+
 class ReplayOrder:
     """The line of one attempt. `on_stall` is called when the branches are quiet, and the replay holds one of them back."""
 
     def __init__(self, journal: Journal, branches: Branches, on_fire: Callable[[BranchTimer, Entry], None]) -> None:
         self.line = OrderedDict.fromkeys(journal.in_order())
-        self.waiters: dict[Entry, asyncio.Future[None] | BranchTimer] = {}
+        self.waiters: dict[Entry, asyncio.Future[None] | BranchTimer | Gate] = {}
         self.deferred: dict[Request, asyncio.Future[None]] = {}
         self.timers: dict[BranchTimer, Entry | None] = {}  # The held timers, and their entries in the line.
         self.recorded = set(self.line)  # The recorded entries that have not passed.
@@ -174,6 +181,13 @@ class ReplayOrder:
 
     # ------------------------------------------------------------------ the line
 
+    def add_gate(self, entry: Entry, gate: Gate) -> None:
+        """Let a gate wait for an entry. If that is new, it joins the line like a recorded one, so that new work is deferred."""
+        self.line[entry] = None
+        self.recorded.add(entry)
+        self.waiters[entry] = gate
+        self.stir()
+
     def stir(self) -> None:
         """Note that a branch has done something."""
         self._quiet = 0
@@ -190,17 +204,18 @@ class ReplayOrder:
                 self._on_fire(waiter, entry)
             if waiter.is_due or entry.value:  # A timeout that has cancelled a request need not take its time again.
                 waiter.fire()
+        elif isinstance(waiter, Gate):
+            waiter.on_pass()
         elif waiter is not None:
             _wake(waiter)
 
     def close(self) -> None:
         """Stop holding anything, because the attempt has ended."""
         self._is_closed = True
-        waiters: list[asyncio.Future[None] | BranchTimer] = [*self.waiters.values(), *self.deferred.values(), *self.timers]
-        for waiter in waiters:
-            if not isinstance(waiter, BranchTimer):
+        for waiter in [*self.waiters.values(), *self.deferred.values(), *self.timers]:
+            if isinstance(waiter, asyncio.Future):
                 _wake(waiter)
-            elif waiter.is_due:
+            elif isinstance(waiter, BranchTimer) and waiter.is_due:
                 waiter.fire()
 
     def _start_ticking(self) -> None:
@@ -234,7 +249,7 @@ class ReplayOrder:
     def _may_pass(self, entry: Entry) -> bool:
         if isinstance(waiter := self.waiters.get(entry), BranchTimer):
             return waiter.is_due or entry.value or waiter.branch.slept_s + waiter.delay_s > AWAITED_SLEEPS_S_MAX
-        return waiter is not None
+        return waiter.may_pass() if isinstance(waiter, Gate) else waiter is not None
 
     def _end_replay(self) -> None:
         for timer in [timer for timer, entry in self.timers.items() if entry is None]:

@@ -49,10 +49,11 @@ class Stalls:
         if entry is not self._entry and entry in order.recorded:
             self._entry = entry
             self._waited_s = self._detours = 0
-        is_timer = entry.kind == Kind.FIRED
         if not (order.waiters or order.deferred or order.timers) or entry not in order.recorded:
             return
-        if not is_timer and self._continue(entry):
+        if entry.kind == Kind.STOPPED and self._waited_s >= PATIENCE_S:
+            order.give(entry)
+        elif entry.kind not in (Kind.FIRED, Kind.STOPPED) and self._continue(entry):
             self._waited_s = 0
         elif self._watcher is None:
             self._watcher = Context().run(asyncio.create_task, self._look_later(entry))

@@ -7,6 +7,7 @@ import gc
 from collections.abc import Iterator
 from enum import Enum, auto
 from typing import Any, Final
+from zlib import crc32
 
 from trilogue.client.handlers.steps.branches import Branch, Branches
 
@@ -67,6 +68,13 @@ def is_unwinding(branch: Branch) -> bool:
     if any(one.__qualname__ == "_cancel_and_wait" for one in coroutines):  # `wait_for` has timed out.
         return True
     return any(isinstance(held, BaseException) for held in gc.get_referents(*coroutines))
+
+
+def position_of(branch: Branch) -> int:
+    """Return a digest of the places in the handler's own code at which the branch is suspended."""
+    frames = (one.cr_frame for one in _coroutines_of(branch))
+    own = (one for one in frames if str(one.f_globals.get("__name__")).partition(".")[0] not in ("asyncio", "trilogue"))
+    return crc32(repr([(one.f_code.co_qualname, one.f_lineno - one.f_code.co_firstlineno) for one in own]).encode())
 
 
 def has_returned(task: asyncio.Task[Any]) -> bool:

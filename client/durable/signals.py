@@ -1,0 +1,72 @@
+"""What a commit holds for long calls: the signals that wait for them, and the wait of a suspended call. Pure. Rules:
+
+1. A *signal* is a named value for one call. A *stop* is a signal without a name. An amendment appends it to the commit.
+2. The commit that records a signal in the call's journal removes it. A stop stays until its call ends, as do unwanted signals.
+3. Either way, the signal's token joins the commit's *taken* tokens, so that a repeated request adds nothing.
+4. A *suspended* call has no task. It runs again at its due time, or once it has a signal that it has not seen.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from hashlib import blake2b
+from typing import Final, NamedTuple
+
+SIGNALS_SINCE: Final = 10
+"""The first wire version whose workers know signals."""
+SIGNALS_MAX: Final = 256  # For one actor.
+SIGNALS_BYTES_MAX: Final = 128 << 10
+TAKEN_TOKENS_MAX: Final = 64
+LISTED_NAMES_MAX: Final = 32
+TOKEN_BYTES: Final = 8
+STOP: Final = ""
+
+Taken = Mapping[bytes, str]
+"""{token: why the call has refused the signal, or ""}, oldest first."""
+Timeouts = Mapping[tuple[int, str], Collection[bytes]]
+"""{(seq, name) of a wait that has timed out: the tokens of the signals that its call knew of at that time}."""
+
+
+class Signal(NamedTuple):
+    """A signal for call `seq`. Its `value` is in the value codec, or else JSON text."""
+
+    seq: int
+    name: str
+    token: bytes
+    value: bytes | str = b""
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the name and the value."""
+        return len(self.name.encode()) + len(self.value if isinstance(self.value, bytes) else self.value.encode())
+
+
+class Suspension(NamedTuple):
+    """What a suspended call waits for. Each list has at most `LISTED_NAMES_MAX` names."""
+
+    since_us: int
+    due_us: int  # The end of its first sleep or timeout, or 0 if it has none.
+    seen: int  # How many of the commit's signals for this call it has seen.
+    sleeps: Sequence[str]
+    receives: Sequence[str]
+
+
+def token_of(seq: int, name: str, key: str) -> bytes:
+    """Return the token that all repetitions of a signal share."""
+    return blake2b(repr((seq, name, key)).encode(), digest_size=TOKEN_BYTES).digest()
+
+
+def stop_of(seq: int) -> Signal:
+    """Return the stop of a call."""
+    return Signal(seq, STOP, token_of(seq, STOP, ""))
+
+
+def remaining(signals: Sequence[Signal], cursor: int, taken: Taken) -> Sequence[Signal]:
+    """Return the signals that a commit with this cursor and these taken tokens keeps (rule 2)."""
+    return [one for one in signals if one.seq > cursor and (one.name == STOP or one.token not in taken)] or ()
+
+
+def with_taken(earlier: Taken, new: Taken, *, has_ended: bool) -> Taken:
+    """Return the newest taken tokens. The reasons for refusals are kept only until the call `has_ended`."""
+    newest = [*{**earlier, **new}.items()][-TAKEN_TOKENS_MAX:]
+    return {token: "" if has_ended and token in earlier else refusal for token, refusal in newest}

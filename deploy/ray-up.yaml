@@ -10,11 +10,11 @@ auth:
   ssh_private_key: ~/.ssh/id_ed25519
 
 file_mounts:
-  ~/trilogue-0.3.0-py3-none-any.whl: dist/trilogue-0.3.0-py3-none-any.whl # from `pip wheel --no-deps -w dist .`
+  ~/trilogue-0.4.0-py3-none-any.whl: dist/trilogue-0.4.0-py3-none-any.whl # from `pip wheel --no-deps -w dist .`
 setup_commands:
   - test -x ~/trilogue/bin/python || python3 -m venv ~/trilogue
-  - ~/trilogue/bin/pip install --force-reinstall --no-deps ~/trilogue-0.3.0-py3-none-any.whl
-  - ~/trilogue/bin/pip install ~/trilogue-0.3.0-py3-none-any.whl "ray[default]==2.61.0"
+  - ~/trilogue/bin/pip install --force-reinstall --no-deps ~/trilogue-0.4.0-py3-none-any.whl
+  - ~/trilogue/bin/pip install ~/trilogue-0.4.0-py3-none-any.whl "ray[default]==2.61.0"
   - sudo install -d -o $USER -m 700 /var/lib/trilogue
 
 # By default Ray runs its workers at niceness 15, where any busy program starves them, and they are killed

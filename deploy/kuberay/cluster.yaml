@@ -25,7 +25,7 @@ spec:
         containers:
         - &ray
           name: ray
-          image: trilogue:0.3.0 # deploy/Dockerfile
+          image: trilogue:0.4.0 # deploy/Dockerfile
           env:
           - {name: RAY_worker_niceness, value: "0"} # at Ray's default of 15, any busy program starves the workers
           - {name: RAY_memory_monitor_refresh_ms, value: "0"} # these two keep the actors from being killed first

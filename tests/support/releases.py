@@ -16,7 +16,7 @@ V0_2 = "df470a4"
 """The last release without change logs, shares, divisions, cancelled calls and the rules for restricted callers."""
 V0_3 = "59baefb"
 """The commit that wrote the golden files of version 0.3.0."""
-LATEST = V0_2
+LATEST = V0_3
 """The newest release with a lower version than the current code's. Change it together with `RELEASE`."""
 PROGRAMS = {
     FIRST: ("golden_scenario", "make_eventful_stores"),

@@ -203,6 +203,7 @@ class HandlerCall:
                 self.chain = ()
                 if self.scope is not None:
                     self.scope.branches = None
+                    self.scope.context = context
                 if self._stored_steps:
                     self._own_attempt()  # A replay must see the handler's first timers.
                 if self._stored_steps or self.handled.signals:

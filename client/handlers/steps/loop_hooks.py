@@ -22,13 +22,14 @@ _scope: Final = ContextVar["Scope | None"]("scope", default=None)
 class Scope:
     """The branches of a handler call's current event. They are created on first use, because most events need none."""
 
-    __slots__ = ("_began_s", "_ordered", "_ordering", "_task", "branches", "on_task")
+    __slots__ = ("_began_s", "_ordered", "_ordering", "_task", "branches", "context", "on_task")
 
     def __init__(
         self, task: asyncio.Task[Any] | None = None, on_task: Callable[[asyncio.Task[Any], str], None] | None = None
     ) -> None:
         """`task` runs the handler. `on_task` gets each new task, and the name of the module that has created it."""
         self.branches: Branches | None = None
+        self.context: Any = None  # The handler's `Context`.
         self.on_task = on_task
         self._task = task
         self._began_s = 0.0 if task is None else task.get_loop().time()
@@ -52,7 +53,7 @@ class Scope:
 
     def leave(self) -> None:
         """Stop following branches."""
-        self._task = self._ordering = None
+        self._task = self._ordering = self.context = None
 
     def own_branches(self) -> Branches:
         """Return the current event's branches."""
@@ -75,6 +76,12 @@ class Scope:
             self._ordering = as_completed
             self._ordered = iter(coroutines if all(map(asyncio.iscoroutine, coroutines)) else ())
         return next(self._ordered, work)
+
+
+def running_context() -> Any:
+    """Return the `Context` of the async handler whose own code is running. Return None within a step, and elsewhere."""
+    scope = _scope.get()
+    return None if scope is None or scope.running_branch() is None else scope.context
 
 
 def install(loop: asyncio.AbstractEventLoop) -> None:

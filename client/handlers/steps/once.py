@@ -73,6 +73,11 @@ class Steps:
         call = partial(self._call, name, work)
         return self._run(name, call if retry is None else partial(_retried, call, retry), self._inputs.observe(work))
 
+    def names(self) -> list[str]:
+        """Return the names of the steps that this or an earlier attempt has begun."""
+        entries = self._attempt.journal.entries
+        return [one.subject for one in entries if one.kind in (Kind.REQUESTED, Kind.RETURNED) and isinstance(one.subject, str)]
+
     @property
     def is_working(self) -> bool:
         """Whether a step's function is running."""
@@ -192,6 +197,16 @@ def _results() -> ValueCodec:
     from trilogue.client.values.codec import ValueCodec
 
     return ValueCodec(Any, "result", msgpack_compatible=True)
+
+
+def is_storable(result: Any) -> bool:
+    """Return whether a step's result may be of this type."""
+    memory = Memory()
+    try:
+        _results().load(_results().dump(result, memory), memory)
+    except BadValue:
+        return False
+    return True
 
 
 def _is_msgpack(value: Any) -> bool:

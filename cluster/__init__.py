@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from trilogue.actors.protocol.errors import TerminalError
-    from trilogue.client.handlers.actor_classes import internal, read_only, retried
+    from trilogue.client.handlers.actor_classes import caller_may_signal, internal, read_only, retried
     from trilogue.client.handlers.context import Context
     from trilogue.client.handlers.event import Event
     from trilogue.client.handlers.retries import DeadLetter, RetryPolicy
@@ -42,6 +42,7 @@ __all__ = [
     "RebuildReport",
     "import_messages",
     "ImportReport",
+    "caller_may_signal",
 ]
 _HOMES = {
     "Cluster": "cluster.on_ray.launcher",
@@ -54,6 +55,7 @@ _HOMES = {
     "Context": "client.handlers.context",
     "RetryPolicy": "client.handlers.retries",
     "DeadLetter": "client.handlers.retries",
+    "caller_may_signal": "client.handlers.actor_classes",
     "internal": "client.handlers.actor_classes",
     "read_only": "client.handlers.actor_classes",
     "retried": "client.handlers.actor_classes",

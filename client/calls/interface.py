@@ -26,6 +26,7 @@ class MethodInterface:
     """One public method of an actor class. `signature` has the parameters that callers pass, without `self` and `ctx`."""
 
     is_internal = False  # If true, restricted callers are refused.
+    caller_signals: tuple[str, ...] = ()  # Globs of the signals that a gateway's member may send to its own call.
 
     def __init__(self, cls: type, name: str, function: Callable[..., Any], takes_context: bool, is_read_only: bool) -> None:
         """Raises `UsageError` if the method has a parameter that cannot be passed by name."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 import zlib
+from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
@@ -39,7 +40,7 @@ class MethodDescription(NamedTuple):
     """A public method, with the JSON Schemas of its parameters and its result.
 
     `problem` explains why the method cannot be called with JSON, and is "" if it can. `has_new_fields` is true if the fields
-    of its arguments may differ from those of an earlier version.
+    of its arguments may differ from those of an earlier version. `caller_signals` has the globs of `caller_may_signal`.
     """
 
     doc: str
@@ -50,6 +51,7 @@ class MethodDescription(NamedTuple):
     problem: str
     has_new_fields: bool = False
     is_internal: bool = False
+    caller_signals: Sequence[str] = ()
 
 
 class ClassDescription(NamedTuple):
@@ -106,6 +108,8 @@ class ClassDescription(NamedTuple):
         stored: dict[str, Any] = {"doc": self.doc, "methods": {}, "definitions": self.definitions}
         for name, method in self.methods.items():
             fields = method._asdict()
+            if not method.caller_signals:
+                del fields["caller_signals"]
             stored.setdefault("internal" if fields.pop("is_internal") else "methods", {})[name] = fields
         return zlib.compress(json.dumps(stored).encode())
 

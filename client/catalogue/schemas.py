@@ -103,11 +103,13 @@ def _described(method: MethodInterface, schemas: dict[tuple[str, str], Schema], 
             if (default := parameter.default_json()) is not None:
                 parameters[name]["default"] = _plain(json.loads(default))
     result = schemas[method.name, _RESULT]
-    return MethodDescription(doc, method.is_read_only, parameters, method.required, result, "", True, method.is_internal)
+    return _undescribed(method, doc, "")._replace(
+        parameters=parameters, required=method.required, result=result, has_new_fields=True
+    )
 
 
 def _undescribed(method: MethodInterface, doc: str, problem: str) -> MethodDescription:
-    return MethodDescription(doc, method.is_read_only, {}, [], {}, problem, is_internal=method.is_internal)
+    return MethodDescription(doc, method.is_read_only, {}, [], {}, problem, False, method.is_internal, method.caller_signals)
 
 
 def _doc(text: object) -> str:

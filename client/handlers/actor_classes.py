@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar
 
 from trilogue.actors.protocol.delivery.permits import CONCURRENCY_MAX
 from trilogue.actors.protocol.errors import UsageError
+from trilogue.client.calls.call_messages import check_name
 from trilogue.client.calls.interface import INTERFACE, ActorInterface, MethodInterface
 from trilogue.client.connection.queries import check_count
 from trilogue.client.durable.states import check_state_class
@@ -23,6 +24,7 @@ from trilogue.client.handlers.retries import RetryPolicy
 F = TypeVar("F", bound=Callable[..., Any])
 _READ_ONLY: Final = "__trilogue_read_only__"
 _INTERNAL: Final = "__trilogue_internal__"
+_CALLER_SIGNALS: Final = "__trilogue_caller_signals__"
 _RETRY: Final = "__trilogue_retry__"
 
 
@@ -43,6 +45,24 @@ def internal(method: F) -> F:
     """
     setattr(_function(method, "@internal"), _INTERNAL, True)
     return method
+
+
+def caller_may_signal(*names: str) -> Callable[[F], F]:
+    """Let a gateway's member send these signals to its own call of the method: ``@caller_may_signal("answer", "tool:*")``.
+
+    The names are shell globs. Any other signal, and any signal to another's call, needs the right to trim the actor's session.
+    A method that overrides this one does not inherit the list.
+    """
+    if not names or any(map(callable, names)):
+        raise UsageError('@caller_may_signal needs the names of signals: write @caller_may_signal("answer")')
+    for name in names:
+        check_name("signal", name)
+
+    def mark(method: F) -> F:
+        setattr(_function(method, "@caller_may_signal"), _CALLER_SIGNALS, (*names, *getattr(method, _CALLER_SIGNALS, ())))
+        return method
+
+    return mark
 
 
 def retried(policy: RetryPolicy) -> Callable[[F], F]:
@@ -133,6 +153,10 @@ def _method(group: Group, cls: type, name: str, function: Callable[..., Any]) ->
     method = MethodInterface(cls, name, function, takes_context, is_read_only)
     # A subclass that overrides an internal method must not publish it by accident.
     method.is_internal = any(hasattr(vars(base).get(name), _INTERNAL) for base in cls.__mro__)
+    method.caller_signals = getattr(function, _CALLER_SIGNALS, ())
+    if method.caller_signals and (is_read_only or method.is_internal):
+        kind = "read-only" if is_read_only else "internal"
+        raise UsageError(f"{label} is {kind}, so no member can signal its calls: remove @caller_may_signal")
     return method
 
 

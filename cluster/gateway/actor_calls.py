@@ -86,7 +86,7 @@ _MAY_RUN: Final = "The call may still run: repeat it only with the same Idempote
 _UNKNOWN: Final = f"the system does not answer. {_MAY_RUN}"
 
 
-class _Target(NamedTuple):
+class Target(NamedTuple):
     """The parts of the path `CLASS/ID/LAST`. LAST is a method's name or a call's seq. The id may contain slashes."""
 
     class_name: str
@@ -117,16 +117,14 @@ class ActorRoutes:
         """Call a method."""
         request = admitted.request
         rights = admitted.rights
-        target = _target_of(admitted, "actor/CLASS/ID/METHOD")
+        target = target_of(admitted, "actor/CLASS/ID/METHOD")
         pairs = query_of(request)
         if b"message-headers" in request.headers:
             raise BadRequest(400, "a call cannot have Message-Headers: pass the values as arguments")
         is_one_way = request.method == "POST" and _is_one_way(pairs)
         await admitted.access.require("write" if is_one_way else "read", [target.session])
-        self._check_name(rights)
-        described, arguments = await self._with_catalogue(
-            partial(_checked, self._work, admitted, target, pairs, self._has_keys)
-        )
+        self.check_name(rights)
+        described, arguments = await self.with_catalogue(partial(_checked, self._work, admitted, target, pairs, self._has_keys))
         group, session = described.group, target.session
         admitted.access.check_unchanged()
         body = pack_call(SEND if is_one_way else CALL, target.last, arguments, True)
@@ -145,10 +143,9 @@ class ActorRoutes:
 
     async def result(self, admitted: AdmittedRequest) -> HttpResponse:
         """Return the result of a stored call, or 202 if it has none yet."""
-        target = _target_of(admitted, "result/CLASS/ID/SEQ")
+        target = target_of(admitted, "result/CLASS/ID/SEQ")
         await admitted.access.require("read", [target.session])
-        if not re.fullmatch("[0-9]{1,19}", target.last) or not 0 < (seq := int(target.last)) <= SEQ_MAX:
-            raise BadRequest(400, f"{target.last!r:.100} is not the seq of a call: use the Location of its response")
+        seq = seq_of(target)
         group = await self.group_of(target.class_name)
         _, timeout_s = _preferences(admitted.request.headers)
         waiting = self._caller.outcome(group, target.session, seq, self._timeout_s(admitted, timeout_s))
@@ -171,7 +168,7 @@ class ActorRoutes:
         if not slash or not self._has_keys or session.startswith(HIDDEN):
             return
         if has_call := any(is_call(session, body) for body in mutation.bodies):
-            self._check_name(rights)
+            self.check_name(rights)
         if rights.may("trim")(session):
             return
         # An actor ignores any other message, so a catalogue that lacks its newest classes is good enough for those.
@@ -181,7 +178,8 @@ class ActorRoutes:
         if class_name in catalogue.entries and class_name in (await self.current_catalogue()).entries:
             raise BadRequest(403, only_calls_text(session))
 
-    def _check_name(self, rights: Rights) -> None:
+    def check_name(self, rights: Rights) -> None:
+        """Raise `BadRequest` if the member has a name that belongs to actors."""
         if self._has_keys and (refusal := name_refusal(rights.name)):
             raise BadRequest(403, refusal)
 
@@ -193,7 +191,7 @@ class ActorRoutes:
         async def group_in(catalogue: Catalogue) -> str:
             return catalogue.group_of(class_name)
 
-        return await self._with_catalogue(group_in)
+        return await self.with_catalogue(group_in)
 
     async def class_names(self) -> Collection[str]:
         """Return the names of the classes, as far as they are known without a long wait."""
@@ -211,7 +209,8 @@ class ActorRoutes:
             with contextlib.suppress(TimeoutError, Unavailable):
                 await asyncio.wait_for(self.current_catalogue(), CATALOGUE_PATIENCE_S)
 
-    async def _with_catalogue(self, use: Callable[[Catalogue], Awaitable[T]]) -> T:
+    async def with_catalogue(self, use: Callable[[Catalogue], Awaitable[T]]) -> T:
+        """Return the result of `use` for the cached catalogue. If that raises a refusal, try the current one."""
         await self._refresh(CATALOGUE_FRESH_S)
         try:
             if (cached := self._catalogue) is not None:
@@ -241,7 +240,7 @@ class ActorRoutes:
         return max(WAIT_S_MIN, min(wanted_s, WAIT_S_MAX, admitted.rights.expires_s - time.time()))
 
     async def _store(
-        self, admitted: AdmittedRequest, target: _Target, group: str, body: bytes, key: str | None, is_one_way: bool
+        self, admitted: AdmittedRequest, target: Target, group: str, body: bytes, key: str | None, is_one_way: bool
     ) -> HttpResponse:
         timeout_s = self._limits.http_answer_ms / 1000
         with traces.continuing(admitted.request):
@@ -308,7 +307,7 @@ def _timed_out(results: str | None, seq: int | None) -> HttpResponse:
 async def _checked(
     work: HeavyWork,
     admitted: AdmittedRequest,
-    target: _Target,
+    target: Target,
     pairs: list[tuple[str, str]],
     is_restricted: bool,
     catalogue: Catalogue,
@@ -335,8 +334,9 @@ async def _checked(
     return described, await work.run(admitted, estimate_s + INLINE_S_MAX, encode, False)
 
 
-def _target_of(admitted: AdmittedRequest, form: str) -> _Target:
-    class_name, _, rest = admitted.request.name.partition("/")
+def target_of(admitted: AdmittedRequest, form: str, path: str | None = None) -> Target:
+    """Parse the request's path, or this part of it. Raises `BadRequest`, which shows the path's correct `form`."""
+    class_name, _, rest = (admitted.request.name if path is None else path).partition("/")
     actor_id, _, last = rest.rpartition("/")
     if not (class_name and actor_id and last):
         raise BadRequest(404, f"nothing is here: the path must be /v1/{form}")
@@ -344,10 +344,17 @@ def _target_of(admitted: AdmittedRequest, form: str) -> _Target:
         unquote_to_bytes(admitted.scope.get("raw_path") or b"").decode()
     except UnicodeDecodeError:
         raise BadRequest(400, "the path is not valid UTF-8") from None
-    return _Target(class_name, actor_id, last, session_of(class_name, actor_id))
+    return Target(class_name, actor_id, last, session_of(class_name, actor_id))
 
 
-def _results_path(admitted: AdmittedRequest, target: _Target) -> str:
+def seq_of(target: Target) -> int:
+    """Return the seq in which a path ends. Raises `BadRequest`."""
+    if not re.fullmatch("[0-9]{1,19}", target.last) or not 0 < (seq := int(target.last)) <= SEQ_MAX:
+        raise BadRequest(400, f"{target.last!r:.100} is not the seq of a call: use the Location of its response")
+    return seq
+
+
+def _results_path(admitted: AdmittedRequest, target: Target) -> str:
     return f"{root_path_of(admitted.scope)}/v1/result/{quote(target.class_name)}/{quote(target.actor_id, safe='')}/"
 
 

@@ -16,9 +16,12 @@ _SCHEMAS: Final = "#/components/schemas/"
 _DESCRIPTION_BYTE_S: Final = 30e-6  # Descriptions are compressed, and similar methods take few bytes.
 _PATTERN_CHARACTER_S: Final = 2e-6
 _TEXT: Final = {"type": "string"}
+_BOOLEAN: Final = {"type": "boolean"}
 _SEQ: Final = {"type": "integer", "minimum": 1}
 _SHARED_SCHEMAS: Final = {
     "Accepted": {"type": "object", "required": ["seq"], "properties": {"seq": _SEQ, "location": _TEXT}},
+    "Cancellation": {"type": "object", "required": ["cancelled"], "properties": {"cancelled": _BOOLEAN}},
+    "SignalReceipt": {"type": "object", "required": ["stored"], "properties": {"stored": _BOOLEAN}},
     "Problem": {
         "type": "object",
         "required": ["status", "title", "detail"],
@@ -69,6 +72,8 @@ _ID: Final = _parameter("id", "path", {**_TEXT, "minLength": 1}, "The actor's id
 _KEY: Final = _parameter("Idempotency-Key", "header", _TEXT, "For 24 hours, a repeated call gets the original's result.")
 _PREFER: Final = _parameter("Prefer", "header", _TEXT, "`wait=SECONDS` sets the timeout. `respond-async` does not wait.")
 _ONE_WAY: Final = _parameter("one_way", "query", {"type": "boolean"}, "Store the call, and keep no result.")
+_CALL: Final = _parameter("seq", "path", _SEQ, "The seq of the call.")
+_ONLY_FOR_CALLS: Final = "202", "409", "422", "500", "504"
 
 
 def document(catalogue: Catalogue, rights: Rights, root: str, has_keys: bool) -> dict[str, Any]:
@@ -124,10 +129,32 @@ class _ClassPaths:
                 operations = self._reading(name) if method.is_read_only else self._writing(name, may_read)
                 paths[f"/v1/actor/{class_name}/{{id}}/{quote(name)}"] = operations
         if may_read:
-            parameters = [_parameter("seq", "path", _SEQ, "The seq of the call."), _PREFER]
+            parameters = [_CALL, _PREFER]
             fetch = self._operation("result.fetch", "Wait for the result of a stored call.", parameters, {}, "409", "504")
             paths[f"/v1/result/{class_name}/{{id}}/{{seq}}"] = {"get": fetch}
+        if may_write:
+            paths[f"/v1/result/{class_name}/{{id}}/{{seq}}/cancel"] = {"post": self._cancelling()}
+            paths[f"/v1/result/{class_name}/{{id}}/{{seq}}/signals/{{name}}"] = {"post": self._signalling()}
         return paths
+
+    def _cancelling(self) -> dict[str, Any]:
+        running = _parameter("running", "query", _BOOLEAN, "With `false`, only a call that has not begun is cancelled.")
+        content = {JSON: {"schema": {"$ref": f"{_SCHEMAS}Cancellation"}}}
+        return self._on_call("cancel", "Cancel or stop a stored call.", [running], "Whether it is cancelled.", content)
+
+    def _signalling(self) -> dict[str, Any]:
+        parameters = [
+            _parameter("name", "path", {**_TEXT, "minLength": 1, "maxLength": 255}, "The signal's name."),
+            {**_KEY, "description": "Signals with the same name and key count once."},
+        ]
+        content = {JSON: {"schema": {"$ref": f"{_SCHEMAS}SignalReceipt"}}}
+        operation = self._on_call("signal", "Send a signal to a stored call.", parameters, "False if it has ended.", content)
+        return {**operation, "requestBody": {"required": True, "content": {JSON: {"schema": {}}}}}
+
+    def _on_call(self, name: str, doc: str, parameters: list[Any], meaning: str, content: dict[str, Any]) -> dict[str, Any]:
+        """Return an operation on a stored call. `meaning` and `content` describe its successful response."""
+        operation = self._operation(f"result.{name}", doc, [_CALL, *parameters], None, *_ONLY_FOR_CALLS)
+        return {**operation, "responses": {"200": {"description": meaning, "content": content}, **operation["responses"]}}
 
     def _writing(self, name: str, may_read: bool) -> dict[str, Any]:
         method = self._class.methods[name]

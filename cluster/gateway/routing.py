@@ -62,6 +62,7 @@ from trilogue.cluster.gateway import batches, listing, proxies, responses, strea
 from trilogue.cluster.gateway.access import Access, MemberRights
 from trilogue.cluster.gateway.actor_calls import ActorRoutes
 from trilogue.cluster.gateway.authentication import Admission, AdmittedRequest, Members, TokenPolicy
+from trilogue.cluster.gateway.call_routes import CallRoutes
 from trilogue.cluster.gateway.console.access import check_may_watch
 from trilogue.cluster.gateway.console.routes import ConsoleRoutes
 from trilogue.cluster.gateway.disconnects import EARLY_BODY_BYTES_MAX, DisconnectWatch
@@ -166,7 +167,7 @@ class Gateway:
             "me": {"GET": self._me},
             "grants/": dict.fromkeys(("GET", "POST"), lambda call: serve_grants(call, self._parts.grants, self._work, limits)),
             "actor/": dict.fromkeys(("GET", "POST"), lambda call: self._actors.call(call)),
-            "result/": {"GET": lambda call: self._actors.result(call)},
+            "result/": {"GET": lambda call: self._actors.result(call), "POST": lambda call: self._calls.post(call)},
             "openapi.json": {"GET": lambda call: self._actors.document(call)},
             CONSOLE_API: dict.fromkeys(("GET", "POST"), lambda call: self._console.serve(call)),
         }
@@ -203,6 +204,7 @@ class Gateway:
         self._signals: SignalRoute = SignalRoute(self._parts.links)
         self._hub = SyncHub(self._client, self._open_client)
         self._actors: ActorRoutes = ActorRoutes(self._client, self._tasks, self._work, limits, self._members.has_keys)
+        self._calls: CallRoutes = CallRoutes(self._parts, self._actors, self._work, self._members.has_keys)
         self._console: ConsoleRoutes = ConsoleRoutes(
             self._client, self._tasks, self._work, self._actors, self._members.has_keys
         )

@@ -39,6 +39,10 @@ export interface Client {
   send(room: string, value: unknown, options?: { create?: boolean }): Promise<string>
   /** Calls a durable actor through the outbox, at most once, and resolves to the result. Rejects if the call fails. */
   call(actorClass: string, id: string, method: string, args?: Record<string, unknown>): Promise<any>
+  /** Like `call`, but resolves to a handle once the call is stored. A read-only method cannot be started. */
+  start(actorClass: string, id: string, method: string, args?: Record<string, unknown>): Promise<CallHandle>
+  /** Returns a handle for the stored call with this seq, for example after a reload. It makes no request. */
+  handle(actorClass: string, id: string, seq: number): CallHandle
   /** Returns the waiting and the refused messages and calls, oldest first. */
   outbox(): Promise<Entry[]>
   /** Sends a refused entry again. A message is still stored only once. A call runs as a new call. */
@@ -84,6 +88,44 @@ export interface Client {
   close(options?: { forget?: boolean }): Promise<void>
 }
 
+/**
+ * A stored call. Its methods retry until the gateway accepts or refuses them, but they are not saved in the outbox. They reject
+ * with "closed" once the client is closed, and with "reset" once the server turns out to be restored or replaced.
+ */
+export interface CallHandle {
+  readonly actorClass: string
+  /** The actor's id. */
+  readonly id: string
+  readonly seq: number
+
+  /** Waits for the result. Rejects if the call fails or is cancelled, or with the reason of `signal` once that aborts. */
+  result(options?: { signal?: AbortSignal }): Promise<any>
+  /**
+   * Yields what the call emits after the position `after`, each event once and in order. It ends when the call has ended, or
+   * when `signal` aborts. It resumes by itself after a lost connection or an expired token.
+   */
+  events(options?: { after?: number; signal?: AbortSignal }): AsyncGenerator<CallEvent, void, undefined>
+  /** Cancels or stops the call, and resolves to false if it has ended first. With `running: false`, a begun call runs on. */
+  cancel(options?: { running?: boolean }): Promise<boolean>
+  /**
+   * Stores a JSON value, by default true, for the call's `ctx.receive`: once, and after this handle's earlier signals.
+   * Resolves to false if the call has ended. Rejects with "invalid-arguments" if the waiting call refuses the value.
+   */
+  signal(name: string, value?: unknown): Promise<boolean>
+}
+
+export interface CallEvent {
+  position: number
+  /** The step that has emitted it, or "". */
+  step: string
+  /** Undefined if the event only discards others. */
+  value: any
+  /** The positions of earlier events that no longer count, because their step runs again. */
+  discards: number[]
+  /** The values that this loop has got so far, without the discarded ones. Draw these, and a repeated step shows once. */
+  readonly values: any[]
+}
+
 /** "busy" means that the gateway answers with 429 or 5xx. The client retries in every state except "closed". */
 export type State = "connecting" | "online" | "offline" | "busy" | "unauthorized" | "closed"
 
@@ -92,8 +134,8 @@ export interface Events {
   change: { rooms: string[] }
   /** Each message that a room gets after this client first saw the room: once, in order, and without gaps. */
   message: Message
-  /** An entry has left the outbox: a message is stored at `seq`, or a call has returned `result`. */
-  delivered: { id: string; seq?: number; result?: any }
+  /** An entry has left the outbox: a message or a started `call` is stored at `seq`, or a call has returned `result`. */
+  delivered: { id: string; seq?: number; result?: any; call?: Entry["call"] }
   /** An entry has got a `problem`. It stays in the outbox until `retry` or `discard`, unless `call` has rejected with it. */
   refused: Entry
   state: State
@@ -158,7 +200,7 @@ export interface Entry {
 export interface Problem {
   /**
    * The gateway's problem type without its prefix, such as "forbidden", or one of the client's own: "offline", "no-token",
-   * "closed", "discarded", "outbox-full", "unsent", "lost", and "uncertain" for an entry that may have taken effect.
+   * "closed", "discarded", "outbox-full", "unsent", "lost", "reset", and "uncertain" for an entry that may have taken effect.
    */
   type: string
   /** The HTTP status, or 0. */

@@ -48,3 +48,14 @@ export function checkUrl(url) {
   if (url === undefined || !["http:", "https:"].includes(root.protocol)) throw new TypeError(advice)
   return new URL(root.origin + root.pathname.replace(/\/?$/, "/"))
 }
+
+/**
+ * Returns an object of options that has no other names than these.
+ * @template {object} Options @param {Options} options @param {string[]} names
+ */
+export function checkOptions(options, names) {
+  if (typeof options !== "object" || !options) throw new TypeError(`the options must be an object: { ${names.join(", ")} }`)
+  const unknown = Object.keys(options).find(name => !names.includes(name))
+  if (unknown) throw new TypeError(`there is no option "${unknown}": use ${names.join(", ")}`)
+  return options
+}

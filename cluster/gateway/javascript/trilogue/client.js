@@ -2,7 +2,8 @@
 
 /** @import { Client as PublicClient, Events, Options, Storage } from "../trilogue.js" */
 
-import { checkJson, checkName, checkUrl, checkWhole } from "./arguments.js"
+import { checkJson, checkName, checkOptions, checkUrl, checkWhole } from "./arguments.js"
+import { CallHandle } from "./call_handle.js"
 import { fetchEdits } from "./chores.js"
 import { keyOf } from "./database.js"
 import { Engine } from "./engine.js"
@@ -31,9 +32,7 @@ function storageOf(choice, root, member) {
 /** @type {typeof import("../trilogue.js").connect} */
 export async function connect(options) {
   if (typeof options !== "object" || !options) throw new TypeError("connect takes an object, such as { url, getToken }")
-  const unknown = Object.keys(options).find(name => !OPTIONS.includes(name))
-  if (unknown) throw new TypeError(`there is no option "${unknown}": use ${OPTIONS.join(", ")}`)
-  const { url, getToken, member, storage } = options
+  const { url, getToken, member, storage } = checkOptions(options, OPTIONS)
   const root = checkUrl(url)
   if (getToken !== undefined && typeof getToken !== "function") throw new TypeError("getToken must be a function")
   if (member !== undefined && (typeof member !== "string" || !member)) throw new TypeError("member must be a name")
@@ -92,7 +91,27 @@ class Client {
   }
 
   /** @param {string} actorClass @param {string} id @param {string} method @param {Record<string, unknown>} args */
-  async call(actorClass, id, method, args = {}) {
+  call(actorClass, id, method, args = {}) {
+    return this.#enqueueCall(actorClass, id, method, args, {})
+  }
+
+  /** @param {string} actorClass @param {string} id @param {string} method @param {Record<string, unknown>} args */
+  async start(actorClass, id, method, args = {}) {
+    return this.handle(actorClass, id, await this.#enqueueCall(actorClass, id, method, args, { onlyStarts: true }))
+  }
+
+  /** @param {string} actorClass @param {string} id @param {number} seq */
+  handle(actorClass, id, seq) {
+    checkName(actorClass, "an actor's class")
+    return new CallHandle(this.#engine, actorClass, checkName(id, "an actor's id"), checkWhole(seq, "seq", 1))
+  }
+
+  /**
+   * Resolves to the call's result, or with `onlyStarts` to its seq.
+   * @param {string} actorClass @param {string} id @param {string} method @param {Record<string, unknown>} args
+   * @param {{ onlyStarts?: boolean }} options
+   */
+  async #enqueueCall(actorClass, id, method, args, options) {
     const call = {
       actorClass: checkName(actorClass, "an actor's class"),
       id: checkName(id, "an actor's id"),
@@ -101,7 +120,7 @@ class Client {
     if (typeof args !== "object" || !args || Array.isArray(args)) {
       throw new TypeError("args must be an object of named arguments")
     }
-    const entry = { id: newId(), call, value: checkJson(args) }
+    const entry = { id: newId(), call, value: checkJson(args), ...options }
     try {
       return await new Promise((resolve, reject) => {
         this.#engine.calls.set(entry.id, { resolve, reject })

@@ -37,6 +37,8 @@ export class Engine {
   progress = new Bell()
   #closing = new AbortController()
   closed = this.#closing.signal
+  /** Aborts when the server turns out to be restored or replaced, so that a seq may name another call. */
+  sameServer = new AbortController()
   /** @type {Map<string, Set<(detail: any) => void>>} */
   #listeners = new Map(EVENTS.map(name => [name, new Set()]))
   #storage
@@ -192,6 +194,8 @@ export class Engine {
       case "refused":
         return this.#emit("refused", notice.entry)
       case "reset":
+        this.sameServer.abort()
+        this.sameServer = new AbortController()
         return this.#emit("reset", {})
       case "problem":
         return this.#report(new TrilogueError(notice.problem))
@@ -206,7 +210,7 @@ export class Engine {
 
   /** @param {Notice} notice */
   #settleCall(notice) {
-    if (notice.type === "delivered") this.calls.get(notice.detail.id)?.resolve(notice.detail.result)
+    if (notice.type === "delivered") this.calls.get(notice.detail.id)?.resolve(notice.detail.seq ?? notice.detail.result)
     if (notice.type === "discarded") this.calls.get(notice.id)?.reject(failure("discarded", "The call was discarded."))
     if (notice.type !== "refused") return
     const { id, problem } = notice.entry

@@ -76,10 +76,10 @@ export class Gateway {
 
   /**
    * Yields the text of an event stream.
-   * @param {string} path @param {AbortSignal} signal
+   * @param {string} path @param {AbortSignal} signal @param {Record<string, string>} [headers]
    */
-  async *follow(path, signal) {
-    const { exchange, response } = await this.#open("GET", path, { signal })
+  async *follow(path, signal, headers) {
+    const { exchange, response } = await this.#open("GET", path, { signal, headers })
     try {
       if (!response.headers.get("content-type")?.startsWith("text/event-stream")) throw notGatewayError()
       yield* exchange.chunks(response)

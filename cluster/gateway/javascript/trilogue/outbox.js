@@ -4,7 +4,7 @@
 //   time, and the gateway stores it once.
 // - If a number may have stayed unused, its producer is retired, and the room's next message starts a new one.
 
-/** @import { Entry, Problem } from "../trilogue.js" */
+/** @import { Entry, Events, Problem } from "../trilogue.js" */
 /** @import { Transaction } from "./database.js" */
 /** @import { EntryRecord } from "./records.js" */
 
@@ -116,7 +116,7 @@ export async function refuse(tx, entry, problem) {
   tx.notify({ type: "refused", entry: publicEntry({ ...entry, problem }) })
 }
 
-/** @param {Transaction} tx @param {EntryRecord} entry @param {{ seq: number } | { result: unknown }} outcome */
+/** @param {Transaction} tx @param {EntryRecord} entry @param {Omit<Events["delivered"], "id">} outcome */
 export async function deliver(tx, entry, outcome) {
   await replaceEntry(tx, entry, undefined)
   tx.notify({ type: "delivered", detail: { id: entry.id, ...outcome } })

@@ -1,7 +1,7 @@
 // The client's internal data: what it stores, what the gateway sends, and what tabs tell each other.
 // Stored records outlive a release, so add fields but never change their meaning.
 
-import type { Entry, Problem } from "../trilogue.js"
+import type { Entry, Events, Problem } from "../trilogue.js"
 
 /** A message as in `view=messages`. */
 export interface WireMessage {
@@ -84,6 +84,8 @@ export interface SuspectRecord {
 export interface EntryRecord extends Entry {
   order: number
   create?: boolean
+  /** The call leaves the outbox once it is stored. */
+  onlyStarts?: boolean
   /** A message's producer number, from its first attempt on. */
   number?: { producer: string; seq: number }
   /** A call's idempotency key, the time of its first attempt, and its seq once it is stored. */
@@ -93,7 +95,7 @@ export interface EntryRecord extends Entry {
 export type Notice =
   | { type: "change"; rooms: string[] }
   | { type: "queued"; id: string; queue: string; order: number }
-  | { type: "delivered"; detail: { id: string; seq?: number; result?: any } }
+  | { type: "delivered"; detail: Events["delivered"] }
   | { type: "refused"; entry: Entry }
   | { type: "discarded"; id: string }
   | { type: "due"; chore: "positions" | "edits" | "suspects" }

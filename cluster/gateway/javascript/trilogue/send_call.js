@@ -5,7 +5,7 @@
 /** @import { Gateway } from "./gateway.js" */
 /** @import { EntryRecord } from "./records.js" */
 
-import { failure, hasType, isRefusal, problemOf } from "./errors.js"
+import { failure, hasType, isRefusal, problemOf, TrilogueError } from "./errors.js"
 import { pathOf } from "./gateway.js"
 import { newId } from "./ids.js"
 import { deliver, getEntry, refuse, replaceEntry } from "./outbox.js"
@@ -38,14 +38,21 @@ async function begin(tx, id, isOnline) {
 }
 
 /** @param {Gateway} gateway @param {NonNullable<Awaited<ReturnType<typeof begin>>>} entry @param {AbortSignal} signal */
-async function request(gateway, { call, value, attempt }, signal) {
+async function request(gateway, { call, value, attempt, onlyStarts }, signal) {
   if (attempt.seq) {
     const path = pathOf("result", call.actorClass, call.id, attempt.seq)
     return gateway.ask("GET", path, { headers: { prefer: `wait=${WAIT_S}` }, signal, extraMs: WAIT_S * 1000 })
   }
+  const path = pathOf("actor", call.actorClass, call.id, call.method)
+  if (onlyStarts) {
+    const headers = { "idempotency-key": attempt.key, prefer: "respond-async" }
+    const response = await gateway.ask("POST", path, { value, headers, signal })
+    if (response.status === 202) return response
+    const message = `${call.actorClass}.${call.method} is read-only, so it cannot be started: use call().`
+    throw new TrilogueError({ type: "invalid-request", status: 400, message })
+  }
   for (let waitS = WAIT_S; ; waitS = Math.min(4 * waitS, WAIT_MAX_S)) {
     const headers = { "idempotency-key": attempt.key, prefer: `respond-async, wait=${waitS}` }
-    const path = pathOf("actor", call.actorClass, call.id, call.method)
     try {
       return await gateway.ask("POST", path, { value, headers, signal, extraMs: waitS * 1000 })
     } catch (error) {
@@ -74,6 +81,10 @@ export async function sendCall(gateway, database, id, signal, isOnline) {
   })
   try {
     const { status, json } = await request(gateway, entry, signal)
+    if (entry.onlyStarts) {
+      await settle((tx, current) => deliver(tx, current, { call: entry.call, seq: json.seq }))
+      return false
+    }
     if (status !== 202) await settle((tx, current) => deliver(tx, current, { result: json }))
     else if (!attempt.seq) await settle((tx, old) => replaceEntry(tx, old, { ...old, attempt: { ...attempt, seq: json.seq } }))
     return status === 202

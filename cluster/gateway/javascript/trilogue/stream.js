@@ -6,34 +6,13 @@
 /** @import { Database, Transaction } from "./database.js" */
 /** @import { Gateway } from "./gateway.js" */
 /** @import { RoomRecord, WireEdit, WireMessage, WireUnread } from "./records.js" */
+/** @import { StreamEvent } from "./sse.js" */
 
 import { failure, hasType, isRefusal, TrilogueError } from "./errors.js"
 import { newId } from "./ids.js"
 import { keepEdits, keepMessage } from "./messages.js"
 import { changeRoom, getRoom, keepOnly, keepPosition, keepRow, keepUnread, removeRoom, startOver } from "./rooms.js"
-
-/** @typedef {{ name: string, data: any }} StreamEvent */
-
-/**
- * Yields the server-sent events of each chunk of text: none for a comment.
- * @param {AsyncIterable<string>} chunks
- */
-async function* eventsOf(chunks) {
-  let rest = ""
-  let name = ""
-  for await (const chunk of chunks) {
-    const lines = chunk.split("\n")
-    lines[0] = rest + lines[0]
-    rest = lines.pop() ?? ""
-    /** @type {StreamEvent[]} */
-    const events = []
-    for (const line of lines) {
-      if (line.startsWith("event:")) name = line.slice("event:".length).trim()
-      if (line.startsWith("data:")) events.push({ name, data: JSON.parse(line.slice("data:".length)) })
-    }
-    yield events
-  }
-}
+import { eventsOf } from "./sse.js"
 
 /** One connection of the stream. */
 class Connection {

@@ -12,7 +12,7 @@ import pytest
 from asgi import AsgiRequest
 from in_process_system import in_system
 from members import BOUND_S, begun, holder, keyed_gateway, member
-from trilogue.cluster import App, read_only
+from trilogue.cluster import App, caller_may_signal, read_only
 
 app = App("club")
 SECRET = "the plan"
@@ -23,6 +23,7 @@ PEOPLE = "member", "reader", "removed", "stranger"
 @app.actor
 @dataclass
 class Desk:
+    @caller_may_signal("answer")
     def note(self) -> str:
         return SECRET
 
@@ -89,6 +90,11 @@ TABLE = [
     Row("POST", f"actor/{ACTOR}/note", write(200), {}),
     Row("POST", f"actor/{ACTOR}/note?one_way=true", write(202), {}),
     Row("GET", f"result/{ACTOR}/1", READ, shows=SECRET),
+    Row("POST", f"result/{ACTOR}/1/cancel", NOBODY),
+    Row("POST", f"result/{ACTOR}/1/signals/answer", NOBODY, True),
+    Row("POST", f"result/{ACTOR}/2/cancel", write(200)),
+    Row("POST", f"result/{ACTOR}/2/signals/answer", write(200), True),
+    Row("POST", f"result/{ACTOR}/2/signals/approval", NOBODY, True),
     Row("GET", "openapi.json", FILTERED, shows="/v1/actor/Desk"),
     Row("GET", f"{CONSOLE}me", FILTERED),
     Row("GET", f"{CONSOLE}system", NOBODY),

@@ -359,7 +359,11 @@ async def test_the_openapi_document_shows_only_what_the_token_may_use(system):
         assert await paths(read=["[A-B]cc*/ann"], write=[]) == {
             "/v1/actor/Account/{id}/statement", "/v1/result/Account/{id}/{seq}",
         }  # fmt: skip
-        assert await paths(read=["Account", "Account/", "room-*"], write=["Z?hler/x"]) == {"/v1/actor/Z%C3%A4hler/{id}/one"}
+        assert await paths(read=["Account", "Account/", "room-*"], write=["Z?hler/x"]) == {
+            "/v1/actor/Z%C3%A4hler/{id}/one",
+            "/v1/result/Z%C3%A4hler/{id}/{seq}/cancel",
+            "/v1/result/Z%C3%A4hler/{id}/{seq}/signals/{name}",
+        }
         response = await http("GET", "openapi.json", **bearer())
     operations = response.json["paths"]
     assert operations["/v1/actor/Account/{id}/deposit"]["post"]["summary"] == "Add money."

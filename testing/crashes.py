@@ -11,6 +11,7 @@ from trilogue.actors.protocol.errors import UsageError
 
 Moment = Literal["before_commit", "after_commit", "before_step", "after_step", "before_send", "after_send"]
 POINTS_RECORDED_MAX: Final = 100_000
+SUSPENSION: Final = "suspension"
 
 
 class CrashPoint(NamedTuple):
@@ -20,7 +21,8 @@ class CrashPoint(NamedTuple):
         at: The moment, such as "after_step". See `TestSystem.crash`.
         app: The app's name.
         session: The session that was being handled.
-        name: The step's name, or the session to which a send goes. Empty for a commit.
+        name: The step's name, or the session to which a send goes. For a commit, it is "suspension" if
+            the call only waits, and otherwise empty.
         nth: How often the worker has passed this point, including this time.
     """
 
@@ -33,6 +35,11 @@ class CrashPoint(NamedTuple):
     def __str__(self) -> str:
         name = f" {self.name!r}" if self.name else ""
         return f"{self.at.replace('_', ' ')}{name} (number {self.nth}) of session {self.session!r} in {self.app}"
+
+
+def may_bypass(point: CrashPoint) -> bool:
+    """Return whether a run may miss this point, because a signal or a stop can come before the call is suspended."""
+    return point.name == SUSPENSION and point.at.endswith("_commit")
 
 
 class Crashed(BaseException):

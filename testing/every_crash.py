@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar, cast, overload
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.connection.queries import check_count
-from trilogue.testing.crashes import CrashPoint
+from trilogue.testing.crashes import CrashPoint, may_bypass
 from trilogue.testing.failures import HandlerFailed, NotSettled
 from trilogue.testing.system import TestSystem
 
@@ -111,14 +111,14 @@ class _Exploration:
                 yield system, functools.partial(self._test, *arguments, **options)
         except BaseException as error:
             in_order = f" Its concurrent work completed in varied order number {order}." if order else ""
-            if point is None or (order and point not in system.crashes):
+            if point is None or ((order or may_bypass(point)) and point not in system.crashes):
                 error.add_note(f"This run had no injected crash.{in_order}")
             elif point in system.crashes:
                 error.add_note(f"This run crashed the worker {point}.{in_order}")
             elif isinstance(error, Exception):
                 error.add_note(f"This run failed before its planned crash {point}. {self._probable_cause(point, system)}")
             raise
-        if not order and point is not None and point not in system.crashes:
+        if not order and point is not None and point not in system.crashes and not may_bypass(point):
             raise AssertionError(f"the planned crash {point} did not happen. {self._probable_cause(point, system)}")
 
     def _probable_cause(self, point: CrashPoint, system: TestSystem) -> str:

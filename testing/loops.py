@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import selectors
 import sys
 from collections.abc import Awaitable, Callable
@@ -13,6 +14,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakSet
 
 from trilogue.actors.net.connection import Connection
+from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.loop_thread import LoopThread, run_inline
 from trilogue.testing.completion_order import CompletionOrder
 
@@ -51,11 +53,17 @@ class _HandlerTimer(NamedTuple):
     is_sleep: bool
     handle: asyncio.TimerHandle
     fire: Callable[[], object]
-    context: Context
+
+
+class _Deadline(NamedTuple):
+    """A handler's timeout, which also expires once the virtual clock has moved by its delay."""
+
+    due_us: int
+    handle: asyncio.TimerHandle
 
 
 class WorkerLoop(asyncio.SelectorEventLoop):
-    """A loop that can end handlers' sleeps early.
+    """A loop that can end handlers' sleeps and timeouts early.
 
     The handlers' sleeps and timeouts still fire in the order of their due times, unless `order` is set. The worker's own timers
     are unaffected.
@@ -68,6 +76,7 @@ class WorkerLoop(asyncio.SelectorEventLoop):
         self._wake_up_files = set(self._idle_selector.get_map())
         self._connections: WeakSet[asyncio.BaseTransport] = WeakSet()  # The TCP connections to a real system.
         self._timers: dict[object, _HandlerTimer] = {}
+        self._deadlines: dict[Callable[[], object], _Deadline] = {}  # By the function that lets it expire.
         self._prune_at = TIMERS_UNPRUNED_MAX
         self._skipped_s = 0.0
         self._last_read_s = 0.0
@@ -108,8 +117,22 @@ class WorkerLoop(asyncio.SelectorEventLoop):
             return False
         timer = min(self._timers.values(), key=lambda timer: timer.due_s)
         self._skipped_s = max(self._skipped_s, timer.due_s - self.time())
-        timer.handle.cancel()
-        timer.context.run(timer.fire)
+        timer.fire()
+        return True
+
+    @property
+    def deadline_us(self) -> float:
+        """The virtual time at which the handlers' next timeout expires."""
+        self._prune()
+        return min((one.due_us for one in self._deadlines.values()), default=math.inf)
+
+    def expire_timeout(self) -> bool:
+        """Let the earliest timeout expire if the virtual clock has reached it, and return whether one has."""
+        if self.deadline_us > wall_us():
+            return False
+        expire = min(self._deadlines, key=lambda one: self._deadlines[one].due_us)
+        del self._deadlines[expire]
+        expire()
         return True
 
     @property
@@ -117,13 +140,20 @@ class WorkerLoop(asyncio.SelectorEventLoop):
         """Whether no handler can be waiting for a thread or a socket."""
         return not self.jobs and not self._has_foreign_files()
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether a handler sleeps, or may be waiting for a thread or a socket."""
+        self._prune()
+        return any(timer.is_sleep for timer in self._timers.values()) or not self.is_undisturbed
+
     def _has_foreign_files(self) -> bool:
         own = {transport.get_extra_info("socket").fileno() for transport in self._connections if not transport.is_closing()}
         return bool(self._idle_selector.get_map().keys() - self._wake_up_files - own)
 
     def _prune(self) -> None:
         self._timers = {key: timer for key, timer in self._timers.items() if not timer.handle.cancelled()}
-        self._prune_at = 2 * len(self._timers) + TIMERS_UNPRUNED_MAX
+        self._deadlines = {key: one for key, one in self._deadlines.items() if not one.handle.cancelled()}
+        self._prune_at = 2 * (len(self._timers) + len(self._deadlines)) + TIMERS_UNPRUNED_MAX
 
     def call_at(  # type: ignore[override]
         self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None
@@ -138,33 +168,52 @@ class WorkerLoop(asyncio.SelectorEventLoop):
         if not is_step and not _belongs_to_handler(module, callback):
             return super().call_at(when, callback, *args, context=context)
         context = context or copy_context()
+        # The caller has just added its delay to the time. A new reading would give another delay in each run.
+        delay_s = round(when - self._last_read_s, 6)
+        if len(self._timers) + len(self._deadlines) >= self._prune_at:
+            self._prune()
         if self.order is not None:
             # The sleeps of trilogue itself are deadlines or delays between retries, so they keep their place.
             is_work = is_sleep and not module.startswith(_HANDLER_MODULES)
             sleeper = frame.f_code.co_qualname if is_work else None
-            return self._hold_timer(self.order, when, partial(context.run, callback, *args), sleeper, is_sleep)
+            return self._hold_timer(self.order, when, delay_s, partial(context.run, callback, *args), sleeper, is_sleep)
 
         def fire() -> None:
-            del self._timers[fire]
-            callback(*args)
+            handle.cancel()
+            self._timers.pop(fire, None)
+            context.run(callback, *args)
 
-        if len(self._timers) >= self._prune_at:
-            self._prune()
-        handle = super().call_at(when, fire, context=context)
-        self._timers[fire] = _HandlerTimer(when + self._skipped_s, is_sleep, handle, fire, context)
+        handle = super().call_at(when, fire, context=Context())
+        self._timers[fire] = _HandlerTimer(when + self._skipped_s, is_sleep, handle, fire)
+        if not is_sleep:
+            self._add_deadline(delay_s, handle, fire)
         return handle
 
     def _hold_timer(
-        self, order: CompletionOrder, when: float, fire: Callable[[], object], sleeper: str | None, is_sleep: bool
+        self,
+        order: CompletionOrder,
+        when: float,
+        delay_s: float,
+        fire: Callable[[], object],
+        sleeper: str | None,
+        is_sleep: bool,
     ) -> asyncio.TimerHandle:
         def elapse() -> None:
             held.has_elapsed = True
 
-        # The caller has just added its delay to the time. A new reading would give another delay in each run.
-        delay_s = round(when - self._last_read_s, 6)
+        def release() -> None:
+            handle.cancel()
+            fire()
+
         handle = super().call_at(when, elapse)
-        held = order.hold(sleeper and f"sleep {sleeper} {delay_s}", delay_s, fire, handle.cancelled, is_sleep)
+        held = order.hold(sleeper and f"sleep {sleeper} {delay_s}", delay_s, release, handle.cancelled, is_sleep)
+        if not is_sleep:
+            self._add_deadline(delay_s, handle, elapse)
         return handle
+
+    def _add_deadline(self, delay_s: float, handle: asyncio.TimerHandle, expire: Callable[[], object]) -> None:
+        if delay_s < math.inf:  # `asyncio.timeout` reads the time twice, which makes its delay slightly shorter.
+            self._deadlines[expire] = _Deadline(wall_us() + 1000 * math.ceil(1000 * max(0, delay_s - 1e-6)), handle)
 
     def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
         future = super().run_in_executor(executor, func, *args)

@@ -119,6 +119,16 @@ class TestSystem:
         cleanup.callback(test_replacements.pop)
         self._thread = LoopThread("trilogue-test-workers", loop, partial(use_clock, self._clock))
         cleanup.callback(self._thread.close)
+        if self._timeout_s is not None:
+            self._wait(self._workers.hint_at_blocked_calls(self._time_out_calls))
+
+    def _time_out_calls(self, reasons: dict[str, str], waited_s: float) -> None:
+        """Make this system's own clients give up their calls to these sessions. It runs in the workers' thread."""
+        for client in (*self._async_clients, *([] if self._client is None else [self._client._client])):
+            if reasons and client._owner.is_open:
+                caller = client._parts.caller
+                with contextlib.suppress(RuntimeError):  # The client's loop has closed.
+                    caller.loop.call_soon_threadsafe(caller.time_out_hopeless, reasons, waited_s)
 
     # ------------------------------------------------------------------ apps and clients
 
@@ -203,7 +213,7 @@ class TestSystem:
     ) -> None:
         """Move the clock forward, and `settle`. Pass either a duration, or a time with a time zone as `to`.
 
-        Timers, schedules and retries fire in order, each at its own time. Those that are due exactly at the end fire too.
+        Timers, schedules, retries, sleeps and timeouts fire in order, each at its own time, including those due at the end.
         Raises the errors of `settle`. A failed event raises nothing if its retry succeeds before the end.
         """
         __tracebackhide__ = True
@@ -264,7 +274,7 @@ class TestSystem:
             at: "before_commit", "after_commit", "before_step", "after_step", "before_send" or "after_send". At "after_step",
                 the step's work is done, but its result is not yet stored.
             session: A shell-style pattern for the session that is being handled.
-            name: A shell-style pattern for the step's name, or for the session to which a send goes.
+            name: A shell-style pattern for the `name` of the `CrashPoint`.
             nth: Crash at the nth matching point, counted from now.
         """
         if at is not None:

@@ -7,7 +7,7 @@ import contextlib
 import heapq
 import math
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
@@ -24,6 +24,7 @@ from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.client import Client, parts_of
 from trilogue.client.durable.commits import SPAN_US, GroupSessionNames, HandlerCommit, Parked, commit_of, unpack
 from trilogue.client.durable.partition_io import PartitionAccess, partition_for, retry_forever
+from trilogue.client.durable.signals import Suspension
 from trilogue.client.handlers.group import Group
 from trilogue.client.handlers.resources import Resources
 from trilogue.client.handlers.tracebacks import stack_of
@@ -43,7 +44,7 @@ from trilogue.client.workers.effects import (
 )
 from trilogue.client.workers.pending_events import runs_up_to
 from trilogue.client.workers.worker import HandlerWorker, _PartitionWorker
-from trilogue.testing.crashes import Crashed, CrashPlan, Moment
+from trilogue.testing.crashes import SUSPENSION, Crashed, CrashPlan, Moment
 from trilogue.testing.loops import WorkerLoop
 
 T = TypeVar("T")
@@ -69,6 +70,8 @@ class Observations:
     # Maps a real system's timestamps to virtual ones. It is None for an in-memory system.
     virtual_us: dict[int, int] | None = None
     waits: dict[asyncio.Timeout, Wait] = field(default_factory=dict)
+    sleepers: dict[asyncio.Future[None], int] = field(default_factory=dict)  # The waits in memory, with their due times.
+    suspended: dict[str, Suspension] = field(default_factory=dict)  # By session.
     warnings: dict[str, str] = field(default_factory=dict)  # The probable mistakes, by their keys.
     effects: int = 0
     progress: asyncio.Event = field(default_factory=asyncio.Event)
@@ -148,6 +151,9 @@ class ProbedPartition(_PartitionWorker):
         self._seen = worker.seen
         self._dispatcher.virtual_us = worker.seen.virtual_us
         self._waits = Counter[HandledSession]()  # How many calls each session awaits.
+        self._callees = Counter[tuple[str, str]]()  # How many calls each session awaits from each other session.
+        self._sleeps = Counter[HandledSession]()  # How many of each session's branches sleep, or wait for a signal.
+        self._rewritten: set[tuple[str, str]] = set()  # The sessions and names of the commits that an amendment has beaten.
         self._checked = 0  # The dispatcher has seen all work in the frames up to this one.
 
     # ------------------------------------------------------------------ progress
@@ -172,9 +178,29 @@ class ProbedPartition(_PartitionWorker):
         return not any(handled.is_blocked for handled in dispatcher.busy.values())
 
     @property
-    def waits_for_actors(self) -> bool:
-        """Whether each busy session awaits a call."""
-        return self.waits_for_handlers and all(self._waits[one] for one in self._dispatcher.busy.values())
+    def only_waits(self) -> bool:
+        """Whether each busy session awaits a call, a signal or the end of a durable sleep."""
+        return self.waits_for_handlers and all(self._waits[one] or self._sleeps[one] for one in self._dispatcher.busy.values())
+
+    @property
+    def sleepers(self) -> list[str]:
+        """The sessions whose calls sleep or wait for a signal, without being suspended."""
+        return [handled.session for handled in self._sleeps]
+
+    @property
+    def awaited(self) -> list[tuple[str, str]]:
+        """Each session that awaits a call, with the called session."""
+        return [*self._callees]
+
+    def suspend_calls(self) -> bool:
+        """Suspend the calls that would be suspended after some real time, and return whether there were any."""
+        running = self._calls._running
+        count = len(running)
+        for one in [running[handled] for handled in self._sleeps if handled in running]:
+            if one.look is not None:
+                one.look.cancel()
+            self._calls._look(one, 0)
+        return len(running) < count
 
     @property
     def waits(self) -> int:
@@ -265,7 +291,10 @@ class ProbedPartition(_PartitionWorker):
     def _written(self, write: WriteEffect, outcome: Written | TrilogueError) -> None:
         if self._has_ended:
             return
-        if isinstance(outcome, Written) and not outcome.code:
+        if isinstance(write, WriteCommitEffect) and isinstance(outcome, Written) and (outcome.code or outcome.duplicate):
+            if write.commit.claim is None:
+                self._rewritten.add(_commit_key(write))
+        elif isinstance(outcome, Written) and not outcome.code:
             if isinstance(write, WriteCommitEffect):
                 self._note(write.handled, write.commit)
             try:
@@ -284,6 +313,10 @@ class ProbedPartition(_PartitionWorker):
         return count
 
     def _note(self, handled: HandledSession, commit: HandlerCommit) -> None:
+        if commit.suspension is None:
+            self._seen.suspended.pop(handled.session, None)
+        else:
+            self._seen.suspended[handled.session] = commit.suspension
         if commit.parked is None or commit.parked.is_paused:
             self._seen.parked.pop((self._names.group, handled.session), None)
         else:
@@ -298,7 +331,11 @@ class ProbedPartition(_PartitionWorker):
             if not write.session.startswith(RESERVED) or write.session.startswith(GRANTS):
                 self._pass(send, write.handled.session, write.session)
         elif isinstance(write, WriteCommitEffect) and write.commit.claim is None:  # With a claim, the call is still running.
-            self._pass(commit, write.handled.session)
+            if (key := _commit_key(write)) in self._rewritten:
+                self._rewritten.remove(key)
+                if commit == "before_commit":  # Whether a signal beats a commit is a race, which must not add a point.
+                    return
+            self._pass(commit, *key)
 
     def _pass(self, at: Moment, session: str, name: str = "") -> None:
         if not self._has_ended and self._seen.plan.crashes_at(at, self._names.group, session, name):
@@ -312,19 +349,29 @@ class ProbedPartition(_PartitionWorker):
         self._pass("after_step", session, step)
         return result
 
-    # ------------------------------------------------------------------ waits that are not sleeps
+    # ------------------------------------------------------------------ waits other than asyncio's sleeps
 
     async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
         return await self._loop.in_turn(f"call {call.session} {seq}", self._counted_wait(handled, call, seq))
 
     async def _counted_wait(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
-        self._waits[handled] += 1
-        try:
+        with _counted(self._waits, handled), _counted(self._callees, (handled.session, call.session)):
             return await super().outcome_of(handled, call, seq)
+
+    async def _until_woken(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:
+        seen = self._seen
+        if 0 < due_us <= self.now_us():  # The clock may have moved while the call gave up its permit.
+            return
+        seen.sleepers[woken] = due_us
+        try:
+            with _counted(self._sleeps, handled):
+                await asyncio.wait([woken])
         finally:
-            self._waits[handled] -= 1
-            if not self._waits[handled]:
-                del self._waits[handled]
+            del seen.sleepers[woken]
+            seen.effects += 1
+
+    async def stop_call(self, call: OutgoingCall, seq: int) -> None:
+        await self._job(super().stop_call(call, seq))
 
     async def _in_thread(self, function: Callable[[], Any], reserve: Hashable) -> Any:
         return await self._job(super()._in_thread(function, reserve))
@@ -341,3 +388,18 @@ class ProbedPartition(_PartitionWorker):
             return await work
         finally:
             self._loop.jobs -= 1
+
+
+def _commit_key(write: WriteCommitEffect) -> tuple[str, str]:
+    return write.handled.session, "" if write.commit.suspension is None else SUSPENSION
+
+
+@contextlib.contextmanager
+def _counted(counts: Counter[T], key: T) -> Iterator[None]:
+    counts[key] += 1
+    try:
+        yield
+    finally:
+        counts[key] -= 1
+        if not counts[key]:
+            del counts[key]

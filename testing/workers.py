@@ -1,12 +1,13 @@
 """The workers of a test system, and the virtual clock that drives their timers. All methods run in the workers' loop.
 
-1. The clock is frozen. `advance` moves it from one alarm to the next, and lets the workers settle at each alarm.
+1. The clock is frozen. `advance` moves it to each alarm, end of a wait and timeout in turn, and lets the workers settle.
 2. The workers have *settled* when every dispatcher has seen all committed messages, and no session is busy. A session that only
-   awaits calls that cannot run yet does not count as busy.
+   awaits calls that cannot run yet, signals or the end of a durable sleep does not count as busy.
 3. While they are settling, a handler's sleep ends as soon as nothing else can happen. The sleep takes no virtual time.
 4. A retry also runs without `advance`: once its delay has passed in real time, the clock jumps to the retry's due time.
    The same holds for the timeout of an awaited call.
 5. After `vary_order`, held work is released whenever nothing else can happen, also while the workers are not settling.
+6. A test that blocks on a call which waits for the clock or for a signal gets a hint after `HINT_AFTER_S` without progress.
 """
 
 from __future__ import annotations
@@ -48,6 +49,7 @@ HOLD_S_MAX: Final = 1.0
 SOCKET_HOLD_S_MAX: Final = 0.02
 """How long held work waits while a handler has a socket open. A pool's socket never closes."""
 SESSIONS_DESCRIBED_MAX: Final = 10
+HINT_AFTER_S: Final = 2.0
 
 
 class VirtualClock:
@@ -136,16 +138,22 @@ class Workers:
 
         Raises `NotSettled` if that takes longer than `timeout_s`.
         """
-        alarms, clock, waits = self.seen.alarms_us, self._clock, self.seen.waits
+        alarms, clock, waits, sleepers = self.seen.alarms_us, self._clock, self.seen.waits, self.seen.sleepers
         async with self._moving, self._within(timeout_s or self._timeout_s):
             end_us = max(clock.us + by_us, to_us)
             while True:
                 await self._settle()
                 while alarms and alarms[0] <= clock.us:
                     heapq.heappop(alarms)
+                if self._loop.expire_timeout():
+                    continue
                 if clock.us == end_us:
                     return
-                clock.us = int(min([end_us, *alarms[:1], *(wait.due_us for wait in waits.values())]))
+                dues_us = *alarms[:1], *(wait.due_us for wait in waits.values()), *filter(None, sleepers.values())
+                clock.us = int(min(end_us, self._loop.deadline_us, *dues_us))
+                for woken, due_us in sleepers.items():
+                    if 0 < due_us <= clock.us and not woken.done():
+                        woken.set_result(None)
                 for limit in [limit for limit, wait in waits.items() if wait.due_us <= clock.us]:
                     del waits[limit]
                     limit.reschedule(0)
@@ -166,6 +174,32 @@ class Workers:
         dues_us = (*(one.retry_us for one in self.seen.parked.values()), *(one.due_us for one in self.seen.waits.values()))
         if due_us > self._clock.us and due_us in dues_us:
             self._tasks.spawn(catch_up(), "the clock")
+
+    async def hint_at_blocked_calls(self, tell: Callable[[dict[str, str], float], None]) -> None:
+        """From now on, pass the reasons why sessions' calls cannot return to `tell` (rule 6)."""
+
+        async def watch() -> None:
+            while True:
+                before = self.seen.effects, self._clock.us
+                await asyncio.sleep(HINT_AFTER_S)
+                is_still = before == (self.seen.effects, self._clock.us) and not self._moving.locked()
+                if is_still and not self._loop.is_busy and self._all(lambda one: one.only_waits):
+                    tell(self._reasons_to_wait(), HINT_AFTER_S)
+
+        self._tasks.spawn(watch(), "the watch for blocked calls")
+
+    def _reasons_to_wait(self) -> dict[str, str]:
+        partitions = self._partitions()
+        waits = {session: "sleeps or waits for a signal" for one in partitions for session in one.sleepers}
+        for session, suspension in self.seen.suspended.items():
+            names = *(f"the sleep {one!r}" for one in suspension.sleeps), *(f"a signal {one!r}" for one in suspension.receives)
+            waits[session] = f"waits for {' and '.join(names)}"
+        advice = "A test's clock is frozen, so use `handle = method.start(…)`, then `system.advance(…)` or `handle.signal(…)`"
+        reasons = {session: f"{session!r} {what}. {advice}" for session, what in waits.items()}
+        awaited = [pair for one in partitions for pair in one.awaited]
+        while callers := {caller: reasons[callee] for caller, callee in awaited if callee in reasons and caller not in reasons}:
+            reasons |= callers
+        return reasons
 
     # ------------------------------------------------------------------ the order of concurrent work
 
@@ -199,11 +233,14 @@ class Workers:
 
     async def _is_quiet(self) -> bool:
         """Return whether the workers only wait for their handlers, and no handler is ready to run."""
+        holds = self._all(lambda one: one.waits_for_handlers) and await self._stays(lambda one: one.waits_for_handlers)
+        return holds and await self._is_still()
+
+    async def _is_still(self) -> bool:
+        """Let the ready handlers run, and return whether they have left the workers nothing to do."""
         effects = self.seen.effects
-        if not self._all(lambda one: one.waits_for_handlers) or not await self._stays(lambda one: one.waits_for_handlers):
-            return False
         await self._loop.idle()
-        return effects == self.seen.effects
+        return effects == self.seen.effects and self._all(lambda one: one.waits_for_handlers)
 
     # ------------------------------------------------------------------ settling
 
@@ -227,10 +264,18 @@ class Workers:
             elif self._holds_work:
                 poll_s = POLL_S
             elif self._all(lambda one: one.waits_for_handlers):
-                if not any(one.waits for one in self._partitions()) or await self._stays(lambda one: one.waits_for_handlers):
-                    if self._loop.skip_sleep():
+                has_waits = seen.sleepers or any(one.waits for one in self._partitions())
+                if not has_waits or await self._stays(lambda one: one.waits_for_handlers):
+                    if has_waits and not await self._is_still():
                         continue
-                    if self._loop.is_undisturbed and not self._holds_work and self._all(lambda one: one.waits_for_actors):
+                    if any([one.suspend_calls() for one in self._partitions()]) or self._loop.skip_sleep():  # noqa: C419
+                        continue
+                    if (
+                        has_waits
+                        and self._loop.is_undisturbed
+                        and not self._holds_work
+                        and self._all(lambda one: one.only_waits)
+                    ):
                         return
                 poll_s = POLL_S  # Poll more often, because a handler does not signal progress when it begins to sleep.
             with contextlib.suppress(TimeoutError):

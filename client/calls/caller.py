@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Mapping
 from functools import partial
 from time import time_ns
 from typing import Any, Final, Protocol, cast
@@ -259,6 +259,14 @@ class Caller:
         for wait in self._waits:
             if wait.seq and not wait.done():
                 wait.set_exception(self._timeout(wait))
+
+    def time_out_hopeless(self, reasons: Mapping[str, str], waited_s: float) -> None:
+        """End each limited wait that has lasted `waited_s`, if its session has a reason why the call cannot return."""
+        for wait in self._waits:
+            is_overdue = waited_s <= self.loop.time() - wait.began_s and wait.timeout_s < math.inf
+            if wait.seq and not wait.done() and is_overdue and wait.session in reasons:
+                text = f"call {wait.seq} to {wait.session!r} cannot return yet: {reasons[wait.session]}"
+                wait.set_exception(CallTimeout(text, wait.seq))
 
     def close(self, error: TrilogueError) -> None:
         """Fail the waits for acked calls. The outbox fails the waits for calls that are not yet acked."""

@@ -1,0 +1,132 @@
+"""The virtual clock, the crash points and the varied orders of a test system, with calls that wait."""
+
+import asyncio
+from dataclasses import dataclass
+
+import pytest
+
+from trilogue.client import CallFailed, CallTimeout
+from trilogue.cluster import App, Context
+from trilogue.testing import TestSystem, at_every_crash_point
+
+app = App("clocked")
+undone: set[str] = set()
+HOUR_S = 3600
+
+
+async def hang() -> None:
+    await asyncio.Event().wait()
+
+
+@app.actor
+@dataclass
+class Sleeper:
+    async def nap(self, ctx: Context, hours: int) -> int:
+        await ctx.sleep("nap", hours * HOUR_S)
+        return hours
+
+    async def beside(self, ctx: Context, what: str) -> list[float]:
+        """Return the hours after which two sleeps have ended, while a third branch keeps the call in memory."""
+        began, ended = ctx.now, []
+
+        async def sleep(hours):
+            await ctx.sleep(f"{hours} hours", hours * HOUR_S)
+            ended.append((ctx.now - began).total_seconds() / HOUR_S)
+
+        others = {
+            "call": lambda: ctx.actor(Sleeper, "other").nap(100),
+            "step": lambda: ctx.once("hang", hang),
+            "semaphore": asyncio.Semaphore(0).acquire,
+            "timeout": lambda: asyncio.wait_for(ctx.receive("never"), 100 * HOUR_S),
+        }
+        other = asyncio.ensure_future(others[what]())
+        await asyncio.gather(sleep(5), sleep(2))
+        other.cancel()
+        return ended
+
+    async def within(self, ctx: Context, hours: int) -> str:
+        try:
+            async with asyncio.timeout(3 * HOUR_S):
+                await ctx.sleep("nap", hours * HOUR_S)
+        except TimeoutError:
+            return "late"
+        return "in time"
+
+    async def delegate(self, ctx: Context) -> int:
+        return await ctx.actor(Sleeper, "other").nap(1)
+
+    async def trip(self, ctx: Context) -> list[object]:
+        try:
+            found = await asyncio.gather(ctx.receive("go", int), ctx.actor(Sleeper, "other").nap(1))
+            await ctx.sleep("rest", HOUR_S)
+            return [*found, await ctx.receive("go", int, timeout=HOUR_S)]
+        except asyncio.CancelledError:
+            await ctx.once("undo", undone.add, ctx.key)
+            raise
+
+
+@pytest.fixture
+def system():
+    with TestSystem(app) as system:
+        yield system
+
+
+@pytest.mark.parametrize("what", ["call", "step", "semaphore", "timeout"])
+@pytest.mark.parametrize("crashes", [False, True])
+def test_sleeps_that_stay_in_memory_end_at_their_virtual_times(system, what, crashes):
+    handle = system.client.actor(Sleeper, "1").beside.start(what)
+    system.advance(hours=1)
+    if crashes:
+        system.crash()
+    system.advance(hours=4)
+    assert handle.done()
+    assert handle.result() == [2, 5]
+
+
+@pytest.mark.parametrize(("hours", "result"), [(2, "in time"), (4, "late")])
+def test_an_asyncio_timeout_around_a_sleep_follows_the_clock(system, hours, result):
+    handle = system.client.actor(Sleeper, "1").within.start(hours)
+    system.advance(minutes=119)
+    assert not handle.done()
+    system.advance(days=1)
+    assert handle.result() == result
+
+
+def test_a_blocking_call_to_a_sleeping_method_gets_a_hint_and_continues(system):
+    sleeper = system.client.actor(Sleeper, "1")
+    with pytest.raises(CallTimeout, match=r"'Sleeper/other' waits for the sleep 'nap'.*system\.advance"):
+        sleeper.delegate()
+    system.advance(hours=1)
+    assert sleeper.delegate.result(1) == 1
+
+
+@at_every_crash_point(orders=1)
+def test_sleeps_and_signals_survive_every_crash(system):
+    handle = system.client.actor(Sleeper, "1").trip.start()
+    assert handle.signal("go", 7)
+    system.advance(minutes=179)
+    assert not handle.done()
+    system.advance(minutes=1)
+    assert handle.result() == [7, 1, None]
+
+
+@at_every_crash_point(orders=1)
+def test_a_stop_survives_every_crash(system):
+    undone.clear()
+    handle = system.client.actor(Sleeper, "1").trip.start()
+    system.settle()
+    assert handle.cancel(running=True)
+    system.settle()
+    for one in handle, system.client.actor(Sleeper, "other").nap.handle(1):
+        with pytest.raises(CallFailed, match="stopped"):
+            one.result()
+    assert len(undone) == 1
+
+
+def test_a_crash_can_be_aimed_at_a_suspension(system):
+    system.crash("after_commit", name="suspension")
+    handle = system.client.actor(Sleeper, "1").nap.start(1)
+    system.settle()
+    assert [point.name for point in system.crashes] == ["suspension"]
+    system.advance(hours=1)
+    assert handle.result() == 1

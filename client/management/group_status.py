@@ -20,6 +20,7 @@ from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit, Pa
 from trilogue.client.durable.parked_list import PAGE_SESSIONS, commits_of, read_from_both_ends
 from trilogue.client.durable.partition_io import Partition, PartitionAccess, with_all_partitions
 from trilogue.client.durable.timers import UnreadTimers
+from trilogue.client.management.sleeping_calls import Sleep, sleeps_of
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.workers.notices import pattern_conflict, read_notices
 
@@ -32,7 +33,7 @@ SCAN_RUNS: Final = 4_000
 
 
 class Backlog(TypedDict):
-    """The messages that wait for a group. If `exact` is false, the counts are lower bounds."""
+    """The messages that wait for a group, except in sleeping sessions. If `exact` is false, the counts are lower bounds."""
 
     sessions: int
     messages: int
@@ -171,7 +172,12 @@ class _PartitionSurvey:
         heads = await self._access.heads(sessions)
         commits = await commits_of(self._access, self._names, sessions)
         now_us, firsts = wall_us(), list[SeqRange]()
+        slow = {session: commit for session, commit in commits.items() if _may_sleep(commit, now_us)}
+        sleeps = await sleeps_of(self._access, self._names.group, slow, now_us)
         for session, head in heads.items():
+            sleep = sleeps.get(session, Sleep())
+            if sleep.wait is not None and session not in self._blocking and commits[session].parked is None:
+                continue
             begins_after = self._begins_after.get(session)
             commit = commits.get(session) or HandlerCommit(head if begins_after is None else begins_after)
             if waiting := max(0, head - commit.cursor):
@@ -179,18 +185,18 @@ class _PartitionSurvey:
                 self.behind["messages"] += waiting
             if commit.parked is not None:
                 self.parked[session] = _parked_session(session, commit.parked, commit.cursor, waiting, now_us)
-            if (hung := self._hung_session(session, commit, waiting, now_us)) is not None and hung["for_s"] >= HUNG_S:
+            if (hung := self._hung_session(session, commit, sleep, waiting, now_us)) is not None and hung["for_s"] >= HUNG_S:
                 self.hung.append(hung)
         behind = self.behind
         behind["sessions"] += len(firsts)
         oldest = await _oldest(self._access, firsts, now_us)
         behind["oldest_s"], behind["oldest"] = max((behind["oldest_s"], behind["oldest"]), oldest)
 
-    def _hung_session(self, session: str, commit: HandlerCommit, waiting: int, now_us: int) -> HungSession | None:
+    def _hung_session(self, session: str, commit: HandlerCommit, sleep: Sleep, waiting: int, now_us: int) -> HungSession | None:
         """Describe the session's running call, if it has one. A call that blocks its worker cannot write a claim."""
         claim, blocking = commit.claim, self._blocking.get(session)
-        if claim is not None and claim.worker in self.workers:
-            worker, for_s = claim.worker, (now_us - claim.since_us) / 1e6
+        if claim is not None and claim.worker in self.workers and sleep.wait is None:
+            worker, for_s = claim.worker, (now_us - max(claim.since_us, sleep.woken_us)) / 1e6
         elif blocking is not None:
             worker, for_s = blocking["worker"], blocking["for_s"]
         else:
@@ -200,6 +206,11 @@ class _PartitionSurvey:
         if blocking is not None:
             found["worker"], found["blocks_worker"] = blocking["worker"], True
         return found
+
+
+def _may_sleep(commit: HandlerCommit, now_us: int) -> bool:
+    """Return whether to ask if the commit's event is sleeping. That may take reads, which a recent claim is not worth."""
+    return bool(commit.steps) and (commit.claim is None or now_us - commit.claim.since_us >= HUNG_S * 1e6)
 
 
 def _running_event(commit: HandlerCommit, waiting: int, now_us: int) -> tuple[int | None, str | None]:

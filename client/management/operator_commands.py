@@ -19,9 +19,11 @@ from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.catalogue.publishing import free_class_names
 from trilogue.client.client import Client, parts_of
 from trilogue.client.durable.amending import NumberedCommit, amend_commit
+from trilogue.client.durable.cancelling import cancel_call
 from trilogue.client.durable.commits import (
     FORGETTING,
     REMOVED,
+    SIGNALLED,
     GroupSessionNames,
     HandlerCommit,
     commit_of,
@@ -169,6 +171,18 @@ async def order(client: Client, group: str, session: str, what: Order, seq: int 
     return has_changed
 
 
+async def stop_call(client: Client, group: str, session: str) -> bool:
+    """Stop the call that holds up the session, as `CallHandle.cancel` does, and return whether there was one.
+
+    Raises `UsageError` if a timer's event holds it up.
+    """
+    parts = parts_of(client)
+    _, commit = await with_partition_for(parts, group, session, lambda access, names: access.newest_commit(names, session))
+    if commit.unfinished_timer:
+        raise UsageError(f"{session!r} is in a scheduled call or a timer, which cannot be stopped: skip it instead")
+    return commit.has_begun(commit.cursor + 1) and await cancel_call(parts, group, session, commit.cursor + 1, running=True)
+
+
 async def _beginning(access: PartitionAccess, names: GroupSessionNames, session: str) -> HandlerCommit:
     """Return the initial commit of a session that has no stored commit."""
     begins_after = (await unfinished(access, names))[0].get(session)
@@ -189,15 +203,18 @@ def _obstacle(commit: HandlerCommit) -> tuple[object, ...]:
     """Return a key for the event that blocks the session. The key stays the same across retries and claim renewals."""
     if commit.parked is not None:
         return commit.cursor, commit.parked.since_us, commit.parked.is_paused
-    return commit.cursor, commit.claim and commit.claim.since_us
+    return commit.cursor, commit.claim and commit.claim.since_us, commit.suspension and commit.suspension.since_us
 
 
 def _changed(commit: HandlerCommit, what: Order, head: int) -> HandlerCommit | None:
     now_us = wall_us()
     if what == "pause":
         return None if commit.needs_operator else commit.paused(now_us)
-    if what == "skip" and commit.parked is None and commit.claim is not None and now_us - commit.claim.since_us >= HUNG_US:
+    is_hung = commit.claim is not None and now_us - commit.claim.since_us >= HUNG_US
+    if what == "skip" and commit.parked is None and (is_hung or commit.suspension is not None):
         commit = commit.paused(now_us)
+    if what == "retry" and commit.parked is None and commit.suspension is not None:  # Newer code may not have its waits.
+        return commit._replace(suspension=commit.suspension._replace(due_us=SIGNALLED))
     parked = commit.parked
     if parked is None:
         return None

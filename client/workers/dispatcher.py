@@ -553,13 +553,13 @@ class Dispatcher:
             self._read_after(handled, effect.upto)
         elif handled.is_new:
             handled.commit = starting_after(last_gone, commit)
-        elif (last_deleted := min(last_gone, deleted_upto)) > commit.cursor:
-            handled.tries = 0
-            self._commit(handled, passing_deleted(commit, last_deleted))
         elif last_gone > commit.cursor and (kept := kept_message(commit)) is not None:
             handled.waiting, handled.waiting_bytes = [], 0
             run = Run(RUN, handled.session, kept.sender_id, 0, commit.cursor + 1, kept.stored_at_us, [], [kept.body])
             self._keep(handled, run, [kept.headers] if kept.headers else ())
+        elif (last_deleted := min(last_gone, deleted_upto)) > commit.cursor:
+            handled.tries = 0
+            self._commit(handled, passing_deleted(commit, last_deleted))
         elif last_gone > commit.cursor:
             reason = f"messages {commit.cursor + 1} to {last_gone} were trimmed before they were handled"
             self._commit(handled, commit._replace(parked=Parked(reason, self.now_us, last_gone), claim=None))

@@ -123,6 +123,7 @@ _Load = LoadCommitEffect | RebaseEffect
 _Read = ReadMessagesEffect | SearchMessagesEffect
 
 REVIEW_FIRST_S: Final = 15.0
+LONG_AWAIT_US: Final = 60_000_000  # Such an actor may have slept, so its caller's running time begins again.
 REVIEW_S: Final = 600.0
 _CLAIMS_FIRST: Final = Claiming.FIRST  # A global is faster to read than an enum's attribute.
 _live_tokens: set[bytes] = set()  # The claim tokens of this process's running workers.
@@ -864,8 +865,12 @@ class _PartitionWorker:
 
     async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
         self._now().call_awaits(handled)
+        began_us = self.now_us()
         async with self._calls.waiting(handled, is_step=False):
-            return await self._worker.outcomes.outcome_of(call, seq)
+            outcome = await self._worker.outcomes.outcome_of(call, seq)
+        if self.now_us() - began_us >= LONG_AWAIT_US:
+            self.call_permitted(handled)
+        return outcome
 
     async def stop_call(self, call: OutgoingCall, seq: int) -> None:
         await self._worker.outcomes.stop(call, seq)

@@ -11,6 +11,7 @@ from typing import Any, Literal, NamedTuple
 from trilogue.actors.protocol.errors import CallTimeout, Forbidden, InvalidArguments, TrilogueError, Unsent, UsageError
 from trilogue.actors.protocol.ids import check_key, check_session
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client import Client
 from trilogue.client.calls.call_messages import CALL, SEND, pack_call, session_of
 from trilogue.client.calls.outcomes import failure_in
@@ -24,6 +25,7 @@ from trilogue.client.durable.state_io import current_state
 from trilogue.client.durable.state_log import is_manifest
 from trilogue.client.durable.states import MISSING_CHUNKS
 from trilogue.client.management import operator_commands
+from trilogue.client.management.sleeping_calls import Wait, sleeps_of
 from trilogue.client.management.timeline.building import Timeline, timeline_of
 from trilogue.client.management.timeline.reading import read_past
 from trilogue.client.values.collections.references import State
@@ -74,7 +76,7 @@ async def result(system: LocatedSystem, class_name: str, actor_id: str, seq: int
 
 
 async def state(system: LocatedSystem, name: str, actor_id: str | None, group: str | None) -> dict[str, Any]:
-    """Report the committed state of an actor, or of the session `name` if `actor_id` is None."""
+    """Report the committed state of an actor, or of the session `name` if `actor_id` is None, and any `wait` of its call."""
     session = check_session(name) if actor_id is None else session_of(name, actor_id)
     async with client_of(system) as client:
         if group is not None:
@@ -85,24 +87,40 @@ async def state(system: LocatedSystem, name: str, actor_id: str | None, group: s
             groups = await operator_commands.groups(client)
         parts = parts_of(client)
         states = await parts.links.across(lambda _: _states(access_to(parts, session), groups, session))
-    found = [(one, commit, stored) for one, commit, stored in states if stored]
+    found = [one for one in states if one.stored]
     if not found:
         searched = f" in {' or '.join(groups)}" if groups else ""
-        raise TrilogueError(f"{session!r} has no stored state{searched}: nothing has changed it yet, or it was deleted")
+        why = "nothing has changed it yet, or it was deleted"
+        if any(one.wait for one in states):
+            why = "its call is sleeping, and stores its changes when it ends; `trilogue timeline` shows the wait"
+        raise TrilogueError(f"{session!r} has no stored state{searched}: {why}")
     if len(found) > 1:
-        raise UsageError(f"{session!r} has a state in each of {', '.join(one for one, _, _ in found)}: choose one with --group")
-    [(group, commit, stored)] = found
+        raise UsageError(f"{session!r} has a state in each of {', '.join(one.group for one in found)}: choose one with --group")
+    [(group, commit, stored, wait)] = found
     if isinstance(stored, bytes) and is_manifest(stored):
         raise TrilogueError(MISSING_CHUNKS)
-    return {"session": session, "group": group, "seq": commit.cursor, "state": readable(stored)}
+    report = {"session": session, "group": group, "seq": commit.cursor, "state": readable(stored)}
+    return report if wait is None else {**report, "wait": wait}
 
 
-async def _states(access: PartitionAccess, groups: list[str], session: str) -> list[tuple[str, HandlerCommit, State]]:
+class _GroupState(NamedTuple):
+    group: str
+    commit: HandlerCommit
+    stored: State
+    wait: Wait | None
+
+
+async def _states(access: PartitionAccess, groups: list[str], session: str) -> list[_GroupState]:
     """Return the session's commit and state in each of these groups that has one."""
     names = [*map(access.names_of, groups)]
     newest = await access.newest([one.commits(session) for one in names])
-    commits = [(one, commit_of(body)) for one, (_, body) in zip(names, newest, strict=True) if body]
-    return [(one.group, *await current_state(access, one, session, commit)) for one, commit in commits]
+    found = []
+    for one, (_, body) in zip(names, newest, strict=True):
+        if body:
+            commit, stored = await current_state(access, one, session, commit_of(body))
+            sleeps = await sleeps_of(access, one.group, {session: commit}, wall_us())
+            found.append(_GroupState(one.group, commit, stored, sleeps[session].wait))
+    return found
 
 
 async def timeline(system: LocatedSystem, class_name: str, actor_id: str, before: int | None, limit: int) -> Timeline:

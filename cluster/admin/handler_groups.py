@@ -88,6 +88,13 @@ async def order(system: LocatedSystem, group: str, sessions: Sequence[str], what
         return done
 
 
+async def stop_calls(system: LocatedSystem, group: str, sessions: Sequence[str]) -> dict[str, bool]:
+    """Stop the call that holds up each of `sessions`, and return {session: whether it had one}."""
+    async with client_of(system) as client:
+        await _groups(client, group)
+        return {session: await operator_commands.stop_call(client, group, session) for session in dict.fromkeys(sessions)}
+
+
 def stop(system: LocatedSystem, group: str) -> list[str]:
     """Stop the group's workers on all machines, and return their names."""
 

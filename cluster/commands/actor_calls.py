@@ -87,9 +87,12 @@ def state(
     json: Json = False,
 ) -> None:
     from trilogue.cluster.admin import actor_calls
+    from trilogue.cluster.commands.timeline_text import wait_text
 
     with reporting_interruption("reading the state"):
         report = run(actor_calls.state(locate(address, data), name, actor_id, group))
+    if "wait" in report and not json:
+        write_lines(f"trilogue: this state precedes a call that {wait_text(report['wait'])}", stderr=True)
     end_with(report, json, json_lines(report["state"]))
 
 

@@ -6,7 +6,7 @@ import logging
 import os
 import sys
 from collections.abc import Sequence
-from typing import Annotated, Final
+from typing import Annotated, Final, NoReturn
 
 import typer
 
@@ -27,9 +27,11 @@ app = Commands(help="Run a group of handlers, show its status, and manage its se
 
 GroupName = Annotated[str, typer.Argument(metavar="GROUP", help="The name of the group's App.")]
 Target = Annotated[str, typer.Argument(metavar="MODULE:APP", help="shop:app is the App named `app` in shop.py.")]
+Sessions = Annotated[list[str] | None, typer.Argument(metavar="SESSION…", help="The sessions' ids.")]
+AllEligible = Annotated[bool, typer.Option("--all", help="All eligible sessions (not for `pause`).")]
 ORDERS: Final[dict[operator_commands.Order, tuple[str, str, str]]] = {
-    "retry": ("Retry parked or retrying sessions now.", "is being retried", "is not parked"),
-    "skip": ("Skip the failed or hung event of each session, and continue.", "has resumed", "is not parked"),
+    "retry": ("Retry parked or retrying sessions now, or replay their suspended calls.", "is being retried", "is not parked"),
+    "skip": ("Skip the failed, hung or suspended event of each session, and continue.", "has resumed", "is not parked"),
     "pause": ("Stop handling these sessions until `resume`. Messages are still stored.", "is paused", "is already waiting"),
     "resume": ("Resume paused sessions.", "has resumed", "is not paused"),
 }
@@ -81,29 +83,63 @@ def status(
 
 
 def _add_order(what: operator_commands.Order) -> None:
-    help_text, changed, same = ORDERS[what]
-
-    @app.command(what, help=help_text)
+    @app.command(what, help=ORDERS[what][0])
     def order(
         group: GroupName,
-        sessions: Annotated[list[str] | None, typer.Argument(metavar="SESSION…", help="The sessions' ids.")] = None,
-        everything: Annotated[bool, typer.Option("--all", help="All eligible sessions (not for `pause`).")] = False,
+        sessions: Sessions = None,
+        everything: AllEligible = False,
         address: Address = None,
         data: Data = None,
         json: Json = False,
     ) -> None:
-        if bool(sessions) == everything or (everything and what == "pause"):
-            raise UsageError("name the sessions" + ("" if what == "pause" else ", or pass --all"))
-        with reporting_interruption(
-            "changing the sessions", "see `trilogue handlers status`, and repeat the command for any session that is behind"
-        ):
-            done = run(handler_groups.order(locate(address, data), group, sessions or (), what))
-        summary = [f"{session} {changed if is_changed else same}" for session, is_changed in done.items()]
-        end_with({"group": group, "changed": done}, json, summary or "no session is eligible")
+        _order(what, group, sessions or (), everything, address, data, json)
 
 
-for _what in ORDERS:
-    _add_order(_what)
+def _order(
+    what: operator_commands.Order,
+    group: str,
+    sessions: Sequence[str],
+    everything: bool,
+    address: Address,
+    data: Data,
+    json: bool,
+) -> NoReturn:
+    _, changed, same = ORDERS[what]
+    if bool(sessions) == everything or (everything and what == "pause"):
+        raise UsageError("name the sessions" + ("" if what == "pause" else ", or pass --all"))
+    with reporting_interruption(
+        "changing the sessions", "see `trilogue handlers status`, and repeat the command for any session that is behind"
+    ):
+        done = run(handler_groups.order(locate(address, data), group, sessions, what))
+    summary = [f"{session} {changed if is_changed else same}" for session, is_changed in done.items()]
+    end_with({"group": group, "changed": done}, json, summary or "no session is eligible")
+
+
+_add_order("retry")
+
+
+@app.command(help=ORDERS["skip"][0])
+def skip(
+    group: GroupName,
+    sessions: Sessions = None,
+    everything: AllEligible = False,
+    stops: Annotated[bool, typer.Option("--stop", help="Stop the call instead, so that it can compensate.")] = False,
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    if not stops:
+        _order("skip", group, sessions or (), everything, address, data, json)
+    if everything or not sessions:
+        raise UsageError("name the sessions whose calls to stop")
+    with reporting_interruption("stopping the calls", "`trilogue timeline` shows which of them are stopped"):
+        done = run(handler_groups.stop_calls(locate(address, data), group, sessions))
+    summary = [f"{one}: its call is stopped" if has_call else f"{one} has no unfinished call" for one, has_call in done.items()]
+    end_with({"group": group, "changed": done}, json, summary)
+
+
+_add_order("pause")
+_add_order("resume")
 
 
 @app.command(help="Stop the group's workers on all machines after their pending commits. States and timers are kept.")

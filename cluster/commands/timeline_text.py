@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from trilogue.client.catalogue.readable import duration_text
+from trilogue.client.management.sleeping_calls import Wait
 from trilogue.client.management.timeline.building import Entry, ScheduleEntry, Timeline
 from trilogue.client.management.timeline.values import Value
 from trilogue.cluster.commands.sessions import local_time
@@ -48,8 +49,10 @@ def _entry_lines(entry: Entry) -> Iterator[str]:
         result = f": {_text_of(step['result'])}" if step["result"] else ""
         error = f" (error: {step['error']})" if step["error"] else ""
         yield f"{_INDENT}step {step['name']} {step['status']}{result}{error}"
+    for signal in entry["signals"]:
+        yield f"{_INDENT}signal {signal['name']} is not received yet: {_text_of(signal['value'])}"
     yield _INDENT + _outcome_text(entry)
-    if (failure := entry["error"]) is not None and entry["status"] != "cancelled":
+    if (failure := entry["error"]) is not None and entry["status"] not in ("cancelled", "stopped"):
         text = failure["traceback"] or f"{failure['type']}: {failure['message']}"
         yield from (f"{_INDENT}| {line}" for line in text.split("\n"))
 
@@ -64,7 +67,20 @@ def _outcome_text(entry: Entry) -> str:
         text += f", {entry['attempts']} attempts"
     if entry["retry_ms"] is not None:
         text += f", the next at {local_time(1000 * entry['retry_ms'])}"
+    if entry["is_stopping"]:
+        text += ", being stopped"
+    if entry["wait"] is not None:
+        text += f": {wait_text(entry['wait'])}"
     return text
+
+
+def wait_text(wait: Wait) -> str:
+    """Say what a sleeping call waits for, since when and until when."""
+    kinds = {"sleep": wait["sleeps"], "signal": wait["signals"], "actor": wait["actors"]}
+    awaited = ", ".join(f"{kind} {name!r}" for kind, names in kinds.items() for name in names)
+    since = f" since {local_time(1000 * wait['since_ms'])}" if wait["since_ms"] else ""
+    until = f" until {local_time(1000 * wait['until_ms'])}" if wait["until_ms"] else ""
+    return f"waits for {awaited}{since}{until}"
 
 
 def _schedule_line(schedule: ScheduleEntry) -> str:

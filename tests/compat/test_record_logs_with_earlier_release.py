@@ -2,17 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
-import json
-import subprocess
-import sys
-import time
-
 import pytest
 
-import next_version
 import releases
-from local_system.bare import NEW, PATIENCE_S, TOKEN, BareSystem
+from evaluating import EVALUATE_LINES, program, until
+from local_system.bare import NEW, TOKEN, BareSystem
 
 PROGRAM = """
 import asyncio, json, sys
@@ -62,37 +56,9 @@ async def reason(key):
 
 with SyncClient(connect_timeout_s=300) as client:
     job = lambda key: client.actor(Job, key)
-    for line in sys.stdin:
-        try:
-            result = eval(line)
-        except Exception as error:
-            result = type(error).__name__
-        print(json.dumps(result, default=repr), flush=True)
 """
+PROGRAM += EVALUATE_LINES
 LOGGED = "timers", "steps"
-
-
-@contextlib.contextmanager
-def program(code, *arguments):
-    """Yield a function that evaluates an expression in a program of this code. The program is killed at the end."""
-    command, environment = [sys.executable, "-c", PROGRAM, *arguments], next_version.environment(code)
-    with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
-
-        def evaluate(expression):
-            print(expression, file=process.stdin, flush=True)
-            return json.loads(process.stdout.readline())
-
-        try:
-            yield evaluate
-        finally:
-            process.kill()
-
-
-def until(evaluate, condition):
-    deadline = time.monotonic() + PATIENCE_S
-    while (result := evaluate(condition)) is not True:
-        assert time.monotonic() < deadline, (condition, result)
-        time.sleep(0.05)
 
 
 @pytest.mark.long
@@ -106,11 +72,11 @@ def test_a_rollback_parks_actors_with_record_logs_until_a_current_worker_returns
         monkeypatch.setenv("TRILOGUE_ADDRESS", ",".join(system.addresses))
         monkeypatch.setenv("TRILOGUE_TOKEN_FILE", str(tmp_path / "token"))
         (tmp_path / "token").write_text(TOKEN)
-        with program(None, "stops") as new:
+        with program(PROGRAM, None, "stops") as new:
             new("(workers := app.start())")
             new("job('timers').plan(10, 0), job('few').plan(2, 0), job('steps').run.start()")
             until(new, "len(stops) == 3")
-        with program(released) as old:
+        with program(PROGRAM, released) as old:
             old("(workers := app.start())")
             assert old("job('few').fire(2)") == [0, 1, 2]
             for key in LOGGED:
@@ -124,7 +90,7 @@ def test_a_rollback_parks_actors_with_record_logs_until_a_current_worker_returns
                 assert old(f"app.state(client, 'Job/{key}').done") == []
             assert old("job('timers').fire.schedules()") == "AttributeError"
             assert old("job('few').fire(3), runs") == [[0, 1, 2, 3], []]
-            with program(None) as new:
+            with program(PROGRAM, None) as new:
                 new("(workers := app.start())")
                 assert [new(f"job({key!r}).fire(11)") for key in LOGGED] == [[*range(12)]] * len(LOGGED)
                 assert new("runs") == [*range(5, 10)]

@@ -22,7 +22,7 @@ from trilogue.actors.runtime import process
 from trilogue.actors.session import actor as session_actor
 from trilogue.actors.store import actor as store_actor
 from trilogue.client import Client
-from trilogue.client.durable import parked_list
+from trilogue.client.durable import amending, parked_list
 from trilogue.client.management import group_status, operator_commands
 from trilogue.client.management.timeline import reading as timeline_reading
 from trilogue.client.workers import group_start, worker
@@ -124,7 +124,7 @@ def in_system(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
         for module in (session_actor, store_actor):
             monkeypatch.setattr(module, "settle_process", lambda: None)
         ahead_ns = time.time_ns() - monotonic_ns()
-        for module in (worker, group_start, parked_list, group_status, operator_commands, timeline_reading):
+        for module in (worker, group_start, amending, parked_list, group_status, operator_commands, timeline_reading):
             monkeypatch.setattr(module, "wall_us", lambda: (monotonic_ns() + ahead_ns) // 1000)
 
         async def bounded() -> None:

@@ -219,6 +219,12 @@ class Waits:
             _wake(wait)
 
 
+def wait_named_by(subject: bytes) -> tuple[bool, str]:
+    """Return whether the wait with this subject is a sleep, and its name (rule 1)."""
+    kind, _, name = subject.decode(errors="replace").split(" ", 2)
+    return kind == "sleep", name
+
+
 def _wake(wait: _Wait) -> None:
     if wait.woken is not None and not wait.woken.done():
         wait.woken.set_result(None)

@@ -7,12 +7,17 @@ from collections.abc import Iterator
 from itertools import starmap
 from typing import Final, TypedDict
 
+from trilogue.actors.protocol.format.handler_sessions import STOPPED_OUTCOME
+from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls.call_messages import unpack_call
 from trilogue.client.calls.cancellations import cancelled_outcome, is_cancellation
 from trilogue.client.calls.outcomes import failure_in
 from trilogue.client.calls.pending_schedules import PendingSchedule, by_due_time, method_of, pending_schedule, schedule_name_of
+from trilogue.client.durable.commits import NO_LOGS
+from trilogue.client.durable.signals import STOP, stop_of
 from trilogue.client.management.group_status import HUNG_S
+from trilogue.client.management.sleeping_calls import Wait
 from trilogue.client.management.timeline.evidence import EventKey, EventRecord, Evidence, Firing, has_failed, unfinished_event
 from trilogue.client.management.timeline.reading import ActorPast
 from trilogue.client.management.timeline.values import (
@@ -23,7 +28,9 @@ from trilogue.client.management.timeline.values import (
     result_of,
     steps_of,
     summary_of,
+    value_of,
 )
+from trilogue.client.workers.long_calls import kept_message
 
 SCHEDULES_MAX: Final = 100
 TEXT_CHARACTERS_MAX: Final = 1_000
@@ -36,6 +43,13 @@ class Error(TypedDict):
     type: str
     message: str
     traceback: str
+
+
+class WaitingSignal(TypedDict):
+    """A signal that its call has not received yet."""
+
+    name: str
+    value: Value
 
 
 class Entry(CallSummary):
@@ -54,6 +68,9 @@ class Entry(CallSummary):
     running_s: float | None
     may_cancel: bool
     steps: list[Step]
+    wait: Wait | None
+    signals: list[WaitingSignal]
+    is_stopping: bool  # Whether the call has a stop, and has not ended yet.
 
 
 class ScheduleEntry(TypedDict):
@@ -110,11 +127,11 @@ def timeline_of(past: ActorPast, value_bytes_max: float) -> Timeline:
 
 
 def _running_s(past: ActorPast) -> float | None:
-    """Return for how long the unfinished event has been running. The claim of a worker that is gone does not count."""
+    """Return for how long the unfinished event has been running or awake. The claim of a worker that is gone does not count."""
     claim = past.commits[-1].claim
     if claim is None or (past.workers is not None and claim.worker not in past.workers):
         return past.blocked_s
-    return max(0.0, (past.now_us - claim.since_us) / 1e6)
+    return max(0.0, (past.now_us - max(claim.since_us, past.sleep.woken_us)) / 1e6)
 
 
 def _actor_status(past: ActorPast) -> str:
@@ -122,7 +139,10 @@ def _actor_status(past: ActorPast) -> str:
     if commit.parked is not None and commit.needs_operator:
         return "paused" if commit.parked.is_paused else "parked"
     if (running_s := _running_s(past)) is not None:
-        return "hung" if running_s >= HUNG_S else "running"
+        is_asleep = past.sleep.wait is not None and past.blocked_s is None
+        return "hung" if running_s >= HUNG_S and not is_asleep else "running"
+    if commit.suspension is not None and past.sleep.wait is not None:
+        return "suspended"
     if commit.parked is not None:
         return "failing"
     return "waiting" if past.page.last_seq > commit.cursor or unfinished_event(commit) is not None else "idle"
@@ -185,8 +205,13 @@ class _Entries:
 
     def _of_deleted(self, seq: int) -> Entry:
         """Describe the unfinished call from its commit alone. It holds up the actor although its message is deleted."""
-        summary = CallSummary(kind="deleted", method=None, arguments={}, detail="")
-        return self._entry(seq, self._evidence.of_message(seq), summary, "", 0, None)
+        commit, record = self._commit, self._evidence.of_message(seq)
+        logs = commit.logs or NO_LOGS
+        kept = None if logs.journal and not logs.entries else kept_message(commit)
+        if kept is None or (call := unpack_call(kept.body)) is None:
+            return self._entry(seq, record, CallSummary(kind="deleted", method=None, arguments={}, detail=""), "", 0, None)
+        summary: CallSummary = {**summary_of(call, self._bytes_max), "kind": "deleted"}
+        return self._entry(seq, record, summary, sender_of(kept.sender_id), kept.stored_at_us, None)
 
     def _of_timer(self, firing: Firing, record: EventRecord) -> Entry:
         schedule = pending_schedule(firing.timer, firing.due_us, record.body)
@@ -204,13 +229,17 @@ class _Entries:
         status = record.ending or (_actor_status(self._past) if is_current else "waiting")
         result, error = None, error_in(record.reason)
         if outcome is not None and (failure := failure_in(outcome)) is not None:
-            status = "cancelled" if is_cancellation(outcome) else "failed"
+            status = "stopped" if outcome == STOPPED_OUTCOME else "cancelled" if is_cancellation(outcome) else "failed"
             error = Error(type=failure.type_name, message=failure.message, traceback=failure.traceback)
         elif outcome is not None:
             status, result = "succeeded", result_of(outcome, self._bytes_max)
         failures = sum(record.failures.values())
-        has_further_attempt = status in ("succeeded", "running", "hung") or (status == "failed" and outcome is not None)
+        has_further_attempt = status in ("succeeded", "running", "hung", "suspended") or (
+            status == "failed" and outcome is not None
+        )
         steps = steps_of(record.steps, self._bytes_max, record.entries)
+        wait = self._past.sleep.wait if is_current and status != "hung" else None
+        signals = [one for one in self._commit.signals if one.seq == key and one.name != STOP and outcome is None]
         return Entry(
             key=str(key) if isinstance(key, int) else f"{key.due_us} {key.timer}",
             seq=key if isinstance(key, int) else None,
@@ -223,10 +252,13 @@ class _Entries:
             error=error,
             attempts=failures + has_further_attempt if failures else None,
             retry_ms=parked.retry_us // 1000 if status == "failing" and parked is not None else None,
-            running_s=_running_s(self._past) if status in ("running", "hung") else None,
+            running_s=_running_s(self._past) if status in ("running", "hung") and wait is None else None,
             may_cancel=False,
             # The outcome of the last awaited call is not recorded, so it is unknown once the event has ended.
             steps=[{**one, "status": "done"} if record.ending and one["status"] == "waiting" else one for one in steps],
+            wait=wait,
+            signals=[WaitingSignal(name=one.name, value=value_of(one.value, self._bytes_max)) for one in signals],
+            is_stopping=isinstance(key, int) and stop_of(key) in self._commit.signals,
         )
 
 

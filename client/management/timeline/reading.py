@@ -15,6 +15,7 @@ from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.connection.queries import History
 from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit, commit_of
 from trilogue.client.durable.partition_io import PartitionAccess, with_partition_for
+from trilogue.client.management.sleeping_calls import Sleep, sleeps_of
 from trilogue.client.management.timeline.logged import with_logs
 from trilogue.client.parts import ClientParts
 
@@ -43,6 +44,7 @@ class ActorPast(NamedTuple):
     workers: list[str] | None  # None if the token may not list them.
     blocked_s: float | None  # For how long the actor's call has blocked its worker, which cannot write a claim meanwhile.
     now_us: int
+    sleep: Sleep = Sleep()
 
 
 async def read_page(history: History, session: str, limit: int, *, before: int | None = None, after: int | None = None) -> Page:
@@ -104,7 +106,9 @@ async def _read_past(
         if (await access.newest_commit(names, session))[0] > number:  # A snapshot has just replaced the log of the timers.
             return await _read_past(session, before, limit, access, names)
         commits = [newest._replace(timers={})]  # The log is damaged, which the worker gives as its reason for parking.
-    return ActorPast(names.group, page, commits, outcomes, workers, blocked_s, wall_us())
+    now_us = wall_us()
+    sleeps = await sleeps_of(access, names.group, {session: commits[-1]}, now_us)
+    return ActorPast(names.group, page, commits, outcomes, workers, blocked_s, now_us, sleeps[session])
 
 
 async def _workers(access: PartitionAccess, group: str, session: str) -> tuple[list[str] | None, float | None]:

@@ -14,8 +14,9 @@ from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE
 from trilogue.client.calls.outcomes import JSON, failure_in
 from trilogue.client.catalogue.readable import readable, schedule_text
 from trilogue.client.handlers.steps.inline_form import journal_of
-from trilogue.client.handlers.steps.journal import FAILURES, Journal, Kind, StepResult
+from trilogue.client.handlers.steps.journal import FAILURES, Journal, Kind, StepResult, Subject
 from trilogue.client.handlers.steps.once import UNSTORABLE
+from trilogue.client.handlers.steps.waits import Woken, wait_named_by
 
 DEPTH_MAX: Final = 100
 ARGUMENTS_MAX: Final = 64
@@ -37,7 +38,7 @@ class CallSummary(TypedDict):
 
 
 class Step(TypedDict):
-    """A step of a call, or a call that it awaits."""
+    """A step or a wait of a call, or a call that it awaits."""
 
     name: str
     status: Literal["succeeded", "failed", "waiting", "done"]
@@ -94,13 +95,27 @@ def summary_of(call: CallMessage, bytes_max: float) -> CallSummary:
 
 
 def steps_of(records: Mapping[str, bytes], bytes_max: float, entries: Sequence[bytes] = ()) -> list[Step]:
-    """Describe the last `STEPS_MAX` steps and awaited calls in a commit's records, or in the `entries` of its log."""
+    """Describe the last `STEPS_MAX` steps, waits and awaited calls in a commit's records, or in the `entries` of its log."""
     journal = journal_of(records, entries)
-    subjects = dict.fromkeys(one.subject for one in journal.entries if one.kind in (Kind.CALLED, Kind.RETURNED, *FAILURES))
-    return [
-        _awaited_call(journal, subject, bytes_max) if isinstance(subject, int) else _step(journal, str(subject), bytes_max)
-        for subject in [*subjects][-STEPS_MAX:]
-    ]
+    kinds = Kind.CALLED, Kind.WAITING, Kind.RETURNED, *FAILURES
+    subjects = dict.fromkeys(one.subject for one in journal.entries if one.kind in kinds)
+    return [_request(journal, subject, bytes_max) for subject in [*subjects][-STEPS_MAX:]]
+
+
+def _request(journal: Journal, subject: Subject, bytes_max: float) -> Step:
+    if isinstance(subject, int):
+        return _awaited_call(journal, subject, bytes_max)
+    return _step(journal, subject, bytes_max) if isinstance(subject, str) else _wait(journal, subject, bytes_max)
+
+
+def _wait(journal: Journal, subject: bytes, bytes_max: float) -> Step:
+    is_sleep, name = wait_named_by(subject)
+    name = f"{'sleep' if is_sleep else 'receive'} {name}"
+    if (woken := journal.get(Kind.WOKEN, subject)) is None:
+        return Step(name=name, status="done" if subject in journal.failures else "waiting", result=None, error=None)
+    if (value := Woken(*woken.value[: len(Woken._fields)]).value) is not None:
+        return Step(name=name, status="succeeded", result=value_of(value, bytes_max), error=None)
+    return Step(name=name, status="succeeded" if is_sleep else "done", result=None, error=None if is_sleep else "timed out")
 
 
 def _step(journal: Journal, name: str, bytes_max: float) -> Step:

@@ -104,7 +104,7 @@ class ConsoleRoutes:
         limit = _limit_of(query)
         past = await read_past(self._parts, group, session, _number_of(query, "before"), limit)
         rights = self._may_read_commits(call, group, session), access.is_operator(call.rights, session)
-        return await self._decode(call, views.timeline_response, past, limit, *rights)
+        return await self._decode(call, views.timeline_response, past, limit, *rights, access.may_signal(call.rights, session))
 
     async def _state(self, call: AdmittedRequest) -> HttpResponse:
         query = dict(query_of(call.request, ("class", "id", "large")))
@@ -136,6 +136,8 @@ class ConsoleRoutes:
         if not access.is_operator(call.rights, action.session):
             text = "an action needs the rights to watch the system and to trim the session"
             return problem(403, f"the token of {call.rights.name} is not an operator's: {text}")
+        if action.action == "signal" and not access.may_signal(call.rights, action.session):
+            return problem(403, f"the token of {call.rights.name} may not write to the session, which a signal needs")
         try:
             return json_response(await actions.apply(self._client, action))
         except (UsageError, Overloaded, VersionMismatch) as error:

@@ -47,7 +47,7 @@ def version_of(state_field: bytes) -> str:
     return blake2b(state_field, digest_size=8).hexdigest()
 
 
-def timeline_response(past: ActorPast, limit: int, has_internals: bool, may_operate: bool) -> HttpResponse:
+def timeline_response(past: ActorPast, limit: int, has_internals: bool, may_operate: bool, may_signal: bool) -> HttpResponse:
     """Return a page of an actor's timeline. Without `has_internals`, it lacks what only the commits contain."""
     timeline = timeline_of(past, _value_bytes_max(limit))
     if not has_internals:
@@ -57,13 +57,15 @@ def timeline_response(past: ActorPast, limit: int, has_internals: bool, may_oper
         timeline["reason"] = ""
     class_name, _, actor_id = past.page.session.partition("/")
     more = {"class": class_name, "id": actor_id, "has_internals": has_internals, "may_operate": may_operate}
+    more |= {"may_signal": may_signal, "is_sleeping": past.sleep.wait is not None}
     return json_response({**timeline, **more, "state_version": version_of(past.commits[-1].state) if has_internals else ""})
 
 
 def _without_internals(entry: Entry) -> Entry:
     """Keep an error only if it is the call's outcome, which its caller can fetch too."""
     error = entry["error"] if entry["is_answered"] and entry["result"] is None else None
-    return {**entry, "steps": [], "error": error and {**error, "traceback": ""}}
+    shown: Entry = {**entry, "steps": [], "wait": None, "signals": [], "error": error and {**error, "traceback": ""}}
+    return {**shown, "method": None, "arguments": {}, "detail": "", "caller": ""} if entry["kind"] == "deleted" else shown
 
 
 def _value_bytes_max(limit: int) -> int:

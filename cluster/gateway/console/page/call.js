@@ -3,11 +3,8 @@
 import { h, redraw } from "./dom.js"
 import { checkedJson, fieldOf } from "./fields.js"
 import { sentence } from "./format.js"
-import { Failure, post } from "./network.js"
+import { Failure, newKey, post } from "./network.js"
 import { empty, json, toggle } from "./parts.js"
-
-// `crypto.randomUUID` is missing on pages without HTTPS.
-const newKey = () => `console-${crypto.getRandomValues(new BigUint64Array(2)).join("-")}`
 
 function pathOf(actor, method) {
   const parts = [actor.class, actor.id, method].map(encodeURIComponent)

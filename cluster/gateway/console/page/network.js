@@ -12,6 +12,9 @@ export const hasToken = () => sessionStorage.getItem(TOKEN) !== null
 export const signIn = token => sessionStorage.setItem(TOKEN, token)
 export const signOut = () => sessionStorage.removeItem(TOKEN)
 
+/** Returns an idempotency key. `crypto.randomUUID` is missing on pages without HTTPS. */
+export const newKey = () => `console-${crypto.getRandomValues(new BigUint64Array(2)).join("-")}`
+
 /** An array repeats its parameter. */
 export const queryOf = values => String(new URLSearchParams(Object.entries(values)
   .flatMap(([name, value]) => [value].flat().map(one => [name, one])).filter(([, value]) => (value ?? "") !== "")))

@@ -12,8 +12,8 @@ const KINDS = { schedule: "sets a schedule", unschedule: "cancels a schedule" }
 const TONES = {
   good: ["succeeded", "open", "passed", "up"],
   bad: ["failing", "failed", "parked", "hung", "full", "silent", "not served", "not open", "no worker"],
-  busy: ["running"],
-  plain: ["idle", "done", "skipped", "cancelled"],
+  busy: ["running", "suspended"],
+  plain: ["idle", "done", "skipped", "cancelled", "stopped"],
 }
 
 /** The attributes of an input whose text the browser must not correct. */

@@ -8,24 +8,32 @@ import {
   argumentsOf, badge, button, card, empty, facts, isOmitted, kindTag, linkTo, named, pager, shortened, signature, time, toggle,
   valueBlock, valueLine,
 } from "./parts.js"
+import { signalForm } from "./signal.js"
 
 const PAGE_ENTRIES = 50
 const KEPT_MAX_ENTRIES = 5
 const STUCK = ["failing", "parked", "hung"]
-const UNFINISHED = [...STUCK, "waiting", "running"]
+const UNFINISHED = [...STUCK, "waiting", "running", "suspended"]
 
 const isStuck = ({ status }) => STUCK.includes(status)
+const holdsUp = entry => isStuck(entry) || Boolean(entry.wait)
 const errorLine = error => [error.type, error.message].filter(Boolean).join(": ")
-const valuesOf = entry => [entry.result, ...Object.values(entry.arguments), ...entry.steps.map(step => step.result)]
+const valuesOf = entry => [
+  entry.result, ...Object.values(entry.arguments), ...entry.steps.map(step => step.result), ...entry.signals.map(one => one.value),
+]
+const awaitedBy = ({ sleeps, signals, actors }) => Object.entries({ sleep: sleeps, signal: signals, actor: actors })
+  .flatMap(([kind, names]) => names.map(name => [kind, name]))
 
 function outcomeLine(entry) {
   if (entry.result) return `→ ${valueLine(entry.result)}`
+  if (entry.wait) return shortened(`waits for ${awaitedBy(entry.wait).map(pair => pair.join(" ")).join(", ")}`)
   if (entry.error && entry.status !== "succeeded") return shortened(errorLine(entry.error))
   return entry.method === null ? "" : entry.detail
 }
 
-function attemptsOf({ attempts, retry_ms: retryMs, running_s: runningS, status }) {
+function attemptsOf({ attempts, retry_ms: retryMs, running_s: runningS, status, is_stopping: isStopping }) {
   return [
+    isStopping && "being stopped",
     attempts > 0 && counted(attempts, "attempt"),
     runningS !== null && `running for ${duration(runningS)}`,
     retryMs !== null && `the next is due ${fromNow(Math.max(retryMs, Date.now()))}`,
@@ -36,6 +44,15 @@ function attemptsOf({ attempts, retry_ms: retryMs, running_s: runningS, status }
 
 const stepRow = step => h("li", badge(step.status), h("b", named(step.name)),
   step.result && h("code", `→ ${valueLine(step.result)}`), step.error && h("code.reason", step.error))
+
+const signalRow = ({ name, value }) => h("li", h("b", named(name)), h("code", named(valueLine(value))))
+const moment = ms => ms !== null && [time(ms), h("span.faint", ` · ${fromNow(ms)}`)]
+
+const waitFacts = wait => [
+  ["Waits for", h("ul.waits", awaitedBy(wait).map(([kind, name]) => h("li", `${kind} `, h("b", named(name)))))],
+  ["Since", moment(wait.since_ms)],
+  ["Until", moment(wait.until_ms)],
+]
 
 const summaryOf = entry => h("summary",
   h("span.seq", entry.seq === null ? "–" : `#${entry.seq}`),
@@ -48,19 +65,23 @@ const summaryOf = entry => h("summary",
 
 function buttonsOf(entry, actor) {
   const { seq, status } = entry, what = [seq === null ? "the scheduled call " : `#${seq} `, named(entry.method ?? "")]
-  const isInterrupted = actor.status === "paused" && status === "waiting" && !entry.may_cancel
+  const hasBegun = UNFINISHED.includes(status) && !entry.may_cancel, isInterrupted = actor.status === "paused" && hasBegun
   return [
     ["failing", "parked"].includes(status) && actionButton("retry", actor),
-    (isStuck(entry) || isInterrupted) && actionButton("skip", actor, what, { seq }),
+    hasBegun && seq !== null && !entry.is_stopping && actionButton("stop", actor, what, { seq }),
+    (isStuck(entry) || isInterrupted || status === "suspended") && actionButton("skip", actor, what, { seq }),
     entry.may_cancel && actionButton("cancel", actor, what, { seq }),
   ]
 }
 
 function detailsOf(entry, actor, showAll) {
-  const { error, steps } = entry, errorTerm = ["succeeded", "running"].includes(entry.status) ? "Earlier error" : "Error"
+  const { error, steps } = entry, isUnfinished = UNFINISHED.includes(entry.status)
+  const errorTerm = ["succeeded", "running", "suspended"].includes(entry.status) ? "Earlier error" : "Error"
   return h("div.details",
     facts([
       ["Progress", attemptsOf(entry)],
+      ...(entry.wait ? waitFacts(entry.wait) : []),
+      ["Waiting signals", entry.signals.length > 0 && h("ol.signals", entry.signals.map(signalRow))],
       ["Caller", entry.caller && named(entry.caller)],
       ["Details", entry.detail && h("p.text", entry.detail)],
       ["Arguments", argumentsOf(entry)],
@@ -68,6 +89,7 @@ function detailsOf(entry, actor, showAll) {
       ["Result", entry.result && valueBlock(entry.result)],
       [errorTerm, error && h("pre.traceback", error.traceback || errorLine(error))],
     ]),
+    actor.may_signal && isUnfinished && entry.seq !== null && signalForm(entry, actor),
     h("div.buttons", actor.may_operate && buttonsOf(entry, actor), showAll && button("Show large values", showAll)))
 }
 
@@ -87,7 +109,7 @@ export function timelineOf(route) {
     const shown = previous && !previous.before ? [...previous.entries, ...previous.kept] : []
     const kept = shown.filter(one => opened.has(one.key) && isBeyond(one.seq)).slice(0, KEPT_MAX_ENTRIES)
     const changing = kept.filter(one => UNFINISHED.includes(one.status)).map(one => one.seq), next = page.handled_seq + 1
-    if (isStuck(page) && isBeyond(next) && !page.entries.some(isStuck)) changing.push(next)
+    if ((isStuck(page) || page.is_sleeping) && isBeyond(next) && !page.entries.some(holdsUp)) changing.push(next)
     const current = (await Promise.all([...new Set(changing)].map(entryAt))).filter(Boolean)
     const byKey = new Map([...kept, ...current].map(one => [one.key, one]))
     return { ...page, kept: [...byKey.values()].sort((a, b) => b.seq - a.seq) }
@@ -102,9 +124,9 @@ export function timelineOf(route) {
 
   function entryRow(entry, page) {
     const large = enlarged.get(entry.key), isLarge = large?.status === entry.status
-    const isOpen = isStuck(entry) || opened.has(entry.key)
+    const isOpen = holdsUp(entry) || opened.has(entry.key)
     const showAll = !isLarge && entry.seq !== null && valuesOf(entry).some(isOmitted) && (() => enlarge(entry))
-    const values = isLarge && { arguments: large.arguments, result: large.result }
+    const values = isLarge && { arguments: large.arguments, result: large.result, signals: large.signals }
     function ontoggle(event) {
       opened[event.target.open ? "add" : "delete"](entry.key)
       redraw()
@@ -117,7 +139,7 @@ export function timelineOf(route) {
   function draw(page) {
     // The call that holds up the actor comes first, however many wait behind it. It stays there to show its outcome.
     const all = [...page.entries, ...page.kept]
-    firstKey = all.find(isStuck)?.key ?? (opened.has(firstKey) ? firstKey : null)
+    firstKey = all.find(holdsUp)?.key ?? (opened.has(firstKey) ? firstKey : null)
     const rows = all.toSorted((a, b) => (b.key === firstKey) - (a.key === firstKey)).map(one => entryRow(one, page))
     const none = page.last_seq === 0 ? "This actor has had no calls yet." : "These calls are no longer stored."
     return card("Timeline", toggle("Live", feed.isLive, isOn => feed.setLive(isOn)),

@@ -62,6 +62,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule
 from trilogue.actors.protocol.rights import Rights
+from trilogue.client.calls.events import CallEvent
 from trilogue.client.calls.methods import ActorMethod, CallHandle, SyncActorMethod, SyncCallHandle
 from trilogue.client.calls.pending_schedules import ScheduledCall
 from trilogue.client.calls.references import ActorRef, SyncActorRef
@@ -100,6 +101,7 @@ __all__ = [
     "SyncActorMethod",
     "CallHandle",
     "SyncCallHandle",
+    "CallEvent",
     "ScheduledCall",
     "DurableList",
     "DurableDict",

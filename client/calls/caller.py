@@ -27,6 +27,7 @@ from trilogue.actors.protocol.sequencing.restricted_calls import CALLERS_SINCE, 
 from trilogue.actors.runtime.tasks import Timer
 from trilogue.client import tracing
 from trilogue.client.calls.call_messages import unpack_call
+from trilogue.client.calls.events import EventSource
 from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.pending_schedules import PendingSchedule
 from trilogue.client.calls.repeats import original_body
@@ -56,6 +57,9 @@ class StoredCalls(Protocol):
 
     async def signal(self, group: str, session: str, seq: int, name: str, value: bytes, key: str | None) -> bool:
         """Implement `CallHandle.signal`. `value` is in the value codec."""
+
+    def events(self, group: str, session: str, seq: int, after: int) -> EventSource:
+        """Implement `CallHandle.events`."""
 
     async def schedules(self, group: str, session: str, method: str, timeout_s: float | None) -> list[PendingSchedule]:
         """Implement `ActorMethod.schedules`."""

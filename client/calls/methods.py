@@ -12,6 +12,7 @@ from trilogue.actors.protocol.ids import check_key
 from trilogue.actors.protocol.messages import Ack
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, check_name, pack_call
 from trilogue.client.calls.caller import Caller
+from trilogue.client.calls.events import CallEvents, SyncCallEvents
 from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.pending_schedules import ScheduledCall
 from trilogue.client.calls.schedules import Duration, check_schedule_name, new_schedule
@@ -215,6 +216,19 @@ class CallHandle(Generic[R]):
         method = self._method
         return await method._caller().stored.is_done(method._group, method._session, self.seq)
 
+    def events(self, *, after: int | None = None) -> CallEvents:
+        """Iterate over what the call emits (`Context.emit`), from its first `CallEvent` or after the position `after`.
+
+        The iteration ends when the call has ended in any way, so use `result` for the outcome. It has no timeout, and waits
+        while the system is unreachable. If work is repeated, an event *discards* earlier ones. A reader that applies those
+        (`CallEvent.apply`) ends with each value exactly once. A call whose events have expired or were forgotten has none.
+
+        Raises `InvalidRange`. The iteration raises `UsageError` if there is no such call, and `Forbidden` if the token may not
+        read the actor.
+        """
+        method, after = self._method, check_count("after", 0 if after is None else after, 0, SEQ_MAX)
+        return CallEvents(method._caller().stored.events(method._group, method._session, self.seq, after))
+
     async def cancel(self, *, running: bool = False) -> bool:
         """Cancel the call unless it has begun, and return whether it is cancelled. No worker is needed.
 
@@ -322,6 +336,14 @@ class SyncCallHandle(Generic[R]):
     def done(self) -> bool:
         """Return whether the call has ended or is cancelled, like `CallHandle.done`."""
         return self._run(self._async.done)
+
+    def events(self, *, after: int | None = None) -> SyncCallEvents:
+        """Iterate over what the call emits until it has ended, like `CallHandle.events`."""
+
+        async def events() -> CallEvents:
+            return self._async.events(after=after)
+
+        return SyncCallEvents(self._run, self._run(events))
 
     def cancel(self, *, running: bool = False) -> bool:
         """Cancel the call unless it has begun, or stop it if it is `running`, like `CallHandle.cancel`."""

@@ -14,6 +14,7 @@ from trilogue.client.calls.call_messages import SCHEDULE, unpack_call
 from trilogue.client.calls.pending_schedules import PendingSchedule, by_due_time, method_of, pending_schedule
 from trilogue.client.durable.cancelling import cancel_call, check_call_exists
 from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit
+from trilogue.client.durable.event_reader import EventReader
 from trilogue.client.durable.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.durable.record_io import with_timers
 from trilogue.client.durable.signalling import signal_call
@@ -56,6 +57,10 @@ class CommittedCalls:
         await check_call_exists(self._parts.history, session, seq)
         token = token_of(seq, name, secrets.token_hex() if key is None else key)
         return await signal_call(self._parts, group, session, Signal(seq, name, token, value))
+
+    def events(self, group: str, session: str, seq: int, after: int) -> EventReader:
+        """See `StoredCalls`."""
+        return EventReader(self._parts, group, session, seq, after)
 
     async def schedules(self, group: str, session: str, method: str, timeout_s: float | None) -> list[PendingSchedule]:
         """See `StoredCalls`."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 import math
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -27,6 +28,7 @@ from trilogue.client.calls.references import OneWayRef
 from trilogue.client.calls.schedules import Duration, microseconds_in
 from trilogue.client.calls.unfinished import Expression
 from trilogue.client.connection.queries import LIMIT_MAX, check_count
+from trilogue.client.handlers.emitting import as_event
 from trilogue.client.handlers.former_paths import pickled_by_former_path
 from trilogue.client.handlers.resources import resource_in
 from trilogue.client.handlers.retries import RetryPolicy
@@ -247,6 +249,21 @@ class Context:
         self._check_async("once")
         retry = options.pop("retry") if _is_step_policy(options.get("retry"), work) else None
         return self._call.steps().run(check_name("step", name), work, arguments, options, retry)
+
+    def emit(self, value: Any) -> None:
+        """Show a value to the readers of this call (`CallHandle.events`) at once, also from a step or its thread.
+
+        The value is converted to JSON like a result. A step that runs again replaces its events. Outside of steps, an event
+        that a replay repeats counts once. All events are stored before the call's result. A scheduled call has no handle, so
+        its events are dropped. Raises `UsageError` in a plain handler or if the value has no JSON, and `MessageTooLarge` above
+        256 KiB, or if the call has emitted 500,000 events or 64 MiB.
+        """
+        call = self._call
+        if call.runner is None:
+            raise UsageError("a plain handler has no caller who could read ctx.emit: use ctx.send, or an actor's method")
+        encoded = as_event(value, call.limits)
+        if (emitter := call.emitter()) is not None:
+            emitter.emit(encoded, sys._getframe(1))
 
     def sleep(self, name: str, duration: Duration) -> Awaitable[None]:
         """Sleep durably, for seconds or a `timedelta`: ``await ctx.sleep("cooling off", timedelta(days=1))``.

@@ -13,6 +13,7 @@ from trilogue.client.calls.interface import ActorInterface
 from trilogue.client.calls.parties import Party, StoredEvent
 from trilogue.client.calls.unfinished import Expression
 from trilogue.client.durable.commits import Parked
+from trilogue.client.handlers.emitting import Emitter
 from trilogue.client.handlers.event import Event
 from trilogue.client.handlers.resources import Resources
 from trilogue.client.handlers.retries import RetryPolicy
@@ -102,6 +103,9 @@ class RunningCall(Protocol):
 
     def steps(self) -> Steps:
         """Return the current event's steps."""
+
+    def emitter(self) -> Emitter | None:
+        """Return what takes the current call's events, or None if nobody can read them. Any thread may ask."""
 
     def waits(self) -> Waits:
         """Return the current event's sleeps and signals."""

@@ -8,8 +8,9 @@ A *call* runs a handler on one timer, or on the pending messages in order. It do
 3. A step's result is stored before the handler sees it, in the same commit as the results of all earlier events.
 4. The first step claims the session. No step begins if another worker has written a newer commit, because that worker may
    already have run the step.
-5. A call takes no further message once it has run for `call_ms`, has run a step, or has half filled a commit that has
-   sends or results. It also ends before a message that was stored after a timer was due, and when the session is forgotten.
+5. A call takes no further message once it has run for `call_ms`, has run a step, has emitted, or has half filled a commit
+   that has sends or results. It also ends before a message that was stored after a timer was due, and when the session is
+   forgotten.
 6. Before a failed event is retried, its running steps get `LAST_STEPS_S_MAX` to end, so that the retry does not repeat them.
 7. An event is *stopped* if its handler has got a stop, and raises `CancelledError`. It may also return, or fail as usual.
 """
@@ -38,6 +39,7 @@ from trilogue.client.durable.signals import Signal, stop_of
 from trilogue.client.durable.state_log import commit_bytes_of
 from trilogue.client.durable.states import StateCodec, largest_fields
 from trilogue.client.handlers.context import SEND_OVERHEAD_BYTES, Context
+from trilogue.client.handlers.emitting import Emitter
 from trilogue.client.handlers.event import Event, EventWithHeaders
 from trilogue.client.handlers.resources import Resources
 from trilogue.client.handlers.retries import attempts_allowed_by
@@ -55,6 +57,7 @@ from trilogue.client.handlers.timer_table import TimerTable
 from trilogue.client.handlers.tracebacks import traceback_of
 from trilogue.client.values.collections.references import State
 from trilogue.client.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession, WaitReport
+from trilogue.client.workers.event_writers import EventWriters, may_have_stale_events
 
 # A call with more messages than this always gets an asyncio task. That is cheaper than checking each for an async method.
 BODIES_CHECKED_MAX: Final = 16
@@ -110,10 +113,12 @@ class HandlerCall:
         "_done_sends",
         "_done_state",
         "_effect",
+        "_emitter",
         "_may_begin",
         "_steps",
         "_stored_steps",
         "_waits",
+        "_writers",
         "chain",
         "cursor",
         "event",
@@ -143,9 +148,15 @@ class HandlerCall:
     event: Event
 
     def __init__(
-        self, effect: CallHandlerEffect, host: Host, may_begin: Callable[[HandledSession, int], bool] = lambda *_: True
+        self,
+        effect: CallHandlerEffect,
+        host: Host,
+        may_begin: Callable[[HandledSession, int], bool] = lambda *_: True,
+        writers: EventWriters | None = None,
     ) -> None:
-        """`may_begin` is asked before each message except the first."""
+        """`may_begin` is asked before each message except the first. Without `writers`, what the call emits is dropped."""
+        self._writers = writers
+        self._emitter: Emitter | None = None
         self._may_begin = may_begin
         commit = effect.commit
         self.handled = handled = effect.handled
@@ -194,6 +205,7 @@ class HandlerCall:
         codec = StateCodec(handler.state, self.host.warn, self._effect.splits)
         spans, span = tracing.spans, None
         end_us = now_us() + 1000 * self.limits.call_ms
+        may_discard = self.runner is not None and may_have_stale_events(self._effect)
         try:
             context.state = codec.load(self._done_state)
             if self._effect.timer:
@@ -208,6 +220,8 @@ class HandlerCall:
                     self._own_attempt()  # A replay must see the handler's first timers.
                 if self._stored_steps or self.handled.signals:
                     self.signalled()
+                if may_discard:
+                    self.emitter()
                 if spans is not None:
                     span = spans.processing(event, handler, self.own_sender[1:].partition("/")[0])
                 returned = function(event, context)
@@ -224,8 +238,10 @@ class HandlerCall:
                 is_full = self._finish_event(state)
                 if span is not None:
                     span.close()
-                if is_full or has_recorded or now_us() > end_us:
+                if is_full or has_recorded or self._emitter is not None or now_us() > end_us:
                     break
+            if self._emitter is not None:
+                self._emitter.end(has_returned=True)
             self._stored_steps = {}
             self._attempt = self._awaited = None
         except InvariantBroken:
@@ -332,6 +348,8 @@ class HandlerCall:
     def end(self, reason: str | None = None, attempts_max: int | None = None) -> CallResult:
         """Abort the current event and return the results to commit. With a `reason`, the event counts as failed."""
         self.is_over = True
+        if self._emitter is not None:
+            self._emitter.end(has_returned=False)
         if self._attempt is not None:
             self._attempt.close()
         if self.stop is not None:
@@ -418,7 +436,22 @@ class HandlerCall:
         """See `RunningCall`."""
         if self._steps is None:
             self._steps = Steps(self._own_attempt(), self._work)
+            if self._emitter is not None:
+                self._emitter.follow(self._steps)
         return self._steps
+
+    def emitter(self) -> Emitter | None:
+        """See `RunningCall`."""
+        if self._emitter is None and self._writers is not None and self.event.seq and not self.is_over:
+            self._emitter = self._writers.emitter_of(self, self._effect, self.event.seq)
+            if self._steps is not None:
+                self._emitter.follow(self._steps)
+        return self._emitter
+
+    @property
+    def begun_attempt(self) -> Attempt | None:
+        """See `EmitterHost`."""
+        return self._attempt
 
     def awaited_calls(self) -> AwaitedCalls:
         """See `RunningCall`."""

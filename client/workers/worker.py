@@ -55,6 +55,7 @@ from trilogue.client.client import Client, parts_of
 from trilogue.client.connection.routes import Divided
 from trilogue.client.durable.checkpoints import BOOKMARK_SENDER
 from trilogue.client.durable.commits import WRITER, Claim, GroupSessionNames
+from trilogue.client.durable.event_expiry import expire_events
 from trilogue.client.durable.forgetting import delete_past
 from trilogue.client.durable.kept_outcomes import release_kept
 from trilogue.client.durable.parked_list import retry_parked, review_parked
@@ -103,6 +104,7 @@ from trilogue.client.workers.effects import (
     WriteEffect,
     WriteLogsEffect,
 )
+from trilogue.client.workers.event_writers import EventWriters
 from trilogue.client.workers.group_start import begin_group, retention_warnings
 from trilogue.client.workers.group_version import GroupVersion, shares_and_version
 from trilogue.client.workers.handler_call import HandlerCall, may_wait
@@ -357,6 +359,7 @@ class _PartitionWorker:
         self._effects: deque[Effect] = deque()
         self._later_calls: deque[CallHandlerEffect] = deque()  # Of sessions that are not prompt.
         self._sends = Sends(self._send, self._written)
+        self._events = EventWriters(self, names)
         self._turns = worker.turns
         self._has_turn = False
         self._is_scheduled = self._has_ended = False
@@ -425,6 +428,7 @@ class _PartitionWorker:
         self._has_ended = True
         self._timer.stop()
         self._sends.clear()
+        self._events.close()
         self._calls.close()
 
     async def _until(self, condition: Callable[[], bool], ms: int) -> None:
@@ -485,6 +489,7 @@ class _PartitionWorker:
                 if self._dispatcher.shares & 1:  # One worker reviews the whole partition.
                     await review_parked(self._access, self._names)
                     await release_kept(self._access, self._names)
+                    await expire_events(self._access, self._names)
             await asyncio.sleep(REVIEW_S)
 
     async def _poll_feed(self, above: int | None) -> Any:
@@ -585,7 +590,10 @@ class _PartitionWorker:
 
     def _do(self, effect: Effect) -> None:
         if isinstance(effect, WriteCommitEffect):
-            self._write_commit(effect)
+            if (writer := self._events.by_session.get(effect.handled.session)) is None:
+                self._write_commit(effect)
+            else:
+                writer.then(partial(self._write_commit, effect))
         elif isinstance(effect, CallHandlerEffect):
             needs_task = (effect.handled.handler.is_async and may_wait(effect)) or effect.claiming is _CLAIMS_FIRST
             if needs_task or not self._dispatcher.begin_call(effect):
@@ -597,6 +605,8 @@ class _PartitionWorker:
         elif isinstance(effect, SendEffect):
             self._sends.post(effect)
         elif isinstance(effect, _Load):
+            if isinstance(effect, LoadCommitEffect):
+                self._events.abandon(effect.handled.session)
             self._loads[effect.handled.is_prompt].add(effect.handled.session, effect)
         elif isinstance(effect, _Read):
             self._reads[effect.handled.is_prompt].add(effect.handled.session, effect)
@@ -783,7 +793,7 @@ class _PartitionWorker:
         return self._dispatcher.owns(handled.session)
 
     def new_call(self, effect: CallHandlerEffect) -> HandlerCall:
-        call = HandlerCall(effect, self, self._dispatcher.begin_message)
+        call = HandlerCall(effect, self, self._dispatcher.begin_message, self._events)
         # A call that blocks the loop gets only the time of one turn, unless its party has the worker to itself. A large
         # commit takes longer than such a turn, so more commits would only add to the delay.
         handled = effect.handled

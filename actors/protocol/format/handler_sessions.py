@@ -55,12 +55,23 @@ class LogKind(StrEnum):
     STATE = ""
     JOURNAL = ":journal"
     TIMERS = ":timers"
+    EVENTS = ":events"  # These are not chunks, but what an actor's calls have emitted.
 
 
 def commits_name_for(chunks: str) -> str:
     """Return the name of the commits that list these chunks, apart from its number K."""
     group, slash, session = chunks.removeprefix(STATES).partition("/")
     return f"{COMMITS}{group.partition(':')[0]}{slash}{session}"
+
+
+def described_by(name: str) -> str:
+    """Return the `plain_name` of the handled session in the name of its commits, its results or a log."""
+    return name.split("/", 3)[-1].rpartition("~")[0]
+
+
+def is_events_name(name: str) -> bool:
+    """Return whether this session holds the events of an actor's calls."""
+    return name.startswith(STATES) and name.removeprefix(STATES).partition("/")[0].endswith(LogKind.EVENTS)
 
 
 def plain_name(session: str) -> str:

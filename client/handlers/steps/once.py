@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Container, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache, partial
@@ -27,6 +27,7 @@ from trilogue.client.handlers.steps.caught import OpenFailure
 from trilogue.client.handlers.steps.inputs import Input, Inputs, are_same
 from trilogue.client.handlers.steps.journal import RESULT_BYTES_MAX, Entry, Kind, StepResult
 from trilogue.client.handlers.steps.replay_order import Request
+from trilogue.client.handlers.steps.step_runs import RunListener, StepRun, current_run
 from trilogue.client.values.value_format import SEALED, BadValue, Memory, join, pack_mark, split, unpack_mark
 
 if TYPE_CHECKING:
@@ -52,6 +53,7 @@ class Steps:
     """Runs and replays steps. `call` calls a step's function without blocking other sessions."""
 
     def __init__(self, attempt: Attempt, call: Callable[[str, Callable[[], Any]], Awaitable[Any]]) -> None:
+        self.listener: RunListener | None = None
         self._attempt = attempt
         self._call = call
         self._uses: dict[str, _Use] = {}
@@ -70,13 +72,18 @@ class Steps:
     ) -> Awaitable[Any]:
         """Implement `Context.once`."""
         work = partial(function, *arguments, **options)
-        call = partial(self._call, name, work)
+        call = partial(self._run_once, name, work)
         return self._run(name, call if retry is None else partial(_retried, call, retry), self._inputs.observe(work))
 
     def names(self) -> list[str]:
         """Return the names of the steps that this or an earlier attempt has begun."""
         entries = self._attempt.journal.entries
         return [one.subject for one in entries if one.kind in (Kind.REQUESTED, Kind.RETURNED) and isinstance(one.subject, str)]
+
+    @property
+    def requested(self) -> Container[str]:
+        """The names of the steps that the attempt has requested."""
+        return self._uses
 
     @property
     def is_working(self) -> bool:
@@ -105,7 +112,10 @@ class Steps:
                     attempt.identify(request, name)
                     if not use.has_returned:
                         await attempt.replay_failure(request, f"step {name!r}")
-                    request.entry = entry = attempt.journal.get(Kind.RETURNED, name) or await self._work(request, name, work)
+                    recorded = attempt.journal.get(Kind.RETURNED, name)
+                    if recorded is not None and self.listener is not None and (outer := current_run.get()) is not None:
+                        self.listener.step_reused(StepRun(name, outer))
+                    request.entry = entry = recorded or await self._work(request, name, work)
                     await attempt.commit()
                     await attempt.deliver(request, entry)
                     result = self._loaded(name, StepResult(*entry.value))
@@ -151,6 +161,18 @@ class Steps:
             self._working -= 1
             if self._is_idle is not None and not self._working:
                 self._is_idle.set()
+
+    async def _run_once(self, name: str, function: Callable[[], Any]) -> Any:
+        run = StepRun(name, current_run.get())
+        outside = current_run.set(run)
+        if self.listener is not None:
+            self.listener.step_began(run)
+        try:
+            return await self._call(name, function)
+        finally:
+            run.has_ended = True
+            with contextlib.suppress(ValueError):  # As in `_in_step`.
+                current_run.reset(outside)
 
     def _stored(self, result: Any) -> StepResult:
         try:

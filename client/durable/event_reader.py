@@ -41,12 +41,15 @@ class EventReader:
     `batch` raises `UsageError` if there is no such call, `Forbidden`, and `ClientClosed`.
     """
 
-    def __init__(self, parts: ClientParts, group: str, session: str, seq: int, after: int = 0) -> None:
+    def __init__(
+        self, parts: ClientParts, group: str, session: str, seq: int, after: int = 0, window_bytes: int = WINDOW_BYTES
+    ) -> None:
         self._parts = parts
         self._group = group
         self._session = session
         self._seq = seq
         self._after = after
+        self._window_bytes = window_bytes
         self._loop = parts.caller.loop
         self._pid = ownership.pid
         self._read_upto: int | None = None  # The number of the last record that was read.
@@ -125,7 +128,7 @@ class EventReader:
             async for upto, bodies in stored:  # noqa: B007
                 found += bodies
                 size_bytes += sum(map(len, bodies))
-                if size_bytes >= WINDOW_BYTES or (bodies and record_of(bodies[-1]).ended >= self._seq):
+                if size_bytes >= self._window_bytes or (bodies and record_of(bodies[-1]).ended >= self._seq):
                     break
         self._read_upto = upto
         if upto >= head and has_ended:

@@ -1,4 +1,4 @@
-"""The routes below a call's result, which stop and signal the call (docs/http.md#long-calls). Rules:
+"""The routes below a call's result, which follow, stop and signal the call (docs/http.md#long-calls). Rules:
 
 1. The rights for the session are checked first, and then those for the call (``call_rights``). A refusal stores nothing.
 2. An id may contain slashes, so a path is read from its end. A slash in a signal's name must be percent-encoded.
@@ -18,9 +18,11 @@ from trilogue.client.calls.call_messages import check_name
 from trilogue.client.catalogue import exact_json
 from trilogue.client.catalogue.entries import Catalogue
 from trilogue.client.durable.cancelling import cancel_call, check_call_exists
+from trilogue.client.durable.event_reader import EventReader
 from trilogue.client.durable.signalling import signal_call
 from trilogue.client.durable.signals import SIGNALS_BYTES_MAX, STOP, Signal, token_of
 from trilogue.client.parts import ClientParts
+from trilogue.cluster.gateway import call_events
 from trilogue.cluster.gateway.actor_calls import CHECK_PARSINGS, ActorRoutes, seq_of, target_of
 from trilogue.cluster.gateway.authentication import AdmittedRequest
 from trilogue.cluster.gateway.call_rights import check_may_signal, origin_of
@@ -57,6 +59,15 @@ class CallRoutes:
         self._actors = actors
         self._work = work
         self._has_keys = has_keys
+
+    async def events(self, admitted: AdmittedRequest, restore: int) -> EventReader:
+        """Check a request for a call's events, and return their reader. `restore` is the system's `restore_number`."""
+        call = _address_of(admitted, call_events.SUFFIX, "result/CLASS/ID/SEQ/events")
+        await admitted.access.require("read", [call.session])
+        after = call_events.position_of(admitted.request, restore)
+        group = await self._group_of(call)
+        admitted.access.check_unchanged()
+        return EventReader(self._parts, group, call.session, call.seq, after, call_events.WINDOW_BYTES)
 
     async def post(self, admitted: AdmittedRequest) -> HttpResponse:
         """Stop or signal a call."""
@@ -99,7 +110,7 @@ class CallRoutes:
 
     async def _authorize(self, admitted: AdmittedRequest, call: CallAddress, name: str) -> str:
         """Return the call's group. Raises `BadRequest` unless the member may send this signal, or `STOP`."""
-        group = await self.group_of(call)
+        group = await self._group_of(call)
         if not self._has_keys:
             return group
         self._actors.check_name(admitted.rights)
@@ -115,7 +126,7 @@ class CallRoutes:
         admitted.access.check_unchanged()
         return group
 
-    async def group_of(self, call: CallAddress) -> str:
+    async def _group_of(self, call: CallAddress) -> str:
         """Return the group of a call's class. Raises `BadRequest` if there is no such class or call."""
         group = await self._actors.group_of(call.class_name)
         try:
@@ -125,7 +136,7 @@ class CallRoutes:
         return group
 
 
-def address_of(admitted: AdmittedRequest, suffix: str, form: str) -> CallAddress:
+def _address_of(admitted: AdmittedRequest, suffix: str, form: str) -> CallAddress:
     """Parse the path `CLASS/ID/SEQ` that precedes `suffix`. Raises `BadRequest`, which shows the path's correct `form`."""
     target = target_of(admitted, form, admitted.request.name.removesuffix(suffix))
     return CallAddress(target.class_name, target.session, seq_of(target))
@@ -136,9 +147,9 @@ def _change_of(admitted: AdmittedRequest) -> tuple[CallAddress, str]:
     path, raw_path = admitted.request.name, admitted.scope.get("raw_path") or b""
     name = unquote_to_bytes(raw_path.rpartition(b"/")[2]).decode(errors="replace") if raw_path else path.rpartition("/")[2]
     if path.endswith(suffix := f"/signals/{name}"):
-        return address_of(admitted, suffix, _FORMS), check_name("signal", name)
+        return _address_of(admitted, suffix, _FORMS), check_name("signal", name)
     if name == "cancel":
-        return address_of(admitted, "/cancel", _FORMS), STOP
+        return _address_of(admitted, "/cancel", _FORMS), STOP
     if name.isdigit() or name == "events":
         raise BadRequest(405, "use GET", (b"allow", b"GET"))
     raise BadRequest(404, f"nothing is here: the path must be /v1/{_FORMS}, with a percent-encoded NAME")

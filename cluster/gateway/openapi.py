@@ -132,10 +132,20 @@ class _ClassPaths:
             parameters = [_CALL, _PREFER]
             fetch = self._operation("result.fetch", "Wait for the result of a stored call.", parameters, {}, "409", "504")
             paths[f"/v1/result/{class_name}/{{id}}/{{seq}}"] = {"get": fetch}
+            paths[f"/v1/result/{class_name}/{{id}}/{{seq}}/events"] = {"get": self._following()}
         if may_write:
             paths[f"/v1/result/{class_name}/{{id}}/{{seq}}/cancel"] = {"post": self._cancelling()}
             paths[f"/v1/result/{class_name}/{{id}}/{{seq}}/signals/{{name}}"] = {"post": self._signalling()}
         return paths
+
+    def _following(self) -> dict[str, Any]:
+        parameters = [
+            _parameter("after", "query", {"type": "integer", "minimum": 0}, "The position after which the events begin."),
+            _parameter("Last-Event-ID", "header", _TEXT, "The id of the last event that was received. It overrides `after`."),
+        ]
+        meaning = "Events whose JSON has `position`, `step`, and `value` or `discards`. The call's last one is named `end`."
+        content = {"text/event-stream": {"schema": _TEXT}}
+        return self._on_call("events", "Follow the events of a stored call.", parameters, meaning, content)
 
     def _cancelling(self) -> dict[str, Any]:
         running = _parameter("running", "query", _BOOLEAN, "With `false`, only a call that has not begun is cancelled.")

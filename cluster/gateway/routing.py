@@ -58,7 +58,7 @@ from trilogue.client.client import parts_of
 from trilogue.client.direct.mutation_requests import BATCHES_NEED_UPGRADE
 from trilogue.client.outbox.outbox import check_size
 from trilogue.cluster.config.settings import LOOPBACK
-from trilogue.cluster.gateway import batches, listing, proxies, responses, streams, traces
+from trilogue.cluster.gateway import batches, call_events, listing, proxies, responses, streams, traces
 from trilogue.cluster.gateway.access import Access, MemberRights
 from trilogue.cluster.gateway.actor_calls import ActorRoutes
 from trilogue.cluster.gateway.authentication import Admission, AdmittedRequest, Members, TokenPolicy
@@ -167,7 +167,7 @@ class Gateway:
             "me": {"GET": self._me},
             "grants/": dict.fromkeys(("GET", "POST"), lambda call: serve_grants(call, self._parts.grants, self._work, limits)),
             "actor/": dict.fromkeys(("GET", "POST"), lambda call: self._actors.call(call)),
-            "result/": {"GET": lambda call: self._actors.result(call), "POST": lambda call: self._calls.post(call)},
+            "result/": {"GET": self._result, "POST": lambda call: self._calls.post(call)},
             "openapi.json": {"GET": lambda call: self._actors.document(call)},
             CONSOLE_API: dict.fromkeys(("GET", "POST"), lambda call: self._console.serve(call)),
         }
@@ -403,7 +403,8 @@ class Gateway:
         is_read = request.method in ("GET", "HEAD")
         if declared is None and is_read and b"transfer-encoding" not in headers:
             declared = 0
-        is_live = route == self._sync or (is_read and "live" in dict(parse_qsl(request.query.decode("latin-1"))))
+        is_stream = route == self._sync or (route == self._result and request.name.endswith(call_events.SUFFIX))
+        is_live = is_stream or (is_read and "live" in dict(parse_qsl(request.query.decode("latin-1"))))
         reserved = bytes_max if declared is None or encoding else declared
         if declared is not None and declared <= EARLY_BODY_BYTES_MAX:
             connection.start()
@@ -689,6 +690,17 @@ class Gateway:
             with self._live_reader(call, self._limits.sse_ms / 1000) as reader:
                 await response.send_events(reader, send)
         await call.send({"type": "http.response.body", "body": b""})
+        return None
+
+    async def _result(self, call: AdmittedRequest) -> HttpResponse | None:
+        if not call.request.name.endswith(call_events.SUFFIX):
+            return await self._actors.result(call)
+        restore = streams.restore_number(self._parts.links.routes.restores.restore_id)
+        source = await self._calls.events(call, restore)
+        headers = [*streams.EVENTS_HEADERS, *self._added_headers(call.request.headers)]
+        with self._live_reader(call, self._limits.sse_ms / 1000) as reader:
+            await call.send({"type": "http.response.start", "status": 200, "headers": headers})
+            await call_events.send_events(call, source, reader, restore)
         return None
 
     async def _sync(self, call: AdmittedRequest) -> None:

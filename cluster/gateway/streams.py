@@ -473,7 +473,7 @@ def read(request: Request, query: StreamReadQuery, page: StreamPage, cursor: int
     if query.live and not page.messages:
         return HttpResponse(204, [*headers, NO_STORE])
     version = page.upto, len(page.messages), page.state.properties.revision, page.upto >= page.state.head
-    tag = b'"%d:%d:%d:%d%b"' % (*version, _suffix_of(query.restore))
+    tag = b'"%d:%d:%d:%d%b"' % (*version, suffix_of(query.restore))
     headers += [NO_STORE] if query.after == NOW else [(b"etag", tag), (b"cache-control", b"private, no-cache")]
     if tag in request.headers.get(b"if-none-match", b""):
         return HttpResponse(304, headers)
@@ -508,10 +508,11 @@ def data_event(page: StreamPage, view: str) -> bytes:
 
 def with_restore(event: bytes, restore: int) -> bytes:
     """Add the `restore_number` to the id of a `data_event`."""
-    return b"%b%b\n\n" % (event.removesuffix(b"\n\n"), _suffix_of(restore)) if restore and event else event
+    return b"%b%b\n\n" % (event.removesuffix(b"\n\n"), suffix_of(restore)) if restore and event else event
 
 
-def _suffix_of(restore: int) -> bytes:
+def suffix_of(restore: int) -> bytes:
+    """Return the end of an event's id, or of an ETag, for a `restore_number`."""
     return b"-r%d" % restore if restore else b""
 
 
@@ -521,5 +522,5 @@ def control_event(page: StreamPage, cursor: int, restore: int) -> bytes:
     if page.upto >= page.state.head:
         more += b',"upToDate":true'
     offset, revision = offset_of(page.upto), page.state.properties.revision
-    event_id = offset + _suffix_of(restore)
+    event_id = offset + suffix_of(restore)
     return b'id:%b\nevent: control\ndata:{"streamNextOffset":"%b",%b,"revision":%d}\n\n' % (event_id, offset, more, revision)

@@ -12,7 +12,7 @@ import pytest
 from asgi import AsgiRequest
 from in_process_system import in_system
 from members import BOUND_S, begun, holder, keyed_gateway, member
-from trilogue.cluster import App, caller_may_signal, read_only
+from trilogue.cluster import App, Context, caller_may_signal, read_only
 
 app = App("club")
 SECRET = "the plan"
@@ -24,7 +24,8 @@ PEOPLE = "member", "reader", "removed", "stranger"
 @dataclass
 class Desk:
     @caller_may_signal("answer")
-    def note(self) -> str:
+    def note(self, ctx: Context) -> str:
+        ctx.emit(SECRET)
         return SECRET
 
     @read_only
@@ -90,6 +91,7 @@ TABLE = [
     Row("POST", f"actor/{ACTOR}/note", write(200), {}),
     Row("POST", f"actor/{ACTOR}/note?one_way=true", write(202), {}),
     Row("GET", f"result/{ACTOR}/1", READ, shows=SECRET),
+    Row("GET", f"result/{ACTOR}/1/events", READ, shows=SECRET),
     Row("POST", f"result/{ACTOR}/1/cancel", NOBODY),
     Row("POST", f"result/{ACTOR}/1/signals/answer", NOBODY, True),
     Row("POST", f"result/{ACTOR}/2/cancel", write(200)),
@@ -173,6 +175,7 @@ OPEN_READS = {
     "long poll": ("GET", f"stream/{ROOM}?offset=now&live=long-poll", b"", 403),
     "call": ("POST", f"actor/{ACTOR}/hang", {}, 403),
     "result": ("GET", f"result/{ACTOR}/2", b"", 403),
+    "call events": ("GET", f"result/{ACTOR}/2/events", b"", 200),
 }
 MANY_ROOMS = "follow?pattern=*&cursor=now&live=sse", "sync"
 

@@ -357,7 +357,7 @@ async def test_the_openapi_document_shows_only_what_the_token_may_use(system):
             return {*(await http("GET", "openapi.json", **bearer(**rights))).json["paths"]}
 
         assert await paths(read=["[A-B]cc*/ann"], write=[]) == {
-            "/v1/actor/Account/{id}/statement", "/v1/result/Account/{id}/{seq}",
+            "/v1/actor/Account/{id}/statement", "/v1/result/Account/{id}/{seq}", "/v1/result/Account/{id}/{seq}/events",
         }  # fmt: skip
         assert await paths(read=["Account", "Account/", "room-*"], write=["Z?hler/x"]) == {
             "/v1/actor/Z%C3%A4hler/{id}/one",

@@ -38,6 +38,7 @@ class Order:
 
     @caller_may_signal("price")
     async def quote(self, ctx: Context, padding: str = "") -> Decimal | None:
+        ctx.emit("waiting for a price")
         return await ctx.receive("price", Decimal)
 
     @internal
@@ -150,9 +151,12 @@ async def test_a_sleeping_call_stays_its_caller_s_after_its_message_is_gone(syst
         assert (await ann("GET", call, prefer="wait=1")).status == 202
         assert (await bob("POST", f"{call}/cancel")).status == 403
         assert (await ann("POST", f"{call}/signals/approval", True)).status == 403
+        stream = ann("GET", f"{call}/events")
+        await system.divide(2)
         for _ in range(2):
             assert (await ann("POST", f"{call}/signals/price", "10.50", idempotency_key="k")).json == {"stored": True}
             assert (await ann("GET", call)).json == "10.50"
+        assert [(await stream).body.count(text) for text in (b"waiting for a price", b"event: end")] == [1, 1]
         assert (await ann("POST", f"{call}/cancel")).json == {"cancelled": False}
 
 

@@ -177,7 +177,7 @@ class Rights:
 
 
 def _covers_actor(patterns: tuple[str, ...], actor: str) -> bool:
-    """Return whether the patterns match the session with this `plain_name`. Of a digest, only `*` and its own name show that."""
+    """Return whether the patterns match the session with this `plain_name`. A digest is matched only by `*` and its name."""
     if actor.startswith(RESERVED):
         return any(one == "*" or (not {*"*?["} & {*one} and plain_name(one) == actor != one) for one in patterns)
     return not actor.startswith(HIDDEN) and bool(matcher(patterns)(actor))

@@ -12,6 +12,7 @@ from datetime import timedelta
 
 from trilogue.actors.protocol.errors import HistoryTrimmed
 from trilogue.actors.protocol.format.handler_sessions import LogKind, described_by
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.retention_policy import policy_in
 from trilogue.client.durable.commits import GroupSessionNames
@@ -23,7 +24,7 @@ from trilogue.client.durable.state_log import all_states
 
 async def expire_events(access: PartitionAccess, names: GroupSessionNames) -> None:
     """Review the events of a group's actors in one partition."""
-    rules, keep_s, keep_bytes = policy_in(await access.links.status(dict))
+    rules, keep_s, keep_bytes = policy_in(await access.links.ask(access.log, dict, MessageType.STATUS))
     if not keep_s and not keep_bytes and all(rule.is_forever for rule in rules):
         return
     page: dict[str, str] = {}

@@ -54,9 +54,9 @@ class EventRecord(NamedTuple):
 
 def record_of(body: bytes) -> EventRecord:
     """Decode a record. Forgetting writes an empty message, which belongs to no call."""
-    fields: list[Any] = unpack(body)[: len(EventRecord._fields)] if body else []
-    record = EventRecord(*fields)
-    return record._replace(groups=[EventGroup(*one[: len(EventGroup._fields)]) for one in record.groups])
+    record = EventRecord(*unpack(body)[: len(EventRecord._fields)]) if body else EventRecord()
+    stored: Sequence[Any] = record.groups
+    return record._replace(groups=[EventGroup(*one[: len(EventGroup._fields)]) for one in stored])
 
 
 def events_of(names: GroupSessionNames, session: str) -> str:

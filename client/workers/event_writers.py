@@ -4,7 +4,7 @@
 2. A commit is written only once all that its call has emitted before it is stored.
 3. Before its first record, after a conflict and every `CHECK_S`, a writer makes sure that no other worker has taken over.
 4. If its call has stored events, a writer stores a record even without events, so that a former worker's next one conflicts.
-5. After a conflict, a writer starts again with all its attempt's actions. It forgets them once it has stored an event of a step.
+5. After a conflict, a writer starts again with all its attempt's actions. It forgets them once it has stored a step's event.
    That step has claimed the session, so by rule 3 no other worker begins to write.
 6. An attempt that follows a crash, a failure or a signal has a writer even if it emits nothing, because it may have to discard.
 """

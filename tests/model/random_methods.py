@@ -4,6 +4,7 @@ A method is a tree of `Part`s. To add a kind of part, write one function with `@
 `Attempt.witness`, which stores it in a step: if that step returns another value, an earlier attempt acted on another decision.
 
 The methods keep the manual's rules: each part ends with a recorded outcome, and no unrecorded wait is under a timeout.
+All parts that receive signals compete for one name. A method that is stopped runs a second tree as its compensation.
 """
 
 from __future__ import annotations
@@ -15,15 +16,18 @@ import itertools
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from random import Random
 from typing import NamedTuple
 
-from trilogue.client import CallFailed
+from trilogue.client import CallFailed, SyncCallHandle
 from trilogue.cluster import App, Context, RetryPolicy, retried
 
 PADDING = Random(0).randbytes(35_000).hex()  # One such result takes the journal over 64 KiB.
 DURATIONS_S = (0, 0, 1, 1, 2, 3, 5)  # Equal durations make outcomes share a commit.
+SIGNAL = "go"
+UNDO = "undo"  # The names of the compensation's parts begin with this.
 
 
 class Part(NamedTuple):
@@ -33,6 +37,10 @@ class Part(NamedTuple):
 
     def __str__(self):
         return f"{self.kind}:{self.name}" + (f"({', '.join(map(str, self.parts))})" if self.parts else "")
+
+    @property
+    def kinds(self):
+        return {self.kind}.union(*(one.kinds for one in self.parts))
 
 
 class Kind(NamedTuple):
@@ -52,7 +60,7 @@ def kind(*widths, excludes=()):
     return register
 
 
-def generate(seed, size=4):
+def generate(seed, size=4, prefix="p"):
     """Return a method that uses only a few kinds, so that these often meet each other. Consecutive seeds cover all kinds."""
     random, numbers = Random(seed), itertools.count()
     leaves = [name for name in KINDS if not KINDS[name].widths]
@@ -65,7 +73,7 @@ def generate(seed, size=4):
         width = random.choice(KINDS[name].widths or [0])
         sizes = [random.randint(0, 2 * size // (width + 1)) for _ in range(width)]
         parts = [grow(random.choice(shapes if one else leaves), one - 1, shapes) for one in sizes]
-        return Part(name, f"p{next(numbers)}", tuple(parts))
+        return Part(name, f"{prefix}{next(numbers)}", tuple(parts))
 
     return grow(root, size, ["sequence", "pause", root, *random.sample(shapes, 3)])
 
@@ -80,11 +88,22 @@ class Declined(Exception):
 
 @dataclass
 class World:
-    """Everything outside the system during one call. `outages` has pairs of a place and the visit at which it fails."""
+    """Everything outside the system during one call. `outages` has pairs of a place and the visit at which it fails.
+
+    The call is stopped from within the work of its request number `stop_in_work`. `threads` run what work does to the call.
+    """
 
     method: Part
     seed: int
     outages: list[tuple[str, int]] = field(default_factory=list)
+    stop_in_work: int = 0
+    threads: Executor | None = None
+    handle: SyncCallHandle | None = None
+    signals: dict[int, bool] = field(default_factory=dict)  # Whether each was stored.
+    numbers: itertools.count = field(default_factory=itertools.count)
+    is_stopped: bool = False  # What `cancel` has returned.
+    is_compensating: bool = False
+    naps: dict[str, str] = field(default_factory=dict)  # How each child's sleep has ended.
     visits: Counter = field(default_factory=Counter)
     attempts: list[Attempt] = field(default_factory=list)
     declined: set[str] = field(default_factory=set)
@@ -101,12 +120,24 @@ class World:
         if (place, self.visits[place]) in self.outages:
             raise Outage(place)
 
+    def signal(self):
+        number = next(self.numbers)
+        self.signals[number] = self.handle.signal(SIGNAL, number)
+
+    def stop(self):
+        self.is_stopped = self.handle.cancel(running=True)
+
     def duration_s(self, name):
         return Random(f"{self.seed} {name} {len(self.attempts)}").choice(DURATIONS_S)
 
     async def serve(self, name, declines=False):
         """Do the work of a step or a call. Work declines only once, so that a forgotten failure changes the method's path."""
         self.require(name not in self.returned, f"{name} ran again after it had returned")
+        self.visits["request"] += 1
+        if self.visits["request"] == self.stop_in_work:
+            await asyncio.get_running_loop().run_in_executor(self.threads, self.stop)
+        elif self.visits["request"] % 3 == 2 and "receive" in self.method.kinds:
+            await asyncio.get_running_loop().run_in_executor(self.threads, self.signal)
         await asyncio.sleep(self.duration_s(name))
         if declines and name not in self.declined:
             self.declined.add(name)
@@ -120,20 +151,37 @@ class Attempt:
     ctx: Context
     entries: list[str] = field(default_factory=list)  # What the registers must contain.
     unique: list[object] = field(default_factory=list)  # Values that no two parts may share.
+    completed: list[str] = field(default_factory=list)
+    received: list[int] = field(default_factory=list)
+    children: set[str] = field(default_factory=set)  # The sleeping children that it awaits.
 
     async def run(self, part):
         await KINDS[part.kind].run(self, part)
+        self.completed.append(part.name)
         self.world.visit("method")
         return part.name
 
     async def witness(self, name, value=None, declines=False):
         async def work():
+            self.world.require(name.startswith(UNDO) or not self.world.is_compensating, f"{name} began after the stop")
+            self.world.is_compensating |= name == UNDO
             await self.world.serve(name, declines)
             return [name, value]
 
         stored = await self.ctx.once(name, work)
         self.world.returned.add(name)
         self.world.require(stored == [name, value], f"{name} has {value!r:.80}, but its step returned {stored!r:.80}")
+
+    async def compensate(self):
+        """A crash also cancels the method, but then no step runs."""
+        await asyncio.sleep(0)
+        try:
+            await self.witness(UNDO, sorted(self.completed))
+            await self.run(generate(self.world.seed + 1, 1, UNDO))
+        except asyncio.CancelledError:
+            await self.ctx.once("second stop", self.world.violations.append, "the stop was raised again")
+            raise
+        await self.witness(f"{UNDO} end")
 
     async def enter(self, name, is_named=False, **arguments):
         method = self.register(name).enter
@@ -190,12 +238,32 @@ class Register:
 
 @app.actor
 @dataclass
+class Child:
+    async def nap(self, ctx: Context) -> None:
+        naps = ctx.resource(outside).naps
+        try:
+            await ctx.sleep("nap", 120)
+        except asyncio.CancelledError:
+            await ctx.once("note", naps.setdefault, ctx.id, "stopped")
+            raise
+        await ctx.once("note", naps.setdefault, ctx.id, "woke")
+
+
+@app.actor
+@dataclass
 class Subject:
     @retried(RetryPolicy(attempts=3, first_delay_s=1, jitter=0, timeout_s=None))
     async def run(self, ctx: Context) -> None:
         world = ctx.resource(outside)
         world.attempts.append(attempt := Attempt(world, ctx))
-        await attempt.run(world.method)
+        try:
+            await attempt.run(world.method)
+            # The last timeout shares the final commit, so each signal that is ever stored must come before it.
+            while "receive" in world.method.kinds and (number := await ctx.receive(SIGNAL, int, timeout=0)) is not None:
+                attempt.received.append(number)
+        except asyncio.CancelledError:
+            await attempt.compensate()
+            raise
 
 
 @contextlib.contextmanager
@@ -271,6 +339,36 @@ async def fallback(attempt, part):
         await attempt.witness(part.name, "declined")
     else:
         await attempt.witness(part.name, "accepted")
+
+
+# ---------------------------------------------------------------------- waits
+
+
+@kind()
+async def sleep(attempt, part):
+    began, duration_s = attempt.ctx.now, attempt.choose(part.name, [0, 60, 60, 90, 120])
+    await attempt.ctx.sleep(attempt.choose(part.name, ["shared", part.name]), duration_s)
+    attempt.world.require((attempt.ctx.now - began).total_seconds() >= duration_s, f"{part.name} woke early")
+    await attempt.witness(part.name, str(attempt.ctx.now))
+
+
+@kind()
+async def receive(attempt, part):
+    began, timeout_s = attempt.ctx.now, attempt.choose(part.name, [0, 60, 90, 180])
+    if (number := await attempt.ctx.receive(SIGNAL, int, timeout=timeout_s)) is None:
+        attempt.world.require((attempt.ctx.now - began).total_seconds() >= timeout_s, f"{part.name} timed out early")
+    else:
+        attempt.received.append(number)
+    await attempt.witness(part.name, number)
+
+
+@kind()
+async def sleeping_call(attempt, part):
+    attempt.children.add(part.name)
+    try:
+        await attempt.ctx.actor(Child, part.name).nap()
+    finally:
+        attempt.children.discard(part.name)
 
 
 # ---------------------------------------------------------------------- combinations

@@ -133,10 +133,10 @@ async def cancel_call(parts: ClientParts, group: str, session: str, seq: int, *,
         ):
             raise VersionMismatch(f"an earlier release would still run the call: upgrade all machines and {group}'s workers")
         verdict = (await cancel_calls(access, names, session, [seq], Cancellation.REQUESTED, stops=running)).get(seq)
-        if verdict is Verdict.CANCELLED or (verdict is Verdict.STOPPING and not has_workers):
+        if verdict is Verdict.CANCELLED:
             return True
         if verdict is not None and verdict is not Verdict.NO_ROOM:
-            return await _was_cancelled(access, names, session, seq, running)
+            return await _was_cancelled(access, names, session, seq, running, has_workers)
         if verdict is Verdict.NO_ROOM:
             raise Overloaded(f"{session!r} has {CANCELLED_CALLS_MAX:,} cancelled calls that it has not reached: let it run")
         await access.wake(names, session)  # This pauses a busy worker briefly, so that the next attempt wins.
@@ -145,12 +145,18 @@ async def cancel_call(parts: ClientParts, group: str, session: str, seq: int, *,
     return await retry_until(parts.links.deadline(), partial(with_partition_for, parts, group, session, once))
 
 
-async def _was_cancelled(access: PartitionAccess, names: GroupSessionNames, session: str, seq: int, running: bool) -> bool:
-    """Return whether a call that has begun is cancelled. It may end before it gets its stop, so this waits for the worker."""
+async def _was_cancelled(
+    access: PartitionAccess, names: GroupSessionNames, session: str, seq: int, running: bool, has_workers: bool
+) -> bool:
+    """Return whether a call that has begun is cancelled. It may end before it gets its stop, so this waits for the worker.
+
+    After a failover, a worker that is not yet connected may be running the call. Only a suspended call is sure to get its stop.
+    """
     stop = stop_of(seq)
 
     def is_decided(commit: HandlerCommit) -> bool:
-        return stop.token in commit.taken or stop not in commit.signals or commit.needs_operator
+        is_asleep = commit.needs_operator or (commit.suspension is not None and not has_workers)
+        return stop.token in commit.taken or stop not in commit.signals or is_asleep
 
     _, commit = await access.newest_commit(names, session)
     if running and not is_decided(commit):

@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 
 from trilogue.client.handlers.steps.branches import Branch, Branches, BranchTimer
 from trilogue.client.handlers.steps.journal import CallRecord, Entry, Journal, Kind, Subject
+from trilogue.client.handlers.steps.wait_matching import WaitName
 
 QUIET_ITERATIONS: Final = 4
 """The branches have reacted once none has begun, ended or made a request for this many iterations of the event loop."""
@@ -35,8 +36,9 @@ class Request:
 
     branch: Branch
     began_s: float
-    subject: Subject | None = None  # None while a call has no record.
+    subject: Subject | None = None  # None while a call or a wait looks for its record.
     call: CallRecord | None = None
+    wait: WaitName | None = None
     entry: Entry | None = None  # The outcome that it is about to get.
     is_retry: bool = False  # True if it has failed in an earlier attempt, without being caught.
     is_inserted: bool = False

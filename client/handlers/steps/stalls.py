@@ -20,6 +20,7 @@ from trilogue.client.handlers.steps.branches import Branch, Branches
 from trilogue.client.handlers.steps.journal import Entry, Journal, Kind, Subject
 from trilogue.client.handlers.steps.replay_order import ReplayOrder, Request
 from trilogue.client.handlers.steps.task_states import Waiting, waiting_of
+from trilogue.client.handlers.steps.wait_matching import name_of
 
 PATIENCE_S: Final = 5.0
 BUSY_OWNER_FACTOR: Final = 12  # If the entry's own branch is the busy one, it is probably just slower than before.
@@ -119,7 +120,9 @@ class Stalls:
                 order.drop(one)
 
     def _calls_like(self, entry: Entry, field: str) -> list[Request]:
-        """Return the deferred calls that have no record, and equal the entry's call in this field."""
+        """Return the deferred calls that have no record, and equal the entry's call in this field. A wait has only a name."""
+        if entry.kind == Kind.REQUESTED and isinstance(entry.subject, bytes):
+            return [one for one in self._order.deferred if one.subject is None and one.wait == name_of(entry.subject)]
         if entry.kind != Kind.REQUESTED or not isinstance(entry.subject, int):
             return []
         record = self._journal.calls[entry.subject]

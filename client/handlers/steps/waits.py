@@ -1,6 +1,6 @@
 """The sleeps and signals of one attempt (`Context.sleep` and `Context.receive`), which are its *waits*. Rules:
 
-1. A wait is a request. Its subject is its name, and the number of earlier waits with that name, so a loop may repeat a name.
+1. A wait is a request. Loops and branches may repeat its name (``wait_matching``).
 2. Its due time is recorded when it is first made.
 3. Its outcome is recorded once its branch has got it. So a wait that is cancelled first leaves its signal to the next one.
 4. A timeout counts only if its commit is stored before a signal with its name (``dispatcher``, rule 35).
@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
@@ -25,6 +24,7 @@ from trilogue.client.handlers.steps.branches import Branch
 from trilogue.client.handlers.steps.journal import Entry, Kind
 from trilogue.client.handlers.steps.replay_order import Request
 from trilogue.client.handlers.steps.task_states import Waiting, waiting_of
+from trilogue.client.handlers.steps.wait_matching import SIGNAL, SLEEP, WaitMatcher
 
 REFUSAL_CHARACTERS_MAX: Final = 200
 TAKEN_UNSAVED_S_MAX: Final = 0.01  # A signal's sender may wait for the commit that takes it.
@@ -76,19 +76,16 @@ class Waits:
         self.timed_out: dict[str, set[bytes]] = {}  # By name: the tokens of the signals that were known at that time.
         self._attempt = attempt
         self._host = host
-        self._counts = Counter[tuple[bool, str]]()
+        self._matcher = WaitMatcher(attempt.journal)
         self._pending: dict[Branch, _Wait] = {}
         self._used: set[bytes] = set()  # The tokens of those of the host's signals that are taken, or about to be.
 
     async def wait(self, name: str, delay_us: int | None, decode: Decoder | None = None) -> Any:
         """Sleep, or with `decode` return the next signal's value. Return None once the delay has passed."""
         attempt, wait = self._attempt, _Wait(name, decode)
-        key = decode is None, name
         label = f"the sleep {name!r}" if decode is None else f"the wait for signal {name!r}"
         with attempt.request() as request:
-            self._counts[key] += 1
-            subject = f"{'sleep' if decode is None else 'signal'} {self._counts[key]} {name}".encode(errors="surrogatepass")
-            attempt.identify(request, subject)
+            subject = await self._identify(request, wait)
             await attempt.replay_failure(request, label)
             if (entry := attempt.journal.get(Kind.WOKEN, subject)) is not None:
                 await attempt.deliver(request, entry)
@@ -102,6 +99,18 @@ class Waits:
                 return None if decode is None or woken.value is None else decode(woken.value)
             except UsageError as error:
                 raise attempt.mistake(f"the stored signal {name!r} cannot be loaded: {error}") from None
+
+    async def _identify(self, request: Request, wait: _Wait) -> bytes:
+        attempt, order = self._attempt, self._attempt.order
+        name = request.wait = SLEEP if wait.decode is None else SIGNAL, wait.name.encode(errors="surrogatepass")
+        subject = self._matcher.own_subject(name, request.branch.id)
+        if self._matcher.may_be_moved(subject):
+            await attempt.defer(request)
+            if moved := self._matcher.moved(name, order.recorded.__contains__, next(iter(order.line), None)):
+                subject, request.is_inserted = moved, False
+        self._matcher.take(subject)
+        attempt.identify(request, subject)
+        return subject
 
     def _begin(self, request: Request, subject: bytes, wait: _Wait, delay_us: int | None) -> None:
         attempt = self._attempt

@@ -1,0 +1,82 @@
+"""Which recorded wait a branch gets when its method runs again."""
+
+import asyncio
+import contextvars
+from dataclasses import dataclass
+
+import pytest
+
+from trilogue.cluster import App, Context
+from trilogue.testing import TestSystem
+
+app = App("concurrent-waits")
+delays_s: dict[str, float] = {}
+
+
+async def request(name: str) -> None:
+    """Stand for unrecorded I/O, whose timer the worker cannot see."""
+    await contextvars.Context().run(asyncio.create_task, asyncio.sleep(delays_s[name]))
+
+
+@app.actor
+@dataclass
+class Agent:
+    async def tools(self, ctx: Context) -> list[str]:
+        async def tool(name):
+            await request(name)
+            return await ctx.receive("approval", str)
+
+        found = await asyncio.gather(tool("a"), tool("b"))
+        await ctx.sleep("end", 60)
+        return found
+
+    async def pool(self, ctx: Context) -> dict[str, str]:
+        names, found = ["x", "y"], {}
+
+        async def work(worker):
+            await request(worker)
+            name = names.pop(0)
+            found[name] = await ctx.receive(name, str)
+
+        await asyncio.gather(work("a"), work("b"))
+        await ctx.sleep("end", 60)
+        return found
+
+    async def moved(self, ctx: Context) -> str:
+        wait = ctx.receive("approval", str)
+        found = await (wait if delays_s["a"] < delays_s["b"] else asyncio.ensure_future(wait))
+        await ctx.sleep("end", 60)
+        return found
+
+
+@pytest.fixture
+def system():
+    delays_s.update(a=1, b=2)
+    with TestSystem(app) as system:
+        yield system
+
+
+def result_after_swap(system, handle, *signals):
+    for name, value in signals:
+        system.settle()
+        assert handle.signal(name, value)
+    system.settle()
+    delays_s.update(a=2, b=1)
+    system.advance(minutes=1)
+    assert handle.done()
+    return handle.result()
+
+
+def test_branches_that_wait_for_one_name_keep_their_signals_if_they_arrive_in_another_order(system):
+    handle = system.client.actor(Agent, "1").tools.start()
+    assert result_after_swap(system, handle, ("approval", "for a"), ("approval", "for b")) == ["for a", "for b"]
+
+
+def test_a_wait_keeps_its_signal_if_a_pool_gives_it_to_another_branch(system):
+    handle = system.client.actor(Agent, "1").pool.start()
+    assert result_after_swap(system, handle, ("y", "for y"), ("x", "for x")) == {"x": "for x", "y": "for y"}
+
+
+def test_a_wait_keeps_its_signal_if_changed_code_moves_it_to_another_branch(system):
+    handle = system.client.actor(Agent, "1").moved.start()
+    assert result_after_swap(system, handle, ("approval", "yes")) == "yes"

@@ -11,6 +11,7 @@
 --logs is like --handlers, with all timers and steps in record logs.
 --calls simulates calls to durable actors (``called``), and prints the same.
 --features is like --real, with patterns, headers and retention rules (`real_shells/features.py`).
+--long-calls is like --real, with calls that stream, wait and are stopped (`real_shells/long_calls.py`).
 --growth is like --real, with growing actors on more workers than partitions (`real_shells/growth.py`).
 --division is like --growth, while partitions are added (`real_shells/division.py`).
 --one-copy is like --real, while one copy grows to three (`real_shells/one_copy.py`).
@@ -136,6 +137,7 @@ def main() -> int:
     parser.add_argument("--logs", action="store_true")
     parser.add_argument("--calls", action="store_true")
     parser.add_argument("--features", action="store_true")
+    parser.add_argument("--long-calls", action="store_true")
     parser.add_argument("--growth", action="store_true")
     parser.add_argument("--division", action="store_true")
     parser.add_argument("--one-copy", action="store_true")
@@ -149,8 +151,11 @@ def main() -> int:
     if options.handlers or options.shares or options.logs or options.calls:
         run = CallsRun if options.calls else SharedRun if options.shares else LoggedRun if options.logs else handled.HandlerRun
         return int(replay_handlers(run(int(first))))
-    if options.real or options.features or options.growth or options.division or options.one_copy or options.moves:
+    real = options.real, options.features, options.long_calls, options.growth, options.division, options.one_copy, options.moves
+    if any(real):
         kind, plans = SystemRun, plan_of
+        if options.long_calls:
+            from real_shells.long_calls import LongCallsRun as kind
         if options.growth:
             from real_shells import growth
 

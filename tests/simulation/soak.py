@@ -7,6 +7,7 @@
 .venv/bin/python tests/simulation/soak.py --logs             the same, with all timers and steps in record logs
 .venv/bin/python tests/simulation/soak.py --calls            simulate calls to durable actors (``called``)
 .venv/bin/python tests/simulation/soak.py --features         simulate patterns, headers and retention rules (``real_shells``)
+.venv/bin/python tests/simulation/soak.py --long-calls       simulate calls that stream, wait and are stopped (``real_shells``)
 .venv/bin/python tests/simulation/soak.py --growth           simulate growing actors on many workers (``real_shells``)
 .venv/bin/python tests/simulation/soak.py --division         the same, while partitions are added
 .venv/bin/python tests/simulation/soak.py --one-copy         simulate the growth from one copy to three (``real_shells``)
@@ -90,6 +91,13 @@ def play_features_chunk(first: int, count: int) -> SoakResult:
     return play_real_chunk(first, count, partial(play, kind=FeaturesRun))
 
 
+def play_long_calls_chunk(first: int, count: int) -> SoakResult:
+    """Like `play_real_chunk`, with long calls."""
+    from real_shells.long_calls import LongCallsRun  # Only these runs need its actor classes.
+
+    return play_real_chunk(first, count, partial(play, kind=LongCallsRun))
+
+
 def play_growth_chunk(first: int, count: int) -> SoakResult:
     """Like `play_real_chunk`, with growing actors."""
     from real_shells.growth import play_growth  # Only these runs need its actor classes.
@@ -139,6 +147,7 @@ KINDS = {
     " --logs": play_logs_chunk,
     " --calls": play_calls_chunk,
     " --features": play_features_chunk,
+    " --long-calls": play_long_calls_chunk,
     " --growth": play_growth_chunk,
     " --division": play_division_chunk,
     " --one-copy": play_one_copy_chunk,
@@ -225,6 +234,7 @@ def main() -> int:
         "--logs": "handlers with record logs",
         "--calls": "calls to actors",
         "--features": "patterns, headers and retention rules",
+        "--long-calls": "calls that stream, wait and are stopped",
         "--growth": "growing actors on many workers",
         "--division": "divisions of the partitions",
         "--one-copy": "the growth from one copy to three",

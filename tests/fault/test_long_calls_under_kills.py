@@ -73,7 +73,7 @@ async def call_under_kills(system: BareSystem, kills: int, kill: Callable[[str, 
             await asyncio.to_thread(kill, ROLES[number % len(ROLES)], dice)
         callers.must_end = True
         _, unfinished = await asyncio.wait(calling, timeout=PATIENCE_S)
-        assert not unfinished, "some calls have never ended"
+        assert not unfinished, f"these calls have never ended: {callers.running}"
     return callers
 
 

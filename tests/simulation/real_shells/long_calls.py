@@ -11,7 +11,7 @@ from planting import plant
 from errands import actors
 from errands.callers import Callers
 from errands.checker import anomalies_of
-from real_shells.seeded_run import CLIENTS, FAULTS_END_S, PATIENCE_S, SystemRun
+from real_shells.seeded_run import CLIENTS, FAULTS_END_S, PATIENCE_S, TIGHT, SystemRun
 from real_shells.system import PORT, TOKEN, System
 from real_shells.validated import ValidatedWorker
 from real_shells.world import Process
@@ -20,10 +20,11 @@ from trilogue.client import Client, Limits
 from trilogue.cluster.files import SUPERVISOR
 
 CALLS_AT_ONCE = 6
+LIMITS = Limits(commits_kept_max=3, credit_bytes_max=TIGHT.credit_bytes_max, subscribe_sessions_max=1)
 
 
 def new_client(name: str) -> Client:
-    return Client(name, address=f"{SUPERVISOR}:{PORT}", token=TOKEN, limits=Limits(commits_kept_max=3), connect_timeout_s=100)
+    return Client(name, address=f"{SUPERVISOR}:{PORT}", token=TOKEN, limits=LIMITS, connect_timeout_s=100)
 
 
 class ErrandsSystem(System):
@@ -51,11 +52,12 @@ class LongCallsRun(SystemRun):
         user = Process(self.world, "user", lambda _: None, self.system.network).create_task(self._use())
         self.inject_faults()
         self.world.run(4 * PATIENCE_S, until=user.done)
-        return [*self.world.problems, *(user.result() if user.done() else ["stuck: an errand has not ended"])]
+        stuck = [f"stuck: {one}, {self._notes[one.id]}" for one in self._callers.running.values()]
+        return [*self.world.problems, *(user.result() if user.done() else stuck or ["stuck: the caller gets no response"])]
 
     async def _use(self) -> list[str]:
         async with new_client("user") as client:
-            callers = Callers(client, self.world.rng.getrandbits(32))
+            callers = self._callers = Callers(client, self.world.rng.getrandbits(32))
             asyncio.get_running_loop().call_later(FAULTS_END_S, setattr, callers, "must_end", True)
             await asyncio.gather(*(callers.keep_calling() for _ in range(CALLS_AT_ONCE)))
         self.world.covered.update(callers.counts())

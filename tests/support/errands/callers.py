@@ -41,6 +41,7 @@ class Callers:
 
     def __init__(self, client: Client, seed: int) -> None:
         self.ended: list[Seen] = []
+        self.running: dict[str, Seen] = {}
         self._couriers_stopped = 0
         self.must_end = False
         self._has_ended = asyncio.Condition()
@@ -50,7 +51,9 @@ class Callers:
 
     async def keep_calling(self) -> None:
         while not self.must_end:
-            self.ended.append(await self._errand(str(next(self._numbers))))
+            id = str(next(self._numbers))
+            await self._errand(self.running.setdefault(id, Seen(id)))
+            self.ended.append(self.running.pop(id))
             async with self._has_ended:
                 self._has_ended.notify_all()
 
@@ -70,8 +73,9 @@ class Callers:
             counts.update("signals stored" if is_stored else "signals too late" for is_stored in one.signals.values())
         return counts
 
-    async def _errand(self, id: str) -> Seen:
-        seen, dice, actor = Seen(id), Random(f"{self._seed} {id}"), self._client.actor(Errand, id)
+    async def _errand(self, seen: Seen) -> None:
+        id = seen.id
+        dice, actor = Random(f"{self._seed} {id}"), self._client.actor(Errand, id)
         sleep_s, timeout_s, has_courier = dice.choice(DURATIONS_S), dice.choice(DURATIONS_S), int(id) % 8 == 0
         handle = await actor.run.options(key=id, timeout_s=None).start(sleep_s, timeout_s, has_courier)
         moments = defaultdict(asyncio.Event)
@@ -87,7 +91,6 @@ class Callers:
         seen.finished = await actor.count.options(timeout_s=None)()
         if has_courier:
             await self._await_courier(id)
-        return seen
 
     async def _follow(self, handle: CallHandle, seen: Seen, moments: dict[str, asyncio.Event]) -> None:
         async for event in handle.events():

@@ -100,6 +100,7 @@ class World:
     threads: Executor | None = None
     handle: SyncCallHandle | None = None
     signals: dict[int, bool] = field(default_factory=dict)  # Whether each was stored.
+    events: dict[int, str] = field(default_factory=dict)  # What a reader has, by position.
     numbers: itertools.count = field(default_factory=itertools.count)
     is_stopped: bool = False  # What `cancel` has returned.
     is_compensating: bool = False
@@ -123,6 +124,20 @@ class World:
     def signal(self):
         number = next(self.numbers)
         self.signals[number] = self.handle.signal(SIGNAL, number)
+
+    def read(self):
+        """Follow the call's events until it ends, and resume after every third."""
+        after, has_ended = None, False
+        while not has_ended:
+            with contextlib.closing(self.handle.events(after=after)) as events:
+                for _ in range(3):
+                    if has_ended := (event := next(events, None)) is None:
+                        break
+                    for position in event.discards:
+                        self.events.pop(position, None)
+                    if not event.discards:
+                        self.events[event.position] = event.value
+                    after = event.position
 
     def stop(self):
         self.is_stopped = self.handle.cancel(running=True)
@@ -153,6 +168,7 @@ class Attempt:
     unique: list[object] = field(default_factory=list)  # Values that no two parts may share.
     completed: list[str] = field(default_factory=list)
     received: list[int] = field(default_factory=list)
+    emitted: list[str] = field(default_factory=list)  # What a reader must end with.
     children: set[str] = field(default_factory=set)  # The sleeping children that it awaits.
 
     async def run(self, part):
@@ -339,6 +355,32 @@ async def fallback(attempt, part):
         await attempt.witness(part.name, "declined")
     else:
         await attempt.witness(part.name, "accepted")
+
+
+# ---------------------------------------------------------------------- call events, which have the form "place: text"
+
+
+@kind()
+async def emit(attempt, part):
+    for side in "before", "after":
+        attempt.ctx.emit(event := f"{part.name} {side}: the same in each attempt")
+        attempt.emitted.append(event)
+        await attempt.witness(f"{part.name} {side}")
+
+
+@kind()
+async def stream(attempt, part):
+    async def work():
+        events = [f"{part.name} word {number}: attempt {len(attempt.world.attempts)}" for number in range(3)]
+        attempt.ctx.emit(events[0])
+        await attempt.world.serve(part.name)
+        for event in events[1:]:
+            attempt.ctx.emit(event)
+        return events
+
+    events = await attempt.ctx.once(part.name, work)
+    attempt.world.returned.add(part.name)
+    attempt.emitted += events
 
 
 # ---------------------------------------------------------------------- waits

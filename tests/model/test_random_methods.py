@@ -1,5 +1,5 @@
 """A random concurrent method that is interrupted at any point does in its next attempt what it did before.
-It gets each stored signal once, and after a stop it only compensates.
+It gets each stored signal once, its reader ends with each event once, and after a stop it only compensates.
 
 `python tests/model/test_random_methods.py FIRST [LAST]` runs other seeds, and minimises each method that fails.
 """
@@ -35,8 +35,10 @@ pytestmark = pytest.mark.filterwarnings("ignore:the task .* outlives the handler
 def drive(system, world, stop_in_minute):
     """Signal the call and move the clock until it has ended. Return the children that it awaited when it was stopped."""
     random, children = Random(world.seed), set()
-    world.handle = system.client.actor(Subject, "1").run.handle(1)
-    system.client.actor(Subject, "1").run.start()
+    method = system.client.actor(Subject, "1").run
+    world.handle = method.handle(1)  # The work may need it before `start` returns.
+    method.start()
+    reading = world.threads.submit(world.read)
     system.advance(10)
     for minute in range(1, MINUTES_MAX):
         if world.handle.done():
@@ -48,8 +50,10 @@ def drive(system, world, stop_in_minute):
         for _ in range(random.choice([0, 0, 1, 2]) * ("receive" in world.method.kinds)):
             world.signal()
         system.advance(minutes=1)
-    world.threads.shutdown()
-    world.require(world.handle.done(), "the call has not ended")
+    world.require(has_ended := world.handle.done(), "the call has not ended")
+    if has_ended:
+        reading.result(60)
+        world.threads.shutdown()
     return children
 
 
@@ -65,6 +69,7 @@ def call_and_check(system, world, stop_in_minute):
     if world.violations:
         return
     check_calls(system, world)
+    check_events(world)
     received, stored = world.attempts[-1].received, {number for number, is_stored in world.signals.items() if is_stored}
     world.require(len({*received}) == len(received) and {*received} <= stored, f"of the signals {stored}, it got {received}")
     if world.is_stopped:
@@ -72,6 +77,15 @@ def call_and_check(system, world, stop_in_minute):
         world.require(all(world.naps[one] == "stopped" for one in children), f"it awaited {children}, but {world.naps}")
     else:
         world.require({*received} == stored, f"of the signals {stored}, it got only {received}")
+
+
+def check_events(world):
+    """A cancelled step may leave its first events, but no place occurs twice."""
+    events, emitted = [*world.events.values()], world.attempts[-1].emitted
+    world.require({*emitted} <= {*events}, f"it emitted {emitted}, but the reader has {events}")
+    world.require(len({one.partition(":")[0] for one in events}) == len(events), f"the reader has a repetition: {events}")
+    late = [one.value for one in world.handle.events() if not one.discards]
+    world.require(late == events, f"a live reader has {events}, and a late one {late}")
 
 
 def check_calls(system, world):

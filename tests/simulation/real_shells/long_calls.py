@@ -1,4 +1,4 @@
-"""Run the ``errands`` on real workers, SessionActors and stores under the simulated faults. The workers compete or cooperate."""
+"""Run the ``errands`` on real workers, SessionActors and stores under the simulated faults."""
 
 from __future__ import annotations
 

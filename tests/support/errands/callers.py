@@ -118,7 +118,7 @@ class Callers:
 
     async def _await_courier(self, id: str) -> None:
         """Wait for the end of the errand's courier, which only a stop can bring about."""
-        handle = self._client.actor(Courier, f"courier of {id}").wait.options(timeout_s=None).handle(1)
+        handle = await self._client.actor(Courier, f"courier of {id}").wait.options(timeout_s=None).handle(1)
         try:
             await patiently(handle.done)
         except UsageError:  # The stop came before the call.

@@ -6,15 +6,16 @@ import asyncio
 import contextlib
 import itertools
 from dataclasses import dataclass, replace
+from datetime import timedelta
 
 import pytest
 
 from history_checker import History, Kind, check_history, read_store
 from in_process_system import TOKEN, in_system
 from trilogue.actors.protocol.retention_policy import RetentionRule
-from trilogue.actors.session.log_time import LogTime
 from trilogue.client import Client, Forbidden, Rights, new_token
 from trilogue.client.client import parts_of
+from trilogue.client.connection import queries
 from trilogue.client.durable.event_expiry import expire_events
 from trilogue.client.durable.partition_io import all_partitions
 from trilogue.client.management import operator_commands
@@ -146,7 +147,7 @@ async def test_events_expire_with_their_calls_unless_those_are_unfinished_or_rec
 
     async def review() -> None:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(LogTime, "ago", lambda _, age_us: old_us if age_us >= 86_400e6 else 1 << 62)
+            patch.setattr(queries, "check_since", {timedelta(days=1): (old_us, False)}.get)
             for partition in await all_partitions(parts_of(system.client), "talks"):
                 await expire_events(*partition)
 

@@ -56,8 +56,17 @@ def waiting_of(branch: Branch, branches: Branches) -> Waiting:
 def _ends_with_branches(future: Any, branches: Branches) -> bool:
     if future in branches.by_task or future.done():
         return True
-    gathered = getattr(future, "_children", ())
-    return bool(gathered) and all(_ends_with_branches(one, branches) for one in gathered)
+    inner = getattr(future, "_children", ()) or _shielded_by(future)
+    return bool(inner) and all(_ends_with_branches(one, branches) for one in inner)
+
+
+def _shielded_by(future: Any) -> list[Any]:
+    """Return what a future from `asyncio.shield` stands for. Only the closure of one of its callbacks has that."""
+    for callback, _ in getattr(future, "_callbacks", None) or ():
+        if getattr(callback, "__qualname__", "").startswith("shield.") and callback.__module__ == "asyncio.tasks":
+            cells = zip(callback.__code__.co_freevars, callback.__closure__ or (), strict=True)
+            return [cell.cell_contents for name, cell in cells if name == "inner"]
+    return []
 
 
 def is_unwinding(branch: Branch) -> bool:

@@ -1,1 +1,1 @@
-"""Memory for agents: ``openai.TrilogueSession`` and ``langgraph.TrilogueSaver``. They need the extra ``agents``."""
+"""Adapters for agents: durable runs and a session (``openai``), and a saver (``langgraph``). They need the extra ``agents``."""

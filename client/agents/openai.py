@@ -1,4 +1,6 @@
-"""A `Session` for the OpenAI Agents SDK, stored as a `Thread`. A record is a list of JSON items, or None for a `pop_item`.
+"""The adapter of the OpenAI Agents SDK: `run_agent`, which ``openai_runner`` implements, and a `Session`.
+
+The session is stored as a `Thread`. A record is a list of JSON items, or None for a `pop_item`.
 
 In the SDK, *compaction* replaces a conversation's items with a summary. The SDK's compacting wrapper looks for three private
 methods on the session that it wraps. Without these methods, the SDK clears the wrapped session and then adds the summary, which
@@ -12,18 +14,62 @@ import json
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextvars import ContextVar
-from functools import lru_cache, partial
+from functools import partial
 from itertools import dropwhile
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from trilogue.client import Client, ConflictingRetry, SyncClient
-from trilogue.client.agents.threads import Thread, ThreadRecord, View, new_id, run_on
+from trilogue.client import Client, ConflictingRetry, SyncClient, UsageError
+from trilogue.client.agents.runs import with_context
+from trilogue.client.agents.thread_steps import SteppedThread
+from trilogue.client.agents.threads import ThreadRecord, View, new_id
+from trilogue.client.calls.call_messages import check_name
+from trilogue.client.extras import install_advice
+from trilogue.client.handlers.context import Context
+from trilogue.client.handlers.steps.once import in_step
 
 if TYPE_CHECKING:
-    from agents import SessionSettings, TResponseInputItem
+    from agents import Agent, RunResult, SessionSettings, TResponseInputItem
     from agents.memory.session import _CompactionSnapshot
 
+__all__ = ["run_agent", "with_context", "TrilogueSession"]
+
 COMPACTION_ATTEMPTS_MAX = 3
+
+
+async def run_agent(
+    ctx: Context,
+    agent: Agent[Any],
+    input: str | list[Any],
+    *,
+    name: str | None = None,
+    stream: bool = True,
+    **options: Any,
+) -> RunResult:
+    """Run an agent durably, within an actor's method or a handler. `options` are those of the SDK's `Runner.run`.
+
+    Each call of a model, a tool or a guardrail is a step, also after a handoff and in an agent that is a tool. Once its result
+    is stored, no crash repeats it. A tool that has `with_context` is not a step, and can wait.
+
+    With `stream`, the text of the responses is emitted as call events ``{"text": …}``. Plain handlers and agents that are
+    tools emit nothing.
+
+    A later attempt recognizes the run by its agent's name and its input, apart from dates and times. If the input can vary
+    otherwise, pass a `name` that is unique within the call.
+
+    Raises the SDK's errors, and `UsageError` for what a replay could not repeat, such as another kind of session.
+    """
+    try:
+        from trilogue.client.agents import openai_runner
+    except ImportError as error:
+        raise ImportError(f"run_agent needs the extra `agents` ({error}): {install_advice('agents')}") from error
+    if not isinstance(ctx, Context):
+        raise UsageError(f"run_agent takes the method's Context first, not {type(ctx).__name__}")
+    if in_step.get():
+        raise UsageError(
+            "run_agent makes its own steps: call it outside `ctx.once`, or give the tool that calls it @with_context"
+        )
+    streams = stream and ctx._call.runner is not None
+    return await openai_runner.run(ctx, agent, input, name if name is None else check_name("run", name), streams, options)
 
 
 class _Summary(NamedTuple):
@@ -44,7 +90,11 @@ class TrilogueSession:
 
     The items are stored in the session `prefix + session_id`. They are cached as long as they fit into `cache_bytes_max`, so
     that a read fetches only the new items.
+
+    In an actor's method or a handler, each read and write is a step: a replay sees the same items, and adds none twice.
     """
+
+    _records_steps = True
 
     def __init__(
         self,
@@ -57,9 +107,8 @@ class TrilogueSession:
     ) -> None:
         self.session_id = session_id
         self.session_settings = _as_settings(session_settings)
-        self._client = client
         self._cache_bytes_max = cache_bytes_max
-        self._thread = lru_cache(1)(partial(Thread, session=prefix + session_id))
+        self._thread = SteppedThread(client, prefix + session_id)
         self._view = View(new_id(), None)
         self._cache: tuple[int, list[str]] = 0, []  # The seq of the last cached record, and all items up to that record.
         # The message number of this object's last write. A compaction's summary is assumed to cover the items up to that write.
@@ -150,15 +199,15 @@ class TrilogueSession:
         has_written = self._last_change_n is not None
         earlier = self._not_summarized
         for _ in range(COMPACTION_ATTEMPTS_MAX):
-            added, n = await run_on(self._client, lambda client: self._thread(client).read(partial(_added_after, covered_n)))
-            if added is None:
+            added, view = await self._thread.read(partial(_added_after, covered_n), self._view.writer)
+            if added is None and not self._thread.has_replaced():
                 break
             try:
-                await self._append(summary + earlier + added, View(self._view.writer, n, True), replaces=True)
+                await self._append(summary + earlier + (added or []), view._replace(exact=True), replaces=True)
             except ConflictingRetry:
                 continue
             if has_written:
-                self._not_summarized = earlier + added
+                self._not_summarized = earlier + (added or [])
             else:
                 self._last_change_n = None
                 self._not_summarized = []
@@ -169,13 +218,12 @@ class TrilogueSession:
     # ------------------------------------------------------------------ the thread
 
     async def _append(self, value: list[str] | None, view: View, replaces: bool = False) -> None:
-        record = await run_on(self._client, lambda client: self._thread(client).append(value, view, replaces=replaces))
-        self._last_change_n = record.n
+        self._last_change_n = await self._thread.append(value, view, replaces=replaces)
         self._not_summarized = []
 
     async def _read(self, limit: int | None) -> tuple[list[TResponseInputItem], View]:
-        texts, n = await run_on(self._client, lambda client: self._thread(client).read(partial(self._newest, limit)))
-        return [json.loads(text) for text in reversed(texts)], View(self._view.writer, n)
+        texts, view = await self._thread.read(partial(self._newest, limit), self._view.writer)
+        return [json.loads(text) for text in reversed(texts)], view
 
     async def _newest(self, limit: int | None, records: AsyncIterator[ThreadRecord]) -> list[str]:
         """Return up to `limit` items, newest first."""

@@ -9,6 +9,7 @@ Records can have any size. They are written with `Client.write`, and read newest
    ignore the earlier records even if a crash prevents the trim.
 4. A message's body is the msgpack array `[format, *RecordPart]`, with the lowest format version that can hold the record.
    Messages whose sender is not `SENDER` are ignored.
+5. A record's id begins with its `AppendKey`, if it has one. The rest is random, because an attempt may leave some of its parts.
 """
 
 from __future__ import annotations
@@ -45,6 +46,13 @@ class View(NamedTuple):
     exact: bool = False  # If true, any message after `n` is a conflict, even one from this writer.
 
 
+class AppendKey(NamedTuple):
+    """Makes an append idempotent. `after_n` is a message number from before its first attempt."""
+
+    text: str
+    after_n: int
+
+
 class RecordSpan(NamedTuple):
     """The seqs of a record's first and last message."""
 
@@ -77,6 +85,7 @@ class ThreadRecord(NamedTuple):
     mark: str
     replaces: bool
     value: Any
+    id: str
 
 
 class ThreadHead(NamedTuple):
@@ -105,10 +114,20 @@ class Thread:
 
         Return the result of `take`, and the thread's last message number, from which the caller can build a `View`.
         """
+        result, end = await self.read_at(None, take)
+        return result, end.n
+
+    async def read_at(
+        self, seq: int | None, take: Callable[[AsyncIterator[ThreadRecord]], Awaitable[Result]]
+    ) -> tuple[Result, ThreadHead]:
+        """Like `read`, but begin at `seq`, unless that is None or trimmed."""
+        if seq is not None:
+            with contextlib.suppress(HistoryTrimmed):
+                return await take(self._records(seq)), ThreadHead(seq=seq)
         while True:
             end = self._end = await self._find_end()
             with contextlib.suppress(HistoryTrimmed):  # The thread was replaced meanwhile, so read it again.
-                return await take(self._records(end.seq)), end.n
+                return await take(self._records(end.seq)), end
 
     async def record_at(self, span: RecordSpan) -> ThreadRecord | None:
         """Return the record in the seq range `span`, or None if any of its messages was trimmed."""
@@ -125,30 +144,55 @@ class Thread:
             return False
 
     async def append(
-        self, value: object, view: View | None, *, mark: str = "", replaces: bool = False, version: int = 1
+        self,
+        value: object,
+        view: View | None,
+        *,
+        mark: str = "",
+        replaces: bool = False,
+        version: int = 1,
+        key: AppendKey | None = None,
     ) -> ThreadRecord:
         """Store a record, or raise `ConflictingRetry` (rule 1). Without a `view`, append as the previous record's writer."""
         data = msgpack.packb(value)
         pieces = [data[at : at + PART_BYTES_MAX] for at in range(0, len(data), PART_BYTES_MAX)]
         async with self._write_lock:
-            while True:
-                end = await self._end_for(view)
-                part = RecordPart(new_id(), (view or end).writer, max(mark, end.mark), replaces, 0, len(pieces), b"")
+            while key is None or (record := await self._stored_with(key)) is None:
+                end = await self._end_for(view, is_fresh=key is not None)
+                record_id = new_id() if key is None else key.text + new_id()
+                part = RecordPart(record_id, (view or end).writer, max(mark, end.mark), replaces, 0, len(pieces), b"")
                 self._end = None
                 with contextlib.suppress(ConflictingRetry):
                     parts = (part._replace(place=k, data=one) for k, one in enumerate(pieces))
                     seqs = [await self._write(end.n + 1 + one.place, version, one) for one in parts]
                     self._end = ThreadHead(end.n + len(seqs), seqs[-1], part.writer, part.mark)
+                    span = RecordSpan(seqs[0], seqs[-1])
+                    record = ThreadRecord(span, self._end.n, part.writer, part.mark, replaces, value, record_id)
                     break
+        assert record is not None
         if replaces:
-            await self._client.trim(self.session, before=seqs[0])
-        return ThreadRecord(RecordSpan(seqs[0], seqs[-1]), end.n + len(seqs), part.writer, part.mark, replaces, value)
+            await self._client.trim(self.session, before=record.span.first)
+        return record
 
-    async def _end_for(self, view: View | None) -> ThreadHead:
+    async def _stored_with(self, key: AppendKey) -> ThreadRecord | None:
+        async def search(records: AsyncIterator[ThreadRecord]) -> ThreadRecord | None:
+            async for record in records:
+                if record.n <= key.after_n:
+                    break
+                if record.id.startswith(key.text):
+                    return record
+            return None
+
+        found, self._end = await self.read_at(None, search)
+        return found
+
+    async def _end_for(self, view: View | None, *, is_fresh: bool) -> ThreadHead:
+        """Return the end to append at. With `is_fresh`, that is the cached one, up to which the caller has just searched."""
+
         def admits(end: ThreadHead) -> bool:
             return view is None or view.n in (None, end.n) or (view.writer == end.writer and not view.exact)
 
-        end = self._end if self._end and admits(self._end) else await self._find_end()
+        end = self._end if self._end and (is_fresh or admits(self._end)) else await self._find_end()
         if not admits(end):
             text = f"another writer has changed {self.session!r} since this one read it"
             raise ConflictingRetry(f"{text}: this step was not stored. Run the turn again")
@@ -193,7 +237,7 @@ class Thread:
             pieces.append(part.data)
             if len(pieces) == part.places:
                 value = msgpack.unpackb(b"".join(reversed(pieces)))
-                yield ThreadRecord(RecordSpan(seq, last_seq), last_n, part.writer, part.mark, part.replaces, value)
+                yield ThreadRecord(RecordSpan(seq, last_seq), last_n, part.writer, part.mark, part.replaces, value, record_id)
                 if part.replaces:
                     return
 

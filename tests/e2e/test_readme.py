@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -48,21 +49,17 @@ EXPECTED_OUTPUT = {
 }
 WITHOUT_LAUNCH = "import contextlib, trilogue.cluster; trilogue.cluster.launch = lambda **_: contextlib.nullcontext()\n"
 """Makes a program that would launch its own system use the one of `trilogue up`."""
-GATED_MODEL = """
+GATED_WORDS = """
 import os
 
-async def model(talk, documented=model):
-    if talk[-1] != "gated":
-        async for token in documented(talk):
-            yield token
-        return
-    for word in ("one", "two", "three"):
-        while not os.path.exists(os.path.join(GATES, word)):
+async def words(text):
+    for word in text.split():
+        while os.path.exists(os.path.join(GATES, word)):
             await asyncio.sleep(0.01)
-        yield f"{word}-{os.getpid()} "
+        yield f"{word}~{os.getpid()} "
 
 """
-"""Replaces the agent example's model. Each token waits for a file, and includes the worker's pid, so attempts differ."""
+"""Replaces the pace of the agent example's model. A word waits while it has a file, and includes the worker's pid."""
 
 
 @dataclass
@@ -122,10 +119,10 @@ def is_listening(port: int) -> bool:
 
 @pytest.fixture
 def agent_url(user: Newcomer, tmp_path: Path) -> Iterator[str]:
-    """Run the agent example with `GATED_MODEL`, which waits for files in `tmp_path`. Stop it with Ctrl-C."""
+    """Run the agent example with `GATED_WORDS`, which looks for files in `tmp_path`. Stop it with Ctrl-C."""
     pytest.importorskip("playwright")  # `make versions` installs no development tools.
-    port, model = free_port(), GATED_MODEL.replace("GATES", repr(str(tmp_path)))
-    program = WHILE_UP["assistant"].replace("8000", str(port)).replace("with app.start(", f"{model}with app.start(")
+    port, words = free_port(), GATED_WORDS.replace("GATES", repr(str(tmp_path)))
+    program = WHILE_UP["assistant"].replace("8000", str(port)).replace("if __name__ ==", f"{words}if __name__ ==")
     with subprocess.Popen([sys.executable, "-c", program], cwd=user.folder, env=user.environment) as process:
         try:
             eventually(lambda: process.poll() is not None or is_listening(port), DEADLINE_S, "the example listens")
@@ -133,6 +130,21 @@ def agent_url(user: Newcomer, tmp_path: Path) -> Iterator[str]:
         finally:
             process.send_signal(signal.SIGINT)
     assert process.returncode == 0
+
+
+@pytest.fixture
+def agent_page(agent_url: str) -> Iterator[Any]:
+    from playwright.sync_api import expect, sync_playwright
+
+    if not (path := find_server("chromium")):
+        missing("chromium")
+    expect.set_options(timeout=180_000)
+    options = {"executable_path": path, "args": ["--no-proxy-server", "--disable-gpu"]}
+    with sync_playwright() as playwright, playwright.chromium.launch(**options) as browser:
+        page = browser.new_page()
+        page.set_default_timeout(180_000)
+        page.goto(agent_url)
+        yield page
 
 
 class TestWhileTheSystemIsUp:
@@ -157,39 +169,64 @@ class TestWhileTheSystemIsUp:
         output = user.run(sys.executable, "-c", WITHOUT_LAUNCH + EMBEDDED[name])
         assert [line for line in EXPECTED_OUTPUT[name] if line not in output] == []
 
-    def test_a_streamed_answer_survives_a_reload_and_the_death_of_its_worker(self, agent_url: str, tmp_path: Path) -> None:
-        from playwright.sync_api import expect, sync_playwright
+    def test_the_agent_streams_asks_for_approval_and_stops_in_a_browser(self, agent_page: Any, tmp_path: Path) -> None:
+        from playwright.sync_api import expect
 
-        if not (path := find_server("chromium")):
-            missing("chromium")
-        expect.set_options(timeout=180_000)
-        options = {"executable_path": path, "args": ["--no-proxy-server", "--disable-gpu"]}
-        with sync_playwright() as playwright, playwright.chromium.launch(**options) as browser:
-            page = browser.new_page()
-            page.set_default_timeout(180_000)
-            page.goto(agent_url)
-            answers = page.locator("dd")
+        page = agent_page
+        answer, outcome, approval = map(page.locator, ("#answer", "#outcome", "#approval"))
+        found = "Let me look that up. The kettle cost 30 EUR. The kettle was lost."
 
-            def ask(question: str) -> None:
-                page.fill("#say", question)
-                page.press("#say", "Enter")
+        def ask() -> None:
+            page.fill("#say", "Where is my kettle?")
+            page.press("#say", "Enter")
 
-            ask("gated")
-            (tmp_path / "one").touch()
-            expect(answers).to_have_text([re.compile(r"^one-\d+ $")])
-            worker = int(answers.inner_text().partition("-")[2])
-            page.reload()
-            (tmp_path / "two").touch()
-            expect(answers).to_have_text([f"one-{worker} two-{worker} "])
+        def shows(text: str, worker: str = r"\d+") -> None:
+            expect(answer).to_have_text(
+                re.compile("^" + " ".join(f"{re.escape(one)}~{worker}" for one in text.split()) + " ?$")
+            )
 
-            os.kill(worker, signal.SIGKILL)
-            expect(answers).to_have_text([re.compile(rf"^one-(?!{worker} )(\d+) two-\1 $")])
-            (tmp_path / "three").touch()
-            ask("<b>and now?</b>")
-            expect(answers.last).to_contain_text("This is answer 2.")
-            page.reload()
-            expect(page.locator("dt")).to_have_text(["gated", "<b>and now?</b>"])
-            expect(answers.first).to_have_text(re.compile(r"^one-(\d+) two-\1 three-\1 $"))
+        (first_gate := tmp_path / "me").touch()
+        (second_gate := tmp_path / "that").touch()
+        ask()
+        shows("Let")
+        worker = answer.inner_text().partition("~")[2].strip()
+        page.reload()
+        first_gate.unlink()
+        shows("Let me look", worker)
+        os.kill(int(worker), signal.SIGKILL)
+        shows("Let me look", rf"(?!{worker}\b)\d+")
+        second_gate.unlink()
+        expect(approval).to_contain_text("Refund 30 EUR?")
+        shows(found)
+        before = answer.inner_text()
+        page.reload()
+        page.click("#yes")
+        expect(outcome).to_have_text("Done.")
+        shows(f"{found} Your wallet now has 30 EUR.")
+        assert answer.inner_text().startswith(before)
+
+        ask()
+        page.click("#no")
+        shows(f"{found} The refund was refused.")
+        expect(outcome).to_have_text("Done.")
+
+        ask()  # This turn is stopped while it waits, and the next one in mid-answer.
+        expect(approval).to_be_visible()
+        page.click("#halt")
+        expect(outcome).to_have_text("Stopped.")
+        expect(approval).to_be_hidden()
+        first_gate.touch()
+        ask()
+        shows("Let")
+        page.click("#halt")
+        expect(outcome).to_have_text("Stopped.")
+        page.reload()
+        expect(outcome).to_have_text("Stopped.")
+
+        first_gate.unlink()
+        ask()
+        page.click("#yes")
+        shows(f"{found} Your wallet now has 60 EUR.")
 
 
 def test_the_test_of_the_bank_example_passes_without_a_system(newcomer: Newcomer) -> None:

@@ -739,7 +739,10 @@ def test_agent_threads_stored_by_release_8c22d5b_can_be_loaded_and_continued(cli
 # ------------------------------------------------------------------ the examples in docs/agents.md
 
 
-@pytest.mark.parametrize(("k", "printed"), [*zip(range(len(PROGRAMS)), ["{'items': ['tea', 'milk']}", "4 items"], strict=True)])
+PRINTED = ["{'text': 'At nine.'}", "Yes: rain in Oslo.", "{'items': ['tea', 'milk']}", "4 items"]
+
+
+@pytest.mark.parametrize(("k", "printed"), [*zip(range(len(PROGRAMS)), PRINTED, strict=True)])
 def test_documented_example_runs_unchanged(bare: BareSystem, tmp_path: Path, k: int, printed: str) -> None:
     (token := tmp_path / "token").touch(0o600)
     token.write_text(TOKEN)

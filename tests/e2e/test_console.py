@@ -27,7 +27,7 @@ DEADLINE_S = 180
 MARKUP = "<img src=x onerror=alert(1)><b id=planted>&amp;"
 BIG = 2**63 + 1
 ALL_AND_COMMITS = ["*", "$trilogue/commits/*"]
-ACTIONS = re.compile("Retry|Skip|Pause|Resume|Cancel|Call")
+ACTIONS = re.compile("Retry|Skip|Pause|Resume|Cancel|Call|Stop|Send")
 
 
 @pytest.fixture(scope="module")
@@ -426,6 +426,73 @@ def test_an_actor_continues_after_its_unhandled_calls_were_deleted(page, gateway
     confirm(page, "Skip")
     assert kept.result() == "kept"
     assert order.all_notes() == ["kept"]
+
+
+class TestLongCalls:
+    @staticmethod
+    def send_signal(call, value, name=None):
+        if name is not None:
+            call.get_by_label("Signal", exact=True).fill(name)
+        call.get_by_label("Value (JSON)").fill(value)
+        button(call, "Send signal").click()
+
+    def test_a_suspended_call_shows_its_wait_its_signals_and_its_events_as_text(self, page, gateway, client, order_id):
+        order_id, name = f"{order_id}/../é?#", f"approval/?# {MARKUP}"
+        handle = client.actor(Order, order_id).refund.start(name)
+        handle.signal(f"other {MARKUP}", f"value {MARKUP}\u202e")
+        visit_order(page, gateway, order_id)
+        call = entry(page, 1)
+        expect(status_of(call)).to_have_text("suspended")
+        expect(page.locator("#status")).to_have_text("suspended")
+        expect(call.locator(".waits")).to_have_text(f"signal {name}")
+        expect(call).to_contain_text(re.compile(r"Since.*\d\d:\d\d:\d\d.*Until.*in 3 days"))
+        expect(call.locator(".signals")).to_have_text(f'other {MARKUP}"value {MARKUP}⟨U+202E⟩"')
+        expect(call.locator(".events")).to_have_text(f'"asking for {name}"')
+        assert page.locator("main img, #planted").count() == 0
+
+        self.send_signal(call, "yes")
+        expect(page.locator("#notice")).to_contain_text("The value is not valid JSON")
+        self.send_signal(call, '"many"', "early")
+        expect(call.locator(".signals li")).to_have_count(2)
+        self.send_signal(call, str(BIG), name)
+        assert handle.result() == BIG
+        expect(status_of(call)).to_have_text("succeeded")
+        expect(call.locator(".events li").last).to_have_text('"paying"')
+        expect(call.get_by_role("button")).to_have_count(0)
+
+    def test_an_operator_stops_a_suspended_call_that_has_lost_its_message(self, page, keyed_gateway, client, order, order_id):
+        handle = order.refund.start(lines=1_000)
+        visit_order(page, keyed_gateway, order_id)
+        sign_in(page, token_of("wanda", read=ALL_AND_COMMITS, watch=True))
+        call = entry(page, 1)
+        expect(status_of(call)).to_have_text("suspended")
+        expect(call.locator(".events li")).to_have_text([str(line) for line in range(800, 1_000)])
+        expect(page.get_by_role("button", name=ACTIONS)).to_have_count(0)
+
+        client.trim(f"Order/{order_id}", before=2)
+        for _ in range(60):
+            order.note.send("queued")
+        button(page, "Sign out").click()
+        sign_in(page, token_of("otto", read=ALL_AND_COMMITS, watch=True, trim=["Order/*"]))
+        expect(page.locator(".timeline > li").first).to_contain_text(re.compile("#1suspendedrefund.*deleted.*signal approval"))
+        button(call, "Stop call").click()
+        confirm(page, "Stop call")
+        expect(call).to_contain_text(re.compile("being stopped.*Waits forsignal released"))
+        self.send_signal(call, "true")
+        with pytest.raises(CallFailed, match="stopped"):
+            handle.result()
+
+    def test_a_running_call_shows_only_its_last_attempts_events_and_is_stopped(self, page, gateway, order, order_id):
+        order.stream.send()
+        visit_order(page, gateway, order_id)
+        call = entry(page, 1)
+        expect(call.locator(".events")).to_have_text('answer"first try"')
+        console_shop.repaired.add(order_id)
+        button(call, "Retry now").click()
+        expect(call.locator(".events")).to_have_text('answer"second try"')
+        button(call, "Stop call").click()
+        confirm(page, "Stop call")
+        expect(status_of(call)).to_have_text("stopped")
 
 
 def test_a_schedule_is_cancelled_only_after_a_confirmation(page, gateway, order, order_id):

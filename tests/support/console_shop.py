@@ -1,5 +1,6 @@
 """The app that the console's tests operate. Its worker runs in the test's process, so a test can repair the bank."""
 
+import asyncio
 import enum
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -50,6 +51,26 @@ class Order:
     async def pay(self, ctx: Context, complaint: str = "the bank is down") -> None:
         await ctx.once("reserve", reserve_stock)
         self.receipt = await ctx.once("charge", charge_card, ctx.id, complaint)
+
+    async def refund(self, ctx: Context, signal: str = "approval", lines: int = 0) -> int | None:
+        ctx.emit(f"asking for {signal}")
+        for line in range(lines):
+            ctx.emit(line)
+        try:
+            amount = await ctx.receive(signal, int, timeout=3 * 86_400)
+        except asyncio.CancelledError:
+            await ctx.receive("released", bool)
+            raise
+        ctx.emit("paying")
+        return amount
+
+    async def stream(self, ctx: Context) -> None:
+        async def answer() -> None:
+            ctx.emit("second try" if ctx.id in repaired else "first try")
+            await charge_card(ctx.id, "the model is down")
+
+        await ctx.once("answer", answer)
+        await asyncio.Event().wait()
 
     def ship(
         self,

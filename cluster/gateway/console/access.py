@@ -1,11 +1,10 @@
 """What a member may see and do in the console. No I/O. Rules:
 
-1. The right to read a session shows its messages, and an actor's calls with their outcomes.
+1. The right to read a session shows its messages, and an actor's calls with their outcomes and events.
 2. States, schedules, steps, waits, signals and tracebacks also need the right to read the actor's commits, which contain them.
 3. The system's health needs the right to watch.
 4. An *operator* of a session may watch the system, and may trim that session. Such a token could delete the calls anyway.
-5. A signal can approve what a call does, so its sender must be an operator who may also write to the session.
-6. A browser may use the console's routes only from the console's own origin, even if the gateway allows others.
+5. A browser may use the console's routes only from the console's own origin, even if the gateway allows others.
 """
 
 from __future__ import annotations
@@ -27,11 +26,6 @@ def is_operator(rights: Rights, session: str) -> bool:
     return rights.watch and not session.startswith(HIDDEN) and bool(rights.may("trim")(session))
 
 
-def may_signal(rights: Rights, session: str) -> bool:
-    """Apply rule 5."""
-    return is_operator(rights, session) and bool(rights.may("write")(session))
-
-
 def check_may_watch(rights: Rights) -> None:
     """Apply rule 3. Raises `BadRequest`."""
     if not rights.watch:
@@ -39,7 +33,7 @@ def check_may_watch(rights: Rights) -> None:
 
 
 def check_same_origin(headers: dict[bytes, bytes]) -> None:
-    """Apply rule 6. Browsers send Sec-Fetch-Site only to HTTPS and loopback, and otherwise at least the Origin of a POST."""
+    """Apply rule 5. Browsers send Sec-Fetch-Site only to HTTPS and loopback, and otherwise at least the Origin of a POST."""
     if (site := headers.get(b"sec-fetch-site")) is not None:
         is_own = site in (b"same-origin", b"none")
     else:

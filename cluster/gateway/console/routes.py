@@ -23,7 +23,7 @@ from trilogue.client.management.timeline.reading import read_page, read_past
 from trilogue.client.parts import ClientParts
 from trilogue.cluster.gateway.actor_calls import ActorRoutes
 from trilogue.cluster.gateway.authentication import AdmittedRequest
-from trilogue.cluster.gateway.console import access, actions, views
+from trilogue.cluster.gateway.console import access, actions, call_events, views
 from trilogue.cluster.gateway.console.system_view import SystemView
 from trilogue.cluster.gateway.heavy_work import INLINE_S_MAX, HeavyWork
 from trilogue.cluster.gateway.responses import BadRequest, HttpResponse, json_response, problem, query_of
@@ -55,6 +55,7 @@ class ConsoleRoutes:
             "classes": self._classes,
             "marks": self._marks,
             "timeline": self._timeline,
+            "events": self._events,
             "state": self._state,
             "messages": self._messages,
         }
@@ -104,7 +105,18 @@ class ConsoleRoutes:
         limit = _limit_of(query)
         past = await read_past(self._parts, group, session, _number_of(query, "before"), limit)
         rights = self._may_read_commits(call, group, session), access.is_operator(call.rights, session)
-        return await self._decode(call, views.timeline_response, past, limit, *rights, access.may_signal(call.rights, session))
+        return await self._decode(call, views.timeline_response, past, limit, *rights)
+
+    async def _events(self, call: AdmittedRequest) -> HttpResponse:
+        query = dict(query_of(call.request, ("class", "id", "seq", "after")))
+        group, session = await self._actor_of(call, query)
+        if not (seq := _number_of(query, "seq")):
+            raise BadRequest(400, "give the seq of a call")
+        read = partial(call_events.read_records, session, seq, _number_of(query, "after"))
+        page = await with_partition_for(self._parts, group, session, read)
+        if not page.bodies:
+            return call_events.events_response(page, seq)
+        return await self._decode(call, call_events.events_response, page, seq)
 
     async def _state(self, call: AdmittedRequest) -> HttpResponse:
         query = dict(query_of(call.request, ("class", "id", "large")))
@@ -136,8 +148,6 @@ class ConsoleRoutes:
         if not access.is_operator(call.rights, action.session):
             text = "an action needs the rights to watch the system and to trim the session"
             return problem(403, f"the token of {call.rights.name} is not an operator's: {text}")
-        if action.action == "signal" and not access.may_signal(call.rights, action.session):
-            return problem(403, f"the token of {call.rights.name} may not write to the session, which a signal needs")
         try:
             return json_response(await actions.apply(self._client, action))
         except (UsageError, Overloaded, VersionMismatch) as error:

@@ -47,7 +47,7 @@ def version_of(state_field: bytes) -> str:
     return blake2b(state_field, digest_size=8).hexdigest()
 
 
-def timeline_response(past: ActorPast, limit: int, has_internals: bool, may_operate: bool, may_signal: bool) -> HttpResponse:
+def timeline_response(past: ActorPast, limit: int, has_internals: bool, may_operate: bool) -> HttpResponse:
     """Return a page of an actor's timeline. Without `has_internals`, it lacks what only the commits contain."""
     timeline = timeline_of(past, _value_bytes_max(limit))
     if not has_internals:
@@ -57,7 +57,7 @@ def timeline_response(past: ActorPast, limit: int, has_internals: bool, may_oper
         timeline["reason"] = ""
     class_name, _, actor_id = past.page.session.partition("/")
     more = {"class": class_name, "id": actor_id, "has_internals": has_internals, "may_operate": may_operate}
-    more |= {"may_signal": may_signal, "is_sleeping": past.sleep.wait is not None}
+    more |= {"is_sleeping": past.sleep.wait is not None}
     return json_response({**timeline, **more, "state_version": version_of(past.commits[-1].state) if has_internals else ""})
 
 

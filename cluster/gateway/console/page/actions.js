@@ -13,13 +13,12 @@ const ACTIONS = {
   skip: { label: "Skip", verb: "Skip", consequence: "The actor continues without it. Its finished steps keep their effects." },
   cancel: { label: "Cancel call", verb: "Cancel", consequence: "It will never run, and its caller gets an error." },
   stop: { label: "Stop call", verb: "Stop", consequence: "Its method may still compensate, and its caller gets an error." },
-  signal: {},
   unschedule: { label: "Cancel schedule", verb: "Cancel", consequence: "It makes no further calls, unless it is set again." },
 }
 const underWay = new Set()
 let noticeTimer
 
-function notify(text, isError) {
+export function notify(text, isError) {
   const dismiss = () => render($("notice"))
   clearTimeout(noticeTimer)
   render($("notice"), h(isError ? "p.error" : "p", sentence(text), isError && button("Dismiss", dismiss)))
@@ -36,20 +35,17 @@ function confirmed({ label, verb, consequence }, what) {
   return new Promise(resolve => dialog.onclose = () => resolve(dialog.returnValue === "yes"))
 }
 
-/** Returns whether the gateway has given a final answer. */
-export async function perform(order, what) {
+async function perform(order, what) {
   const action = ACTIONS[order.action], body = JSON.stringify(order)
-  if (underWay.has(body) || (action.consequence && !await confirmed(action, what))) return false
+  if (underWay.has(body) || (action.consequence && !await confirmed(action, what))) return
   underWay.add(body)
   notify("waiting for the system", false)
   try {
     const { json } = await post("api/action", body)
     notify(json.detail, !json.changed)
-    return true
   } catch (error) {
     if (!(error instanceof Failure)) throw error
     notify(sentence(error.message) + (error.isTransient ? " The action may still take effect." : ""), true)
-    return !error.isTransient
   } finally {
     underWay.delete(body)
     dispatchEvent(new Event("refresh"))

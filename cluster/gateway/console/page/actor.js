@@ -91,5 +91,5 @@ export function actorView(route, me) {
           loaded(catalogue, ({ classes }) => callForm(classes.find(one => one.name === actor.class)))))),
     ]),
   ]
-  return { title: `${actor.class}/${actor.id}`, feeds: [timeline.feed, state.feed, catalogue], draw }
+  return { title: `${actor.class}/${actor.id}`, feeds: [timeline.feed, timeline.eventsFeed, state.feed, catalogue], draw }
 }

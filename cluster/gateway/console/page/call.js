@@ -3,13 +3,8 @@
 import { h, redraw } from "./dom.js"
 import { checkedJson, fieldOf } from "./fields.js"
 import { sentence } from "./format.js"
-import { Failure, newKey, post } from "./network.js"
+import { Failure, newKey, pathOf, post } from "./network.js"
 import { empty, json, toggle } from "./parts.js"
-
-function pathOf(actor, method) {
-  const parts = [actor.class, actor.id, method].map(encodeURIComponent)
-  return `../v1/actor/${parts.join(/^\.\.?$/.test(actor.id) ? "%2F" : "/")}`  // A browser would resolve "." and "..".
-}
 
 function bodyOf(form, fields) {
   if (form.elements.json) return checkedJson("the text", form.elements.json.value)
@@ -26,7 +21,8 @@ export function callFormOf(actor, isMember) {
     const isRepeat = unanswered?.method === method && unanswered.body === body
     const call = unanswered = isRepeat ? unanswered : { method, body, key: newKey() }
     try {
-      const answer = await post(pathOf(actor, method), body, { "idempotency-key": call.key, prefer: "wait=5, respond-async" })
+      const headers = { "idempotency-key": call.key, prefer: "wait=5, respond-async" }
+      const answer = await post(pathOf("actor", actor, method), body, headers)
       unanswered = null
       if (answer.status === 202) return h("p", `The call is stored as #${answer.json.seq}. The timeline will show its outcome.`)
       return [h("p", "The call returned:"), json(answer.json)]

@@ -15,6 +15,12 @@ export const signOut = () => sessionStorage.removeItem(TOKEN)
 /** Returns an idempotency key. `crypto.randomUUID` is missing on pages without HTTPS. */
 export const newKey = () => `console-${crypto.getRandomValues(new BigUint64Array(2)).join("-")}`
 
+/** Returns the path of a public route for an actor. `last` is a method or a seq. */
+export function pathOf(route, actor, last) {
+  const parts = [actor.class, actor.id, last].map(encodeURIComponent)
+  return `../v1/${route}/${parts.join(/^\.\.?$/.test(actor.id) ? "%2F" : "/")}`  // A browser would resolve "." and "..".
+}
+
 /** An array repeats its parameter. */
 export const queryOf = values => String(new URLSearchParams(Object.entries(values)
   .flatMap(([name, value]) => [value].flat().map(one => [name, one])).filter(([, value]) => (value ?? "") !== "")))

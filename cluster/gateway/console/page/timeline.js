@@ -2,6 +2,7 @@
 
 import { actionButton } from "./actions.js"
 import { h, redraw } from "./dom.js"
+import { eventsOf } from "./events.js"
 import { counted, duration, fromNow, sentence } from "./format.js"
 import { Feed, get } from "./network.js"
 import {
@@ -74,7 +75,7 @@ function buttonsOf(entry, actor) {
   ]
 }
 
-function detailsOf(entry, actor, showAll) {
+function detailsOf(entry, actor, events, showAll) {
   const { error, steps } = entry, isUnfinished = UNFINISHED.includes(entry.status)
   const errorTerm = ["succeeded", "running", "suspended"].includes(entry.status) ? "Earlier error" : "Error"
   return h("div.details",
@@ -86,14 +87,15 @@ function detailsOf(entry, actor, showAll) {
       ["Details", entry.detail && h("p.text", entry.detail)],
       ["Arguments", argumentsOf(entry)],
       ["Steps", steps.length > 0 && h("ol.steps", steps.map(stepRow))],
+      ["Events", events],
       ["Result", entry.result && valueBlock(entry.result)],
       [errorTerm, error && h("pre.traceback", error.traceback || errorLine(error))],
     ]),
-    actor.may_signal && isUnfinished && entry.seq !== null && signalForm(entry, actor),
+    actor.may_operate && isUnfinished && entry.seq !== null && signalForm(entry, actor),
     h("div.buttons", actor.may_operate && buttonsOf(entry, actor), showAll && button("Show large values", showAll)))
 }
 
-/** Returns the feed of the actor that `route` names, and a function that draws its timeline. */
+/** Returns the feeds of the actor that `route` names, and a function that draws its timeline. */
 export function timelineOf(route) {
   const actor = { class: route.query.class, id: route.query.id }
   const opened = new Set(), enlarged = new Map()  // by the keys of entries
@@ -115,6 +117,9 @@ export function timelineOf(route) {
     return { ...page, kept: [...byKey.values()].sort((a, b) => b.seq - a.seq) }
   }
   const feed = new Feed(load, () => 1000)
+  const isOpenEntry = entry => holdsUp(entry) || opened.has(entry.key)
+  const events = eventsOf(actor, () => [...feed.data?.entries ?? [], ...feed.data?.kept ?? []]
+    .filter(one => one.seq !== null && isOpenEntry(one)).map(({ seq, status }) => ({ seq, hasEnded: !UNFINISHED.includes(status) })))
 
   async function enlarge(entry) {
     enlarged.clear()
@@ -124,16 +129,20 @@ export function timelineOf(route) {
 
   function entryRow(entry, page) {
     const large = enlarged.get(entry.key), isLarge = large?.status === entry.status
-    const isOpen = holdsUp(entry) || opened.has(entry.key)
+    const isOpen = isOpenEntry(entry)
     const showAll = !isLarge && entry.seq !== null && valuesOf(entry).some(isOmitted) && (() => enlarge(entry))
     const values = isLarge && { arguments: large.arguments, result: large.result, signals: large.signals }
     function ontoggle(event) {
       opened[event.target.open ? "add" : "delete"](entry.key)
+      events.feed.start()
       redraw()
     }
     return h("li", { key: entry.key, class: isStuck(entry) && "stuck" }, h("details", { open: isOpen, ontoggle },
       summaryOf(entry),
-      isOpen && [detailsOf({ ...entry, ...values }, page, showAll), large?.problem && h("p.error", large.problem)]))
+      isOpen && [
+        detailsOf({ ...entry, ...values }, page, events.draw(entry.seq), showAll),
+        large?.problem && h("p.error", large.problem),
+      ]))
   }
 
   function draw(page) {
@@ -142,12 +151,12 @@ export function timelineOf(route) {
     firstKey = all.find(holdsUp)?.key ?? (opened.has(firstKey) ? firstKey : null)
     const rows = all.toSorted((a, b) => (b.key === firstKey) - (a.key === firstKey)).map(one => entryRow(one, page))
     const none = page.last_seq === 0 ? "This actor has had no calls yet." : "These calls are no longer stored."
-    return card("Timeline", toggle("Live", feed.isLive, isOn => feed.setLive(isOn)),
+    return card("Timeline", toggle("Live", feed.isLive, isOn => [feed, events.feed].forEach(one => one.setLive(isOn))),
       rows.length > 0 ? h("ol.rows.timeline", rows) : empty(none),
       pager({
         "Newest": page.before && linkTo("actor", actor),
         "Older": page.older !== null && linkTo("actor", { ...actor, before: page.older }),
       }))
   }
-  return { feed, draw }
+  return { feed, eventsFeed: events.feed, draw }
 }

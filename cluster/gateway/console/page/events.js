@@ -15,7 +15,8 @@ function withPage(known, page) {
   return { events: events.slice(-SHOWN_MAX_EVENTS), omitted, after: page.after, hasMore: page.has_more }
 }
 
-const eventRow = one => h("li", { key: one.position }, one.step && h("b", named(one.step)), h("code", named(valueLine(one.value))))
+const eventRow = one =>
+  h("li", { key: one.position }, one.step && h("b", named(one.step)), h("code", named(valueLine(one.value))))
 
 /** `wanted` returns the entries whose events are shown, each as its `seq` and whether it `hasEnded`. */
 export function eventsOf(actor, wanted) {

@@ -29,8 +29,9 @@ async function send(path, body) {
 async function submit(event, actor, seq) {
   event.preventDefault()
   const { signal, value } = event.target.elements
+  const path = `${pathOf("result", actor, seq)}/signals/${encodeURIComponent(signal.value)}`
   try {
-    await send(`${pathOf("result", actor, seq)}/signals/${encodeURIComponent(signal.value)}`, checkedJson("the value", value.value))
+    await send(path, checkedJson("the value", value.value))
   } catch (error) {
     if (!(error instanceof SyntaxError)) throw error
     notify(error.message, true)
@@ -40,6 +41,7 @@ async function submit(event, actor, seq) {
 /** The name is filled in with the first signal that the call waits for. */
 export const signalForm = (entry, actor) =>
   h("form.signal", { "aria-label": "Send a signal", onsubmit: event => submit(event, actor, entry.seq) },
-    h("label.field", h("b", "Signal"), h("input", { name: "signal", required: true, value: entry.wait?.signals[0], ...VERBATIM })),
+    h("label.field", h("b", "Signal"),
+      h("input", { name: "signal", required: true, value: entry.wait?.signals[0], ...VERBATIM })),
     h("label.field", h("b", "Value (JSON)"), h("input", { name: "value", value: "true", ...VERBATIM })),
     h("button", "Send signal"))

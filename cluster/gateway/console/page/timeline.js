@@ -19,9 +19,8 @@ const UNFINISHED = [...STUCK, "waiting", "running", "suspended"]
 const isStuck = ({ status }) => STUCK.includes(status)
 const holdsUp = entry => isStuck(entry) || Boolean(entry.wait)
 const errorLine = error => [error.type, error.message].filter(Boolean).join(": ")
-const valuesOf = entry => [
-  entry.result, ...Object.values(entry.arguments), ...entry.steps.map(step => step.result), ...entry.signals.map(one => one.value),
-]
+const valuesOf = ({ result, arguments: given, steps, signals }) =>
+  [result, ...Object.values(given), ...steps.map(step => step.result), ...signals.map(one => one.value)]
 const awaitedBy = ({ sleeps, signals, actors }) => Object.entries({ sleep: sleeps, signal: signals, actor: actors })
   .flatMap(([kind, names]) => names.map(name => [kind, name]))
 
@@ -119,7 +118,8 @@ export function timelineOf(route) {
   const feed = new Feed(load, () => 1000)
   const isOpenEntry = entry => holdsUp(entry) || opened.has(entry.key)
   const events = eventsOf(actor, () => [...feed.data?.entries ?? [], ...feed.data?.kept ?? []]
-    .filter(one => one.seq !== null && isOpenEntry(one)).map(({ seq, status }) => ({ seq, hasEnded: !UNFINISHED.includes(status) })))
+    .filter(one => one.seq !== null && isOpenEntry(one))
+    .map(({ seq, status }) => ({ seq, hasEnded: !UNFINISHED.includes(status) })))
 
   async function enlarge(entry) {
     enlarged.clear()

@@ -23,15 +23,18 @@ class RecordPage(NamedTuple):
     head: int
 
 
-async def read_records(session: str, seq: int, after: int | None, access: PartitionAccess, names: GroupSessionNames) -> RecordPage:
+async def read_records(
+    session: str, seq: int, after: int | None, access: PartitionAccess, names: GroupSessionNames
+) -> RecordPage:
     """Return the records that follow the number `after`, or else the first ones that may belong to the call `seq`."""
     name = events_of(names, session)
     head = (await access.heads([name]))[name]
     if after is None:
         after, _ = await last_before(access.history, name, seq, head)
     async with aclosing(pages(access.history, name, after, head)) as stored:
-        upto, bodies = await anext(stored, (after, list[bytes]()))
-    return RecordPage(bodies, upto, head)
+        async for upto, bodies in stored:
+            return RecordPage(bodies, upto, head)
+    return RecordPage([], after, head)
 
 
 def events_response(page: RecordPage, seq: int) -> HttpResponse:

@@ -104,6 +104,7 @@ TABLE = [
     Row("GET", f"{CONSOLE}classes", FILTERED, shows="Desk"),
     Row("GET", f"{CONSOLE}marks?class=Desk&id=war", READ),
     Row("GET", f"{CONSOLE}timeline?class=Desk&id=war", READ, shows=SECRET),
+    Row("GET", f"{CONSOLE}events?class=Desk&id=war&seq=1", READ),
     Row("GET", f"{CONSOLE}state?class=Desk&id=war", NOBODY),
     Row("GET", f"{CONSOLE}messages?session={ROOM}", READ, shows=SECRET),
     Row("POST", f"{CONSOLE}action", NOBODY, {"action": "pause", "session": ACTOR, "group": "club"}),

@@ -64,6 +64,11 @@ class Order:
     async def hang(self, ctx: Context) -> None:
         await asyncio.sleep(10_000)
 
+    async def approve(self, ctx: Context, text: str, lines: int = 0) -> None:
+        for line in range(lines):
+            ctx.emit(line)
+        await ctx.receive("approval")
+
     def fill(self, count: int, size: int) -> None:
         self.lines.extend(f"{k:{size}}" for k in range(count))
         self.prices.update((k, str(k)) for k in range(count))
@@ -388,6 +393,27 @@ async def test_each_token_sees_only_what_it_may_read(system: System) -> None:
         insider = console.member(read=["Order/*", COMMITS])
         assert "Traceback" in (await insider.get("timeline", **actor)).body.decode()
         assert (await insider.actor("state"))["state"]["json"]["count"] == 0
+
+
+@in_system
+async def test_a_reader_sees_a_suspended_calls_own_events_but_nothing_from_its_commit(system: System) -> None:
+    order = system.client.actor(Order, "17")
+    async with serving(system, has_key=True) as console:
+        first, second = await order.approve.start("first", 300), await order.approve.start("expired", 2)
+        await first.signal("approval")
+        await second.signal("other", "private")
+        await asyncio.sleep(5)
+        await system.client.trim("Order/17", before=3)
+        reader, insider = console.member(read=["Order/17"]), console.member(read=["Order/17", COMMITS])
+        for member, is_shown in ((reader, False), (insider, True)):
+            found = await member.actor()
+            assert found["status"] == "suspended"
+            assert {text in str(found) for text in ("approval", "private", "expired", "alice")} == {is_shown}
+        pages = [await reader.actor("events", seq=seq) for seq in (1, 2, 3)]
+        assert [[one["value"]["json"] for one in page["events"]] for page in pages] == [[*range(100, 300)], [0, 1], []]
+        assert (await reader.actor("events", seq=2, after=pages[1]["after"]))["events"] == []
+        assert (await reader.get("events", **{"class": "Order", "id": "17"})).status == 400
+        assert [(await member.act("stop", seq=2)).status for member in (reader, insider)] == [403, 403]
 
 
 @in_system

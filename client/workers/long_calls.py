@@ -32,7 +32,11 @@ def with_signals(commit: HandlerCommit, last: HandlerCommit, report: WaitReport 
     report = report or WaitReport()
     taken = with_taken(last.taken, report.taken, has_ended=commit.cursor > last.cursor)
     signals = remaining(last.signals, commit.cursor, report.taken)
-    return commit._replace(taken=taken, signals=signals, suspension=report.suspension)
+    suspension = report.suspension
+    is_unchanged = (commit.cursor, commit.steps) == (last.cursor, last.steps) and not (commit.logs or NO_LOGS).new_entries
+    if suspension is not None and last.suspension is not None and is_unchanged:  # As after a signal that it does not await.
+        suspension = suspension._replace(since_us=last.suspension.since_us)
+    return commit._replace(taken=taken, signals=signals, suspension=suspension)
 
 
 def precede(signals: Sequence[Signal], timed_out: Timeouts) -> bool:

@@ -112,13 +112,14 @@ async def test_neither_a_suspended_call_nor_the_work_behind_it_is_a_backlog(syst
     async with system.working(shop.app):
         await shop.order(system).note.schedule(after=5)("scheduled")
         handle = await started(shop.order(system).approve)
+        since_ms = (await entry(system, seq=handle.seq))["wait"]["since_ms"]
         await handle.signal("other", 7)
         await asyncio.sleep(20)
     await shop.order(system).note.send("queued")
     assert await troubles(system) == (0, [])
     shown = await entry(system, seq=handle.seq)
     assert (shown["status"], shown["wait"]["signals"], shown["wait"]["until_ms"]) == ("suspended", ["approval"], None)
-    assert shown["signals"] == [{"name": "other", "value": {"json": 7}}]
+    assert (shown["signals"], shown["wait"]["since_ms"]) == ([{"name": "other", "value": {"json": 7}}], since_ms)
     assert [(one["name"], one["status"]) for one in shown["steps"]] == [
         ("reserve", "succeeded"),
         ("receive approval", "waiting"),

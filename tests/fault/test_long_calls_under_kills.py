@@ -24,7 +24,7 @@ from sizes import full_size
 PARTITIONS = 2
 ROLES = ("worker", "writer", "worker", "store", "worker")
 CALLS_AT_ONCE = 16
-CALLS_BETWEEN_KILLS = 12
+CALLS_BETWEEN_KILLS = 8
 
 
 class Victims:

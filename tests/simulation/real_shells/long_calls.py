@@ -19,7 +19,7 @@ from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.client import Client, Limits
 from trilogue.cluster.files import SUPERVISOR
 
-CALLS_AT_ONCE = 6
+CALLS_AT_ONCE = 4
 LIMITS = Limits(commits_kept_max=3, credit_bytes_max=TIGHT.credit_bytes_max, subscribe_sessions_max=1)
 
 

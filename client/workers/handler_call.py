@@ -231,6 +231,7 @@ class HandlerCall:
                     raise UsageError("the handler returned an awaitable: write it as `async def`")
                 has_recorded = self._attempt is not None
                 if self.stop is not None:
+                    self._check_stop(self.stop)
                     await self._finish_stop(self.stop)
                 if has_recorded or self.expressions:
                     self._check_event()
@@ -276,6 +277,12 @@ class HandlerCall:
                 async with asyncio.timeout(LAST_STEPS_S_MAX):
                     await steps.idle()
 
+    def _check_stop(self, stop: Stop) -> None:
+        if stop.was_overtaken:
+            text = f"a stopped call to {self.session!r} has returned before the place of its stop, so it did not compensate"
+            self.warn("overtaken stop", f"{text}: do all I/O in steps")
+            raise asyncio.CancelledError
+
     async def _finish_stop(self, stop: Stop) -> None:
         if self._awaited is not None:
             self._awaited.pass_on_stop()
@@ -287,7 +294,8 @@ class HandlerCall:
             await self._finish_stop(stop)
         except (Exception, Superseded) as unstopped:
             return self._failed(error if isinstance(unstopped, Superseded) and isinstance(error, Exception) else unstopped)
-        if not stop.is_delivered or not isinstance(error, asyncio.CancelledError):
+        is_stopped = isinstance(error, asyncio.CancelledError) and (stop.is_delivered or stop.was_overtaken)
+        if not is_stopped and (not stop.is_out_of_reach or (self._awaited is not None and self._awaited.must_restart)):
             return self._failed(error)
         result = self.end("the call was stopped")
         return result._replace(waits=(result.waits or WaitReport())._replace(is_stopped=True))

@@ -4,6 +4,8 @@
    place, so it repeats the compensation and not the work that was cancelled.
 2. If the handler's task was busy outside of any request, a replay waits until it is at the same position in the code.
 3. An awaited call that the stop cancels is stopped too. The attempt ends only once those stops are stored.
+4. A handler cannot get its stop if it ends without another wait. It still counts as stopped if it returns although an earlier
+   attempt got the stop, or if it fails right after its journal, as it would in each retry.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from contextvars import Context
 from typing import Any
 
 from trilogue.client.handlers.steps.attempt import Attempt
+from trilogue.client.handlers.steps.branches import current_task
 from trilogue.client.handlers.steps.journal import Entry, Kind
 from trilogue.client.handlers.steps.replay_order import Gate
 from trilogue.client.handlers.steps.task_states import Waiting, position_of, waiting_of
@@ -29,6 +32,8 @@ class Stop:
         self._children: set[asyncio.Task[None]] = set()
         recorded = attempt.journal.get(Kind.STOPPED, "")
         self._is_recorded = recorded is not None
+        self._precedes_handler = current_task() is attempt.branches.root.task
+        self._watched: asyncio.Future[Any] | None = None
         self._entry = recorded or Entry(Kind.STOPPED, "", attempt.journal.next_place())
         attempt.order.add_gate(self._entry, Gate(self._may_pass, self._deliver))
 
@@ -37,10 +42,26 @@ class Stop:
         """Whether the handler has got the stop, and the stops of its awaited calls are stored."""
         return self.is_delivered and not self._children
 
+    @property
+    def was_overtaken(self) -> bool:
+        """Whether the handler, which has returned, lacks the stop that an earlier attempt has got (rule 4)."""
+        return self._is_recorded and not self.is_delivered
+
+    @property
+    def is_out_of_reach(self) -> bool:
+        """Whether the handler, which has failed, has replayed all that precedes its new stop (rule 4)."""
+        is_next = next(iter(self._attempt.order.line), None) is self._entry
+        return is_next and self._precedes_handler and not self._is_recorded
+
     def _may_pass(self) -> bool:
-        branches = self._attempt.branches
-        is_busy = not branches.root.is_inside and waiting_of(branches.root, branches) is Waiting.OTHER
-        return not (self._is_recorded and is_busy) or position_of(branches.root) == self._entry.value
+        branches, root = self._attempt.branches, self._attempt.branches.root
+        is_busy = not root.is_inside and waiting_of(root, branches) is Waiting.OTHER
+        if not (self._is_recorded and is_busy) or position_of(root) == self._entry.value:
+            return True
+        if (future := getattr(root.task, "_fut_waiter", None)) is not None and future is not self._watched:
+            self._watched = future  # The next position may be the right one, and may not last until the next look.
+            future.add_done_callback(lambda _: self._attempt.order.stir(), context=Context())
+        return False
 
     def _deliver(self) -> None:
         attempt, root = self._attempt, self._attempt.branches.root

@@ -26,6 +26,24 @@ async def hang() -> None:
     await asyncio.Event().wait()
 
 
+async def turns(count: int) -> None:
+    """Wait for some iterations of the event loop, without a timer. With -1, wait forever."""
+    loop = asyncio.get_running_loop()
+    future = loop.create_future()
+
+    def turn(left: int) -> None:
+        if left:
+            loop.call_soon(turn, left - 1)
+        elif not future.done():
+            future.set_result(None)
+
+    if count < 0:
+        has_begun.set()
+    else:
+        turn(count)
+    await future
+
+
 @app.actor
 @dataclass
 class Trip:
@@ -62,6 +80,20 @@ class Trip:
             await ctx.sleep("grace", 60)
         return "partial"
 
+    async def fetch(self, ctx: Context) -> None:
+        """Make unrecorded requests. In a replay, the second is brief, or is not made."""
+        is_replay = has_begun.is_set()
+        await ctx.once("hotel", note, "hotel")
+        try:
+            await turns(50)
+            if not (is_replay and ctx.id == "cached"):
+                await turns(50 if is_replay else -1)
+        except asyncio.CancelledError:
+            await ctx.once("undo", note, "undo")
+            await ctx.once("tell", note, "tell")
+            raise
+        self.log.append("booked")
+
     async def delegate(self, ctx: Context) -> None:
         ctx.actor(Trip, "a").book.options(on_error=Trip.add)("sleep")
 
@@ -82,6 +114,10 @@ class Failing:
         except asyncio.CancelledError:
             await ctx.once("undo", note, "undo")
             raise
+
+    async def crash(self, ctx: Context) -> None:
+        await ctx.once("hotel", note, "hotel")
+        raise ValueError("a bug")
 
 
 @pytest.fixture
@@ -167,3 +203,27 @@ def test_a_call_that_waits_for_its_retry_is_stopped_at_once(system):
     assert_stopped(handle)
     assert ran == ["undo"]
     assert system.failures == []
+
+
+def test_a_call_that_keeps_failing_before_it_can_get_its_stop_ends_as_stopped(system):
+    system.allow_failures()
+    failing = system.client.actor(Failing, "1")
+    handle = failing.crash.handle(failing.crash.send().seq)
+    system.settle()
+    assert handle.cancel(running=True)
+    system.settle()
+    assert system.failures == []
+    assert_stopped(handle)
+
+
+@pytest.mark.filterwarnings("ignore:.*has returned before the place")
+@pytest.mark.parametrize(("id", "steps"), [("brief", ["undo", "tell"]), ("cached", ["undo"])])
+def test_a_replay_that_hurries_past_the_place_of_its_stop_never_succeeds(system, id, steps):
+    trip = system.client.actor(Trip, id)
+    handle = trip.fetch.start()
+    assert has_begun.wait(60)
+    system.crash("before_step", name="tell")
+    assert handle.cancel(running=True)
+    assert_stopped(handle)
+    assert ran == ["hotel", *steps]
+    assert trip.entries() == []

@@ -1,10 +1,10 @@
 """Decides whether a member may stop or signal a stored call (docs/security.md#calls-to-actors). Rules:
 
-1. A member's *own* call is one whose message has the member as its sender. The calls of a client without a name are nobody's.
+1. A member's *own* call is one whose message has the member as its sender. A nameless client's calls have no owner.
 2. With the right to write, a member may stop its own call, and send it the signals that `caller_may_signal` lists.
 3. With the right to trim, a member may stop and signal anybody's call.
 4. No member may stop or signal a call of an internal method.
-5. Once a call's message is gone, its journal's copy counts. Without a copy, the call is nobody's, and may be internal.
+5. Once a call's message is gone, its journal's copy counts. Without a copy, the call has no owner, and may be internal.
 """
 
 from __future__ import annotations

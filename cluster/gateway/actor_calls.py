@@ -144,6 +144,8 @@ class ActorRoutes:
     async def result(self, admitted: AdmittedRequest) -> HttpResponse:
         """Return the result of a stored call, or 202 if it has none yet."""
         target = target_of(admitted, "result/CLASS/ID/SEQ")
+        if not target.last.isdigit() and (target.last == "cancel" or target.actor_id.endswith("/signals")):
+            raise BadRequest(405, "use POST to stop or signal a call", (b"allow", b"POST"))
         await admitted.access.require("read", [target.session])
         seq = seq_of(target)
         group = await self.group_of(target.class_name)

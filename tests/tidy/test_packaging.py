@@ -139,6 +139,7 @@ def test_cluster_exports_exactly_the_public_names() -> None:
         "read_only",
         "retried",
         "internal",
+        "caller_may_signal",
     }
     assert set(importlib.import_module("trilogue.cluster").__all__) == names
 

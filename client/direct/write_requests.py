@@ -96,7 +96,8 @@ class Writes:
             raise error_of(written.code, f"{what} was not stored: {HEADERS_NEED_UPGRADE}")
         if written.code not in (Code.OK, Code.CONFLICTING_RETRY):
             raise error_of(written.code, f"{what} was refused: {Code(written.code).name}")
-        if written.code or (written.duplicate and not await self._is_stored(session, written.number, body, what, layout)):
+        may_be_foreign = written.duplicate and outbox_id == SHARED_ID  # Nobody else writes under any other id.
+        if written.code or (may_be_foreign and not await self._is_stored(session, written.number, body, what, layout)):
             raise ConflictingRetry(f"{what} is taken: read the session's new messages, and retry with the next free number")
         self._links.heads.note(session, written.number)
         return Ack(session, written.number, sender, sender_id, n, copies, epoch, written.duplicate, machines)

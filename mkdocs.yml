@@ -64,6 +64,7 @@ nav:
   - Comparison: comparison.md
   - Durable actors:
       - Classes and calls: actors.md
+      - Long calls: long-calls.md
       - Examples: examples.md
       - State and steps: state.md
       - Testing: testing.md

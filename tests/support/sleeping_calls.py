@@ -16,37 +16,49 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
 
 from trilogue.client import Client
-from trilogue.cluster import App, Context, launch
+from trilogue.cluster import App, Context, launch, read_only
 
 IDLE_S = 20
 SPAN_S = 600
 CALLERS = 256
 IDLE_GROWTH_MAX = 0.005  # Of a core. Smaller differences are noise.
 app = App("sleepers")
+begun = Counter()
 
 
 @app.actor
 @dataclass
 class Sleeper:
     async def nap(self, ctx: Context, until_s: float) -> None:
+        begun["naps"] += 1
         await ctx.sleep("nap", until_s - ctx.now.timestamp())
         ctx.send("woken", f"{ctx.id} {time.time()}".encode())
 
-    def ping(self) -> None:
-        pass
+    @read_only
+    def naps(self) -> int:
+        return begun["naps"]
+
+
+async def until_begun(client, count):
+    for _ in range(10_000):
+        if await client.actor(Sleeper, "count").naps() >= count:
+            return
+        await asyncio.sleep(0.02)
+    raise TimeoutError(f"the worker has not begun {count:,} calls")
 
 
 async def start_calls(client, numbers, until_s):
-    """Return once the calls sleep. The worker takes them in order, so a later call shows how far it has come."""
     for first in range(0, len(numbers), CALLERS):
         await asyncio.gather(*(client.actor(Sleeper, id).nap.send(until_s) for id in numbers[first : first + CALLERS]))
-        await client.actor(Sleeper, "last").ping()
+        await until_begun(client, numbers[first])
+    await until_begun(client, numbers.stop)
 
 
 async def measure(worker, calls):
@@ -77,7 +89,7 @@ async def run(worker, calls, sleep_s):
     until_s += max(0, 2 * IDLE_S - until_s % SPAN_S)
     few = calls // 5
     async with Client() as client:
-        await client.actor(Sleeper, "last").ping()
+        await client.actor(Sleeper, "count").naps()
         await measure(worker, 0)
         await start_calls(client, range(few), until_s)
         few_bytes, few_share = await measure(worker, few)

@@ -1,12 +1,13 @@
 """Collects what one attempt emits (`Context.emit`), from any thread, until the worker takes it (``workers.event_writers``).
 
-Nothing counts that an attempt emits after its end, or that a step emits after it was cancelled.
+Nothing counts that an attempt emits after its end, or that a step emits after it was cancelled. A thread that lacks the call's
+context variables, such as one of a library's pool, emits for the only running step.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from functools import cache
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -14,6 +15,7 @@ from zlib import crc32
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.actors.protocol.limits import Limits
+from trilogue.client.durable.forgetting import running_session
 from trilogue.client.handlers.event_ledger import Action, Began, Emitted, Ended, Reused
 from trilogue.client.handlers.steps.attempt import Attempt
 from trilogue.client.handlers.steps.branches import Branch
@@ -35,7 +37,7 @@ class EmitterHost(Protocol):
     """The services that a handler call provides to its emitter."""
 
     is_over: bool
-    limits: Limits
+    session: str
 
     @property
     def begun_attempt(self) -> Attempt | None:
@@ -52,15 +54,15 @@ class Emitter:
         self.wake: Callable[[], object] = lambda: None
         self.is_closed = False
         self._host = host
-        self._requested: Container[str] = ()
+        self._steps: Steps | None = None
         self._lock = threading.Lock()
         self._actions: list[Action] = []
         self._waiting = self._waiting_bytes = 0  # The events in `_actions`.
         self._taken = self._taken_bytes = 0  # The other events that count.
 
     def emit(self, value: bytes, caller: FrameType) -> None:
-        """Add an event that the code in the frame `caller` has emitted. Raises `MessageTooLarge`."""
-        attempt, run = self._host.begun_attempt, current_run.get()
+        """Add an event that the code in the frame `caller` has emitted. Raises `MessageTooLarge` or `UsageError`."""
+        attempt, run = self._host.begun_attempt, current_run.get() or self._run_without_context()
         is_replay = attempt is not None and bool(attempt.order.recorded)
         if self._host.is_over or (run.is_abandoned if run is not None else attempt is not None and attempt.is_closed):
             return
@@ -75,10 +77,20 @@ class Emitter:
         else:
             self._add(Emitted(value, is_replay, run), len(value))
 
+    def _run_without_context(self) -> StepRun | None:
+        if self._steps is None or self._host.is_over or running_session.get() == self._host.session:
+            return None
+        runs = self._steps.runs.copy()
+        innermost = runs - {run.outer for run in runs}
+        if len(innermost) > 1:
+            text = "ctx.emit cannot tell to which of several running steps this thread belongs"
+            raise UsageError(f"{text}: start it with asyncio.to_thread or contextvars.copy_context().run")
+        return next(iter(innermost), None)
+
     def follow(self, steps: Steps) -> None:
         """Become the `RunListener` of the attempt's steps."""
         steps.listener = self
-        self._requested = steps.requested
+        self._steps = steps
 
     def step_began(self, run: StepRun) -> None:
         """See `RunListener`."""
@@ -93,7 +105,8 @@ class Emitter:
         attempt = self._host.begun_attempt
         is_replay = not has_returned and attempt is not None and bool(attempt.order.recorded)
         is_stopped = attempt is not None and attempt.journal.get(Kind.STOPPED, "") is not None
-        self._add(Ended(is_replay, None if is_stopped else self._requested))
+        requested = () if self._steps is None else self._steps.requested
+        self._add(Ended(is_replay, None if is_stopped else requested))
 
     def _add(self, action: Action, size_bytes: int = 0) -> None:
         with self._lock:

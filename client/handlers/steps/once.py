@@ -54,6 +54,7 @@ class Steps:
 
     def __init__(self, attempt: Attempt, call: Callable[[str, Callable[[], Any]], Awaitable[Any]]) -> None:
         self.listener: RunListener | None = None
+        self.runs: set[StepRun] = set()  # Those that have not ended.
         self._attempt = attempt
         self._call = call
         self._uses: dict[str, _Use] = {}
@@ -165,12 +166,14 @@ class Steps:
     async def _run_once(self, name: str, function: Callable[[], Any]) -> Any:
         run = StepRun(name, current_run.get())
         outside = current_run.set(run)
+        self.runs.add(run)
         if self.listener is not None:
             self.listener.step_began(run)
         try:
             return await self._call(name, function)
         finally:
             run.has_ended = True
+            self.runs.discard(run)
             with contextlib.suppress(ValueError):  # As in `_in_step`.
                 current_run.reset(outside)
 

@@ -109,6 +109,26 @@ class Show:
 
         return await ctx.once("outer", outer)
 
+    async def pooled(self, ctx: Context, is_parallel: bool) -> list[str]:
+        async def work() -> list[str]:
+            return await asyncio.get_running_loop().run_in_executor(None, speak, ctx, "w")
+
+        if is_parallel:
+            both = asyncio.Barrier(2)
+
+            async def together() -> None:
+                await both.wait()
+                try:
+                    await work()
+                finally:
+                    await both.wait()
+
+            await asyncio.gather(ctx.once("a", together), ctx.once("b", together))
+        text = await ctx.once("model", work)
+        await ctx.sleep("pause", 60)
+        ctx.emit("end")
+        return [*text, "end"]
+
     async def naps(self, ctx: Context) -> None:
         for nap in range(3):
             ctx.emit({"nap": nap, "at": time.perf_counter_ns()})
@@ -259,6 +279,14 @@ def test_parallel_and_nested_steps_and_a_sleep_show_each_event_once_after_any_cr
     assert system.crashes
     for values in values_of(live), values_of(handle.events()):
         assert [[value for value in values if value[0] == name] for name in "abo"] == handle.result()
+
+
+def test_a_thread_of_a_pool_emits_for_the_only_running_step(system):
+    handle = system.client.actor(Show, "s").pooled.start(False)
+    system.advance(minutes=2)
+    assert values_of(handle.events()) == handle.result()
+    with pytest.raises(CallFailed, match="several running steps"):
+        system.client.actor(Show, "s").pooled(True)
 
 
 def test_replays_after_sleeps_add_and_discard_nothing_even_if_a_value_differs(system):

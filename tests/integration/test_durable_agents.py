@@ -334,6 +334,29 @@ def test_a_tripwire_is_replayed_without_asking_the_guardrail_again(system, sdk):
     assert (results_of_both_attempts(system, body), work) == ("tripped", ["check"])
 
 
+def test_a_guardrail_with_a_context_can_await_an_actor(system, sdk):
+    @sdk.input_guardrail
+    @with_context
+    async def quota(ctx: Context, wrapper, agent, input):
+        return sdk.GuardrailFunctionOutput(None, await ctx.actor(Tally, "quota").add(1) > 1)
+
+    agent = sdk.Agent("one", model=scripted(sdk, "m"), input_guardrails=[quota])
+    assert results_of_both_attempts(system, answer_of(agent)) == "m(q)"
+
+
+def test_the_text_of_a_failed_model_call_is_discarded_when_the_sdk_retries_it(system, sdk):
+    async def breaks(_):
+        work.append("breaks")
+        yield SimpleNamespace(type="response.output_text.delta", delta="lost")
+        raise ConnectionError
+
+    model = sdk.testing.ScriptedModel([sdk.testing.ModelStep.stream(breaks), [sdk.testing.assistant_message("kept")]])
+    retry = sdk.ModelRetrySettings(max_retries=1, backoff={"initial_delay": 0.001}, policy=lambda _: True)
+    agent = sdk.Agent("one", model=model, model_settings=sdk.ModelSettings(retry=retry))
+    assert results_of_both_attempts(system, answer_of(agent)) == "kept"
+    assert values_of(system.client.actor(Host, "1").run.handle(1)) == [{"text": "kept"}]
+
+
 def test_a_streamed_agent_as_a_tool_is_replayed(system, sdk):
     tool = sdk.Agent("expert", model=scripted(sdk, "expert")).as_tool("ask", "", on_stream=lambda event: None)
     boss = sdk.Agent("boss", model=scripted(sdk, "boss", ("ask", {"input": "a"})), tools=[tool])

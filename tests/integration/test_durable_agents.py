@@ -637,6 +637,7 @@ def test_a_session_has_each_turn_once(system, sdk):
     assert {len(call.input) for call in model.calls} == {1, 3}
 
 
+@pytest.mark.long
 @at_every_crash_point
 def test_a_session_pops_and_stores_large_items_once(system):
     large = {"role": "user", "content": "x" * 600_000}

@@ -287,7 +287,7 @@ async def test_forgetting_ends_a_suspended_call_and_answers_its_caller(system):
         with pytest.raises(CallFailed, match="NoResult"):
             await parent.result()
         assert (await child.done(), await child.signal("approval", "late")) == (True, False)
-        assert await shop.order(system, "1+").note("anew") == ["anew"]
+        assert await shop.order(system, "1+").note("new") == ["new"]
         assert (await troubles(system), shop.steps) == ((0, []), ["reserve"])
 
 
@@ -341,7 +341,7 @@ async def test_a_rebuild_passes_a_stopped_call_and_leaves_a_suspended_one_waitin
 
 
 @in_system
-async def test_a_removed_group_begins_its_suspended_call_anew_without_its_signals(system):
+async def test_a_removed_group_begins_its_suspended_call_again_without_its_signals(system):
     shop = Shop()
     async with system.working(shop.app):
         handle = await started(shop.order(system).approve, padding=100_000)

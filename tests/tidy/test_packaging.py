@@ -27,6 +27,7 @@ CLIENT_NAMES = {
     "SyncActorMethod",
     "CallHandle",
     "SyncCallHandle",
+    "CallEvent",
     "ScheduledCall",
     "DurableList",
     "DurableDict",

@@ -29,7 +29,10 @@ ROOT = Path(__file__).resolve().parents[2]
 SNAPSHOT = ROOT / "tests" / "compat" / "surface.txt"
 UPDATE = "python tests/support/public_surface.py"
 PACKAGES = ("trilogue.client", "trilogue.cluster", "trilogue.cluster.gateway", "trilogue.testing")
-ADAPTERS = ("trilogue.client.agents.langgraph.TrilogueSaver", "trilogue.client.agents.openai.TrilogueSession")
+ADAPTERS = (
+    "trilogue.client.agents.langgraph.TrilogueSaver",
+    *(f"trilogue.client.agents.openai.{name}" for name in ("TrilogueSession", "run_agent", "with_context")),
+)
 RETURNED_ONLY = {"Cluster", "Context", "Subscription", "SyncSubscription", "Workers"}
 """Programs receive instances of these classes. Their constructors are internal."""
 PROTOCOL_METHODS = re.compile(r"__(a?enter|a?exit|a?iter|a?next|await|call|len|getitem|contains)__")

@@ -35,7 +35,6 @@ from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.calls.unfinished import Expression
 from trilogue.client.durable.commits import Parked, listed_seqs
-from trilogue.client.durable.signals import Signal, stop_of
 from trilogue.client.durable.state_log import commit_bytes_of
 from trilogue.client.durable.states import StateCodec, largest_fields
 from trilogue.client.handlers.context import SEND_OVERHEAD_BYTES, Context
@@ -47,7 +46,7 @@ from trilogue.client.handlers.running_call import MethodRunner
 from trilogue.client.handlers.steps.attempt import Attempt, Superseded
 from trilogue.client.handlers.steps.awaited_calls import AwaitedCalls
 from trilogue.client.handlers.steps.branches import Branch
-from trilogue.client.handlers.steps.journal import Entry, KeptMessage, Kind
+from trilogue.client.handlers.steps.journal import Kind
 from trilogue.client.handlers.steps.loop_hooks import Scope
 from trilogue.client.handlers.steps.once import Steps
 from trilogue.client.handlers.steps.recorder import Recorder
@@ -56,6 +55,7 @@ from trilogue.client.handlers.steps.waits import Waits
 from trilogue.client.handlers.timer_table import TimerTable
 from trilogue.client.handlers.tracebacks import traceback_of
 from trilogue.client.values.collections.references import State
+from trilogue.client.workers.call_waits import CallWaits, WaitingWorker, copy_message, has_stop, suspension_of, take_report
 from trilogue.client.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession, WaitReport
 from trilogue.client.workers.event_writers import EventWriters, may_have_stale_events
 
@@ -66,17 +66,11 @@ _new = tuple.__new__
 _new_result = CallResult.__new__  # Faster than calling the class.
 
 
-class Host(Protocol):
+class Host(WaitingWorker, Protocol):
     """The worker services that a handler call uses."""
 
     limits: Limits
     resources: Resources
-
-    def now_us(self) -> int:
-        """Return the Unix time in microseconds."""
-
-    def warn(self, key: str, text: str) -> None:
-        """Report a probable mistake, once for each key."""
 
     async def is_newest(self, handled: HandledSession) -> bool:
         """Return whether the commit that this worker has cached is the session's newest."""
@@ -92,9 +86,6 @@ class Host(Protocol):
 
     async def stop_call(self, call: OutgoingCall, seq: int) -> None:
         """Cancel a stored call to an actor, or store a stop for it if it has begun."""
-
-    async def wait(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:
-        """Wait until `woken` is done, or until the time `due_us` unless that is 0. Suspend the call if it only waits."""
 
     async def history(self, session: str, after: int, upto: int) -> list[Message]:
         """Return the untrimmed messages with `after` < seq <= `upto`, retrying until the system responds."""
@@ -473,7 +464,7 @@ class HandlerCall:
     def waits(self) -> Waits:
         """See `RunningCall`."""
         if self._waits is None:
-            self._waits = Waits(self._own_attempt(), self)
+            self._waits = CallWaits(self._own_attempt(), self.host, self.handled, self.event.seq).waits
             self.copy_message()
         return self._waits
 
@@ -482,20 +473,11 @@ class HandlerCall:
         """See `RunningCall`."""
         return self.event.at_us if self._waits is None else max(self.event.at_us, self._waits.woken_us)
 
-    def signals(self) -> Sequence[Signal]:
-        """See `WaitsHost`."""
-        return [one for one in self.handled.signals if one.seq == self.event.seq]
-
-    def wait(self, woken: asyncio.Future[None], due_us: int) -> Awaitable[None]:
-        """See `WaitsHost`."""
-        return self.host.wait(self.handled, woken, due_us)
-
     def signalled(self) -> None:
         """Give the current event its new signals, and its stop."""
         if self.is_over or self.scope is None or not self.scope.has_task:
             return
-        was_stopped = self._attempt is not None and self._attempt.journal.get(Kind.STOPPED, "") is not None
-        if self.stop is None and (was_stopped or stop_of(self.event.seq) in self.handled.signals):
+        if self.stop is None and has_stop(self._attempt, self.handled, self.event.seq):
             self.stop = Stop(self._own_attempt())
         if self._waits is not None:
             self._waits.signalled()
@@ -505,16 +487,8 @@ class HandlerCall:
         return self.host.stop_call(call, seq)
 
     def copy_message(self) -> bool:
-        """Add the event's message to the journal (``long_calls``, rule 37). Return whether it was added."""
-        event, recorder = self.event, self._own_attempt().recorder
-        if event.timer or recorder.journal.get(Kind.MESSAGE, "") is not None:
-            return False
-        headers = event.packed_headers if type(event) is EventWithHeaders else b""
-        with suppress(MessageTooLarge):
-            recorder.check_room(len(event.body) + len(headers))
-            recorder.add(Entry(Kind.MESSAGE, "", 0, KeptMessage(self.sender_id, event.at_us, event.body, headers)))
-            return True
-        return False
+        """Add the event's message to the journal, and return whether it was added."""
+        return copy_message(self._own_attempt(), self.event, self.sender_id)
 
     @property
     def is_waiting(self) -> bool:
@@ -528,26 +502,11 @@ class HandlerCall:
 
     def suspend(self, after_us: int) -> CallResult | None:
         """End the call and return what to commit, if its event only waits, and is not due until the time `after_us`."""
-        if self._waits is None or self.is_over or (self.stop is not None and not self.stop.is_settled):
-            return None
-        if (suspension := self._waits.suspension()) is None or 0 < suspension.due_us <= after_us:
+        if self._waits is None or self.is_over or (suspension := suspension_of(self._waits, self.stop, after_us)) is None:
             return None
         result = self.end()
         self._waits.unwind()
         return result._replace(waits=(result.waits or WaitReport())._replace(suspension=suspension))
-
-    def _wait_report(self) -> WaitReport | None:
-        taken: dict[bytes, str] = {}
-        timed_out: dict[str, set[bytes]] = {}
-        if self._waits is not None:
-            taken, self._waits.taken = self._waits.taken, {}
-            timed_out, self._waits.timed_out = self._waits.timed_out, {}
-        if self.stop is not None and self.stop.is_delivered and not self.stop.is_reported:
-            self.stop.is_reported = True
-            taken[stop_of(self.event.seq).token] = ""
-        if not (taken or timed_out):
-            return None
-        return WaitReport(taken, {(self.event.seq, name): known for name, known in timed_out.items()})
 
     # ------------------------------------------------------------------ commits
 
@@ -615,7 +574,7 @@ class HandlerCall:
             steps, entries = self._attempt.recorder.report()
             result = result._replace(steps=steps, journal=entries)
         if self._waits is not None or self.stop is not None:
-            result = result._replace(waits=self._wait_report())
+            result = result._replace(waits=take_report(self._waits, self.stop, self.event.seq))
         if self._awaited is not None:
             positions, self._awaited_positions = self._awaited_positions, []
             self._recount_sends()

@@ -6,7 +6,7 @@ import logging
 import os
 import sys
 from collections.abc import Sequence
-from typing import Annotated, Final, NoReturn
+from typing import Annotated, Final
 
 import typer
 
@@ -92,27 +92,25 @@ def _add_order(what: operator_commands.Order) -> None:
         data: Data = None,
         json: Json = False,
     ) -> None:
-        _order(what, group, sessions or (), everything, address, data, json)
+        done = _order(what, group, sessions or (), everything, address, data)
+        end_with({"group": group, "changed": done}, json, _changes_in_words(done, *ORDERS[what][1:]))
 
 
 def _order(
-    what: operator_commands.Order,
-    group: str,
-    sessions: Sequence[str],
-    everything: bool,
-    address: Address,
-    data: Data,
-    json: bool,
-) -> NoReturn:
-    _, changed, same = ORDERS[what]
+    what: operator_commands.Order, group: str, sessions: Sequence[str], everything: bool, address: Address, data: Data
+) -> dict[str, bool]:
     if bool(sessions) == everything or (everything and what == "pause"):
         raise UsageError("name the sessions" + ("" if what == "pause" else ", or pass --all"))
     with reporting_interruption(
         "changing the sessions", "see `trilogue handlers status`, and repeat the command for any session that is behind"
     ):
-        done = run(handler_groups.order(locate(address, data), group, sessions, what))
-    summary = [f"{session} {changed if is_changed else same}" for session, is_changed in done.items()]
-    end_with({"group": group, "changed": done}, json, summary or "no session is eligible")
+        return run(handler_groups.order(locate(address, data), group, sessions, what))
+
+
+def _changes_in_words(done: dict[str, bool], changed: str, same: str) -> list[str]:
+    return [f"{session} {changed if is_changed else same}" for session, is_changed in done.items()] or [
+        "no session is eligible"
+    ]
 
 
 _add_order("retry")
@@ -129,13 +127,14 @@ def skip(
     json: Json = False,
 ) -> None:
     if not stops:
-        _order("skip", group, sessions or (), everything, address, data, json)
-    if everything or not sessions:
+        done = _order("skip", group, sessions or (), everything, address, data)
+    elif everything or not sessions:
         raise UsageError("name the sessions whose calls to stop")
-    with reporting_interruption("stopping the calls", "`trilogue timeline` shows which of them are stopped"):
-        done = run(handler_groups.stop_calls(locate(address, data), group, sessions))
-    summary = [f"{one}: its call is stopped" if has_call else f"{one} has no unfinished call" for one, has_call in done.items()]
-    end_with({"group": group, "changed": done}, json, summary)
+    else:
+        with reporting_interruption("stopping the calls", "`trilogue timeline` shows which of them are stopped"):
+            done = run(handler_groups.stop_calls(locate(address, data), group, sessions))
+    words = ("has had its call stopped", "has no unfinished call") if stops else ORDERS["skip"][1:]
+    end_with({"group": group, "changed": done}, json, _changes_in_words(done, *words))
 
 
 _add_order("pause")

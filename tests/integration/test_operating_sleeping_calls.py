@@ -88,7 +88,7 @@ def test_commands_show_a_wait_as_text_report_no_backlog_and_stop_the_call(tmp_pa
         assert trilogue("handlers", "skip", "shop", "--all", "--stop")[0] == 2
         assert trilogue("handlers", "skip", "shop", "Order/17", "Order/none", "--stop") == (
             0,
-            "Order/17: its call is stopped\nOrder/none has no unfinished call\n",
+            "Order/17 has had its call stopped\nOrder/none has no unfinished call\n",
         )
         with pytest.raises(CallFailed, match="stopped"):
             handle.result()

@@ -1,10 +1,11 @@
 """Write a second system of the golden files: it has one copy, runs in one process, and is divided from two partitions to four.
 
-`golden_scenario.py` runs this program if the release can add partitions. It prints the facts for `expected.json`, and
-`test_golden_division.py` states the other expected results.
+From 0.4.0 on, it is first restored from a backup. `golden_scenario.py` runs this program if the release can add partitions. It
+prints the facts for `expected.json`, and `test_golden_division.py` states the other expected results.
 """
 
 import json
+import shutil
 import sys
 from contextlib import chdir, contextmanager
 from datetime import timedelta
@@ -13,7 +14,7 @@ from pathlib import Path
 
 from golden_actor_scenario import hide_this_machine
 from golden_library_scenario import fill_shelf
-from golden_scenario import DEADLINE_S, create_data, python
+from golden_scenario import DEADLINE_S, HAS_LONG_CALLS, create_data, python
 
 from golden import PARTITIONS
 from golden_library import Guestbook, Shelf, Tally, app
@@ -65,10 +66,23 @@ def remember_app(data):
         command(data, "down")
 
 
+def replace_by_its_backup(data):
+    """Return the id of the restore, which the first start chooses."""
+    backup = data.with_name("divided-backup")
+    with running(data):
+        command(data, "backup", "--to", backup)
+    shutil.rmtree(data)
+    command(data, "restore", backup)
+    with running(data):
+        return json.loads((data / "cluster.json").read_text())["restore_id"]
+
+
 def store(root):
     data, facts = create_data(root / "divided"), {}
     with running(data, partitions=PARTITIONS, keep={"invoice-*": "365d"}, keep_for="30d"):
         pass
+    if HAS_LONG_CALLS:
+        facts["restore id"] = replace_by_its_backup(data)
     remember_app(data)
     with running(data, keep={"typing-*": "1h"}) as client:
         for room in ROOMS:

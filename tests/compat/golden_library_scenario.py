@@ -14,7 +14,7 @@ from decimal import Decimal
 from pathlib import Path
 
 from golden_actor_scenario import hide_this_machine, until_handled
-from golden_scenario import DEADLINE_S, command
+from golden_scenario import DEADLINE_S, HAS_LONG_CALLS, command
 
 from golden import TOKEN
 from golden_library import Desk, Errand, Guestbook, Index, Shelf, Tally, app, vaults
@@ -134,7 +134,8 @@ def add_to_shared_tallies(client):
 def run_workers(root, client):
     vaults.start().stop()
     earlier_deploy()
-    for host in ("golden-host", "golden-host-2"):  # Two workers divide each partition.
+    # Two workers divide each partition. From 0.4.0 on, a worker serves only one of them.
+    for host in ("golden-host", "golden-host-2", "golden-host-3", "golden-host-4")[: 4 if HAS_LONG_CALLS else 2]:
         socket.gethostname = lambda host=host: host
         app.start()
     change_logs(client)

@@ -9,7 +9,7 @@ import os
 import socket
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from itertools import islice
 from pathlib import Path
 
@@ -29,6 +29,8 @@ RETENTION = "--keep", "log-*=last:3", "--keep", "tokens-*=1h", "--keep", "order-
 HAS_HANDLERS = "App" in trilogue.cluster.__all__
 HAS_ACTORS = hasattr(SyncClient, "actor")
 HAS_CHANGE_LOGS = "DurableList" in trilogue.client.__all__
+HAS_LONG_CALLS = hasattr(getattr(trilogue.cluster, "Context", None), "receive")
+FOLDED_WRITES = 2_000
 
 
 class Scenario:
@@ -73,6 +75,23 @@ class Scenario:
         self.send("payments", b"10 EUR", "till", key="payment-1")
         self.send("payments", b"20 EUR", "till", key="Überweisung 2")
 
+    def folded_writes(self):
+        """Two senders alternate. The records of their trimmed messages are folded once their segment is closed."""
+        for seq in range(1, FOLDED_WRITES + 1):
+            self.client.write("folded", b"entry %d" % seq, sender=("even", "odd")[seq % 2], n=(seq + 1) // 2)
+        self.send("folded", b"kept after the fold")
+        self.trim("folded", before=FOLDED_WRITES + 1)
+
+    def until_folded(self):
+        def records():
+            return max(path.read_bytes().count(b"folded") for closed in self.closed_segments() for path in closed)
+
+        eventually(lambda: records() < FOLDED_WRITES / 2, DEADLINE_S, "all stores have removed most folded records")
+
+    def closed_segments(self):
+        """Return those of each store. An erasure closes a segment at a time of the store's choice."""
+        return [sorted(store.glob("journal-*.trl"))[:-1] for store in self.root.glob("data/store-*")]
+
     def compacted_segment(self):
         """Fill the first segment and trim most of it, so that the stores rewrite it around the earlier messages."""
         for _ in range(65):
@@ -81,10 +100,10 @@ class Scenario:
         self.trim("bulk", before=66)
 
         def compacted():
-            segments = self.root.glob("data/store-*/journal-00000001.trl")
-            return sum(path.stat().st_size < 32 * MIB for path in segments) == 3
+            sizes = [max(path.stat().st_size for path in closed) for closed in self.closed_segments() if closed]
+            return len(sizes) >= 3 and max(sizes) < 32 * MIB
 
-        eventually(compacted, DEADLINE_S, "three stores have compacted their first segment")
+        eventually(compacted, DEADLINE_S, "three stores have compacted their closed segments")
 
     def trimmed_history(self):
         """These messages are trimmed, but their bodies are still in the journal."""
@@ -188,21 +207,14 @@ class Scenario:
 
     def gateway(self):
         """A content type, a producer's numbers, a keyed batch, and closed sessions."""
-        json_from_erin = {"content-type": "application/json", "trilogue-sender": "erin"}
         producer = {"producer-id": "tab-1", "producer-epoch": "2", "producer-seq": "0"}
-        arguments = sys.executable, "-m", "trilogue.cluster", "gateway", "--port", "0", "--data", self.root / "data"
-        with subprocess.Popen(arguments, stdout=subprocess.PIPE, text=True) as gateway:
-            try:
-                url = gateway.stdout.readline().split()[-1]
-                with httpx.Client(base_url=f"{url}/v1/", headers=json_from_erin, timeout=DEADLINE_S, trust_env=False) as http:
-                    http.put("stream/http-open").raise_for_status()
-                    http.post("stream/http-open", content=b'{"n":1}', headers=producer).raise_for_status()
-                    http.post("batch/http-open", content=b"[2,3]", headers={"idempotency-key": "pair"}).raise_for_status()
-                    for session in ("http-closed", "http-blocked"):
-                        http.put(f"stream/{session}").raise_for_status()
-                        http.post(f"stream/{session}", headers={"stream-closed": "true"}).raise_for_status()
-            finally:
-                gateway.kill()
+        with through_a_gateway(self.root) as http:
+            http.put("stream/http-open").raise_for_status()
+            http.post("stream/http-open", content=b'{"n":1}', headers=producer).raise_for_status()
+            http.post("batch/http-open", content=b"[2,3]", headers={"idempotency-key": "pair"}).raise_for_status()
+            for session in ("http-closed", "http-blocked"):
+                http.put(f"stream/{session}").raise_for_status()
+                http.post(f"stream/{session}", headers={"stream-closed": "true"}).raise_for_status()
 
     def limited_token(self):
         """It is derived from the fake token of the system."""
@@ -229,6 +241,17 @@ class Scenario:
         for part in ("run_workers", "waiting_calls"):
             python(Path(__file__).with_name("golden_library_scenario.py"), part, self.root, GOLDEN_WRITING="1")
 
+    def travels(self):
+        """Journals, record logs, kept outcomes, waits, stops, call events, bookmarks and grants."""
+        for part in ("run_workers", "without_callers", "bookmarks"):
+            python(Path(__file__).with_name("golden_travel_scenario.py"), part, GOLDEN_WRITING="1")
+        with through_a_gateway(self.root) as http:
+            http.post("result/Trip/approved/1/signals/approval", content=b"true").raise_for_status()
+
+    def repeated_backup(self):
+        """This is the first run. `backup` adds to it."""
+        self.backup()
+
     def backup(self):
         command(self.root, "backup", "--to", self.root / "backup")
 
@@ -248,6 +271,20 @@ def python(*arguments, check=True, **environment):
 
 def command(root, *arguments, check=True):
     return python("-m", "trilogue.cluster", *arguments, "--data", root / "data", check=check)
+
+
+@contextmanager
+def through_a_gateway(root):
+    """Run a gateway, and yield an HTTP client that sends JSON as "erin"."""
+    json_from_erin = {"content-type": "application/json", "trilogue-sender": "erin"}
+    arguments = sys.executable, "-m", "trilogue.cluster", "gateway", "--port", "0", "--data", root / "data"
+    with subprocess.Popen(arguments, stdout=subprocess.PIPE, text=True) as gateway:
+        try:
+            url = gateway.stdout.readline().split()[-1]
+            with httpx.Client(base_url=f"{url}/v1/", headers=json_from_erin, timeout=DEADLINE_S, trust_env=False) as http:
+                yield http
+        finally:
+            gateway.kill()
 
 
 def in_a_process_that_crashes(function, root):
@@ -307,6 +344,8 @@ def store(root):
             scenario.messages()
             if HAS_ACTORS:
                 scenario.add("headers", "batches")
+            if HAS_LONG_CALLS:
+                scenario.add("folded_writes")
             scenario.compacted_segment()
             scenario.trimmed_history()
             scenario.export()
@@ -318,6 +357,9 @@ def store(root):
                 scenario.add("gateway", "limited_token", "agent_thread", "actors")
             if HAS_CHANGE_LOGS:
                 scenario.add("library")
+            if HAS_LONG_CALLS:
+                scenario.until_folded()
+                scenario.add("repeated_backup", "travels")
             if HAS_HANDLERS:
                 scenario.add("backup")
     finally:

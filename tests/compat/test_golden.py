@@ -1,11 +1,12 @@
 """The current code opens everything that each release stored, and continues from there.
 
-The tests of a release share one system, so each test changes only sessions of its own. `golden_scenario.py`,
-`golden_actor_scenario.py` and `golden_library_scenario.py` show what was stored. If a test here fails after a format change,
-add a migration. Never regenerate the golden files.
+The tests of a release share one system, so each test changes only sessions of its own. `golden_scenario.py` and the
+programs that it runs show what was stored. If a test here fails after a format change, add a migration. Never regenerate the
+golden files.
 """
 
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -20,11 +21,13 @@ import golden
 import golden_actors
 import golden_app
 import golden_library
+import golden_travels
 import golden_values
 from golden_actors import Account, Alarm, Checkout, Overdrawn, Printer, Till, alarms, retired
 from golden_app import Basket, Invoice
 from golden_library import Card, Desk, Errand, Guestbook, Index, Shelf, Tally, Vault, books
 from golden_system import started
+from golden_travels import CROWD, LEGS, Calendar, Flight, Party, Passenger, Trip
 from golden_values import DECLARED, UNDECLARED, Line, ValueBox, exactly
 from local_system.gateway import LocalGateway
 from local_system.system import COMMAND_TIMEOUT_S
@@ -51,6 +54,8 @@ from trilogue.cluster.admin.verify.stopped_system import verify_down
 
 WITH_BACKUP = golden.releases_with("backup")
 DAY_S = 86_400
+RELEASE, TODAY = "the release", "the current code"
+"""The authors of a step's result."""
 
 
 @pytest.fixture(scope="module")
@@ -91,7 +96,7 @@ def test_the_restore_command_takes_the_backup_unless_it_is_cut_short(release, tm
     files, bars = golden.unpack(release, tmp_path, ("backup",)), SimpleNamespace(advance=lambda *_: None)
     restore_backup(open_place(str(files.backup)), tmp_path / "restored", bars)
     assert verify_down(tmp_path / "restored", bars)["counts"] == verify_down(files.backup, bars)["counts"]
-    journal = next(files.backup.glob("store-1/*.trl"))
+    journal = max([*files.backup.glob("store-1/*.trl"), *files.backup.glob("store-1/*.frames")], key=os.path.getsize)
     journal.write_bytes(journal.read_bytes().rstrip(b"\0")[:-1000])
     with pytest.raises(Corrupt, match=journal.name):
         restore_backup(open_place(str(files.backup)), tmp_path / "cut", bars)
@@ -106,6 +111,10 @@ def test_backup_is_restored_completely(release):
         if "actors" in restored.files.features:
             restored.keep_running("golden_actors:app")
             assert call(restored, Account, "waiting", "deposit", Decimal(1)) == Decimal("7.60")
+        if "travels" in restored.files.features:  # Only the backup's second run has stored this call.
+            restored.keep_running("golden_travels:app")
+            assert result(restored, Trip, "short", "rest", 1) == [RELEASE, True]
+            assert restored.client.grants("bob") == {"chat": "write", "room-1": "read"}
 
 
 # ------------------------------------------------------------------ messages
@@ -187,6 +196,14 @@ def test_conditional_writes_continue_with_the_next_number(opened):
     with pytest.raises(ConflictingRetry):
         opened.client.write("ledger", b"another entry", sender="bank", n=2)
     assert opened.client.write("ledger", b"entry 3", sender="bank", n=3).seq == 3
+
+
+@stored("folded_writes")
+def test_folded_numbers_stay_taken_and_continue_with_the_next_one(opened):
+    for n in (1, 777, 1000):
+        with pytest.raises(ConflictingRetry):
+            opened.client.write("folded", b"today", sender="odd", n=n)
+    assert opened.client.write("folded", b"today", sender="odd", n=1001).seq == 2002
 
 
 @stored("headers")
@@ -694,3 +711,101 @@ def test_an_actor_that_forgot_itself_has_only_the_later_call_and_its_key(library
 @stored("library")
 def test_a_worker_resumes_from_the_checkpoints_of_two_workers_that_divided_the_partitions(library):
     assert [library_state(library, f"Tally/shared-{k}", after=2) for k in range(16)] == [Tally(2)] * 16
+
+
+# ------------------------------------------------------------------ journals, record logs, long calls and grants
+
+
+@pytest.fixture
+def travels(opened):
+    """The system, with workers of the trips and the flights."""
+    opened.keep_running("golden_travels:app")
+    opened.keep_running("golden_travels:airlines")
+    return opened
+
+
+def handle_of(opened, id, method):
+    return method_of(opened, Trip, id, method).options(timeout_s=COMMAND_TIMEOUT_S).handle(1)
+
+
+@stored("travels")
+def test_an_interrupted_concurrent_call_gets_its_outcomes_in_the_original_order_and_the_same_uuids(travels):
+    assert result(travels, Trip, "inline", "compare", 1) == [["fast", True, RELEASE], ["slow", True, RELEASE]]
+
+
+@stored("travels")
+def test_a_journal_in_a_record_log_is_replayed_and_continued(travels):
+    legs = [[f"{k:200}", RELEASE] for k in range(LEGS)]
+    assert result(travels, Trip, "logged", "tour", 1) == [[1, 2, 3, 4], [*legs, ["home", TODAY]]]
+    assert call(travels, Flight, "tour", "reserve") == 5
+
+
+@stored("travels")
+def test_an_interrupted_call_gets_an_awaited_outcome_that_was_archived_meanwhile(travels):
+    assert result(travels, Trip, "awaiting", "fly", 1) == 1
+    assert call(travels, Flight, "late", "reserve") == 42
+
+
+@stored("travels")
+def test_schedules_in_a_record_log_fire_once_and_in_order_and_the_log_continues(travels):
+    def rung():
+        return travels.state(golden_travels.app, "Calendar/full").rung
+
+    until(lambda: len(rung()) >= 3, "the schedules have fired")
+    call(travels, Calendar, "full", "plan", [101], 2000)
+    assert rung() == [2, 0, 100]
+    pending = method_of(travels, Calendar, "full", "ring").schedules()
+    assert [int(one.name) for one in pending] == [*range(3, 100), 101]
+
+
+@stored("travels")
+def test_a_sleep_ends_at_its_recorded_time(travels):
+    assert result(travels, Trip, "short", "rest", 1) == [RELEASE, True]
+    sleeper = handle_of(travels, "long", "rest")
+    assert sleeper.cancel(running=True)
+    with pytest.raises(CallFailed) as failed:
+        sleeper.result()
+    assert failed.value.type_name == "CallCancelled"
+
+
+@stored("travels")
+@pytest.mark.parametrize("id", ["approved", "unapproved"])
+def test_a_suspended_call_keeps_its_timeouts_and_signals_and_takes_none_twice(travels, id):
+    """The release has stored the first approval as JSON, but had no worker for it."""
+    handle = handle_of(travels, id, "approve")
+    if id == "unapproved":
+        assert handle.signal("price", Decimal("9.50"), key="offer")
+        assert handle.signal("missed")
+        assert handle.signal("approval", False)
+    assert exactly(handle.result()) == exactly([None, Decimal("9.50"), id == "approved", (12, "A"), None])
+
+
+@stored("travels")
+@pytest.mark.parametrize(("id", "refunded_by"), [("compensating", RELEASE), ("stopped", TODAY)])
+def test_a_stopped_call_compensates_once_and_does_not_resume_its_work(travels, id, refunded_by):
+    assert result(travels, Trip, id, "book", 1) == [["hotel", RELEASE], ["refund", refunded_by], ["apology", TODAY]]
+
+
+@stored("travels")
+def test_call_events_continue_and_those_of_an_interrupted_step_are_discarded(travels):
+    handle = handle_of(travels, "narrated", "narrate")
+    handle.result()
+    repeated = [("story", ["story", TODAY]), ("", "the end")]
+    whole = [(one.step, one.value) for one in handle.events() if not one.discards]
+    assert whole == [("", {"fare": "9.50"}), ("opening", ["opening", RELEASE]), *repeated]
+    discard, *resumed = handle.events(after=5)
+    assert ([*discard.discards], [(one.step, one.value) for one in resumed]) == ([5], repeated)
+
+
+@stored("travels")
+def test_waiting_actors_that_have_only_bookmarks_are_resumed(travels):
+    with travels.worker("golden_travels:crowds"):
+        assert sorted(result(travels, Passenger, id, "board", 1) for id in CROWD) == [*range(1, len(CROWD) + 1)]
+
+
+@stored("travels")
+def test_grants_are_kept_and_an_actors_grant_is_not_repeated_after_its_revocation(travels):
+    assert travels.client.grants("bob") == {"chat": "write", "room-1": "read"}
+    call(travels, Party, "over", "invite", "cy")
+    until(lambda: travels.client.grants("cy"), "the actor's next grant is stored")
+    assert travels.client.grants("ann") == {"party-open": "write", "salón/会话 🎈": "read"}

@@ -3,6 +3,7 @@
 `golden_division_scenario.py` shows what was stored. The tests of a release share one system, which also runs in one process.
 """
 
+import json
 from decimal import Decimal
 
 import pyarrow.dataset
@@ -48,6 +49,11 @@ def add(opened, id, amount, key=None):
 def test_the_system_keeps_its_partitions_and_its_one_copy(opened):
     assert len(opened.report("status")["partitions"]) == PARTITIONS
     assert opened.client.send("today", b"hello").copies == 1
+
+
+def test_a_restored_system_keeps_its_restore_id_and_no_other_gets_one(opened):
+    record = json.loads((opened.system.data / "cluster.json").read_text())
+    assert record.get("restore_id") == opened.files.facts["division"].get("restore id")
 
 
 def test_messages_and_keys_from_both_sides_of_the_division_are_kept(opened):

@@ -4,6 +4,8 @@ No system runs: the history checker's own parser reads the journals. A failure h
 `test_golden.py` can show only by its effects.
 """
 
+import io
+import json
 import zlib
 from collections import defaultdict
 from types import SimpleNamespace
@@ -13,27 +15,41 @@ import pytest
 
 import golden
 from history_checker import read_store
+from history_checker.journals import UNKNOWN_CRC
+from trilogue.actors.protocol.format.folds import FoldedNumbers
+from trilogue.actors.protocol.format.records import Fold
 from trilogue.client.calls.call_messages import pack_call, unpack_call
 from trilogue.client.calls.outcomes import failure_in
 from trilogue.client.calls.schedules import schedule_of
 from trilogue.client.durable.checkpoints import checkpoint_of
 from trilogue.client.durable.commits import commit_of
+from trilogue.client.durable.event_log import record_of
+from trilogue.client.durable.kept_outcomes import KeptOutcome
+from trilogue.client.durable.signals import stop_of, token_of
 from trilogue.client.durable.state_log import manifest_of
+from trilogue.client.handlers.steps.inline_form import journal_of
+from trilogue.client.handlers.steps.journal import Kind, entry_of
 from trilogue.client.values.value_format import split
 
-RUN, KEYED_RUN = 1, 6
+RUN, KEYED_RUN, FOLD = 1, 6, 17
 HOUR_US = 3_600_000_000
 WRITTEN_AT_US = golden.WRITTEN_AT_S * 1_000_000
 RECEIVERS = [["Account/unpaid", "deposit", "amount"], ["Account/unpaid", "declined", "error"]]
 
 
 @pytest.fixture(scope="module", params=golden.releases_with("actors"))
-def log(request, tmp_path_factory):
-    """{session: {seq: body}} of all runs in the journals."""
+def frames(request, tmp_path_factory):
+    """The frames of all stores."""
     files = golden.unpack(request.param, tmp_path_factory.mktemp("golden"), ("data",))
     holdings = [one for store in files.data.glob("store-*") for one in read_store(store).partitions.values()]
+    return [frame for one in holdings for frame in one.frames]
+
+
+@pytest.fixture(scope="module")
+def log(frames):
+    """{session: {seq: body}} of all runs in the journals."""
     found = defaultdict(dict)
-    for record in (record for one in holdings for frame in one.frames for record in frame.records):
+    for record in (record for frame in frames for record in frame.records):
         if record[0] in (RUN, KEYED_RUN):
             _, session, _, _, first_seq, _, _, bodies, *_ = record
             found[session].update(enumerate(bodies, first_seq))
@@ -129,7 +145,7 @@ def test_the_commits_of_waiting_actors_are_read_in_the_stored_form(log):
 
 # ------------------------------------------------------------------ change logs, restricted callers and cancelled calls
 
-with_library = pytest.mark.parametrize("log", golden.releases_with("library"), indirect=True)
+with_library = pytest.mark.parametrize("frames", golden.releases_with("library"), indirect=True)
 
 
 def internal_sessions(log, name):
@@ -181,3 +197,110 @@ def test_the_marks_of_values_and_arguments_are_read_in_the_stored_form(log):
     assert fields["parcel"] == [None, None, {-1: [None, [[], {"to": [["street", "floor"], {}]}], None]}]
     assert split(unpack_call(log["Desk/paused"][2]).arguments["words"]) == ("two words", ["input", None, None])
     assert unpack_call(log["Desk/paused"][3]).arguments["card"] == '{ "name":"ann", "phone":"12"}'
+
+
+# ------------------------------------------------------------------ folds, journals, record logs, long calls and grants
+
+with_travels = pytest.mark.parametrize("frames", golden.releases_with("travels"), indirect=True)
+
+
+def records_in(log, session, kind, packed_manifest):
+    """Return the records of a record log."""
+    manifest, [chunks] = manifest_of(packed_manifest), internal_sessions(log, f"states/travels:{kind}/{session}")
+    stream = b"".join(chunks[seq] for first, last in manifest.ranges for seq in range(first, last + 1))
+    assert_fields(manifest, crc=zlib.crc32(stream), cost_bytes=len(stream + manifest.tail))
+    return [*msgpack.Unpacker(io.BytesIO(stream + manifest.tail))]
+
+
+@with_travels
+def test_a_fold_is_read_and_written_in_the_stored_form(frames):
+    fold = min(Fold(*record) for frame in frames for record in frame.records if record[:2] == [FOLD, "folded"])
+    numbers = FoldedNumbers.of(fold)
+    odd, even = (one.sender_id for one in numbers.senders)
+    assert [run.first_seq for sender in (odd, even) for run in numbers.originals(fold, sender, 7, 8)] == [13, 15, 14, 16]
+    assert zlib.decompress(numbers.packed()) == zlib.decompress(fold.packed)
+    assert any(frame.crc is UNKNOWN_CRC for frame in frames), "there is no span"
+
+
+@with_travels
+def test_a_journal_in_a_commit_is_read_in_the_stored_form(log):
+    journal = journal_of(newest_commit(log, "travels", "Trip/inline").steps)
+    order = [(Kind.REQUESTED, "slow"), (Kind.REQUESTED, "fast"), (Kind.RETURNED, "fast"), (Kind.RETURNED, "slow")]
+    assert [(entry.kind, entry.subject) for entry in journal.in_order()] == order
+    assert journal.origin_of("slow").branch != journal.origin_of("fast").branch
+
+
+@with_travels
+def test_a_journal_in_a_record_log_is_read_and_written_in_the_stored_form(log):
+    commit = newest_commit(log, "travels", "Trip/logged")
+    records = records_in(log, "Trip/logged", "journal", commit.logs.journal)
+    journal = journal_of(commit.steps, records)
+    assert [entry_of(record).packed() for record in records] == records
+    assert msgpack.unpackb(journal.get(Kind.RETURNED, "leg 299").value[0]) == [f"{299:200}", "the release"]
+    assert [(one.session, one.method) for one in journal.calls] == [("Flight/tour", "reserve")] * 4
+    assert [journal.get(Kind.STORED, index).value for index in range(4)] == [1, 2, 3, 4]
+    assert commit.call_seqs == [-4]
+
+
+@with_travels
+def test_timers_in_a_record_log_are_read_in_the_stored_form(log):
+    commit = newest_commit(log, "travels", "Calendar/full")
+    timers = dict(records_in(log, "Calendar/full", "timers", commit.logs.timers))
+    assert {name for name, timer in timers.items() if timer} == {f"ring:{k}" for k in range(101) if k != 1}
+    assert (timers["ring:1"], commit.timers.first_us) == (None, timers["ring:2"][0])
+
+
+@with_travels
+def test_kept_outcomes_are_read_in_the_stored_form(log):
+    [messages] = internal_sessions(log, "states/airlines:awaited/Flight/late")
+    [kept] = msgpack.unpackb(messages[1])
+    assert_fields(KeptOutcome(*kept), seq=1, caller="@travels/Trip/awaiting", outcome=b"\x00\x01")
+    assert 1 not in newest_commit(log, "airlines", "Flight/late").results
+    assert newest_commit(log, "airlines", "Flight/tour").awaited_by[2] == dict.fromkeys(range(1, 5), "@travels/Trip/logged")
+
+
+@with_travels
+def test_a_checkpoint_with_bookmarks_is_read_in_the_stored_form(log):
+    checkpoints = [checkpoint_of(bodies[max(bodies)], 0) for bodies in internal_sessions(log, "checkpoints/crowds")]
+    assert len(checkpoints) == golden.PARTITIONS
+    for checkpoint in checkpoints:
+        assert len(checkpoint.busy) <= 4
+        assert checkpoint.bookmarked_span == checkpoint.span
+
+
+@with_travels
+def test_suspended_calls_are_read_in_the_stored_form(log):
+    sleeper, waiter = (newest_commit(log, "travels", session) for session in ("Trip/short", "Trip/approved"))
+    assert_fields(sleeper.suspension, sleeps=["rest"], receives=[], seen=0)
+    assert WRITTEN_AT_US + HOUR_US < sleeper.suspension.due_us <= sleeper.suspension.since_us + HOUR_US
+    assert_fields(waiter.suspension, sleeps=[], receives=["approval"], seen=1)
+    assert [(one.seq, one.name) for one in waiter.signals] == [(1, "seat"), (1, "approval")]
+    assert (waiter.signals[1].value, waiter.taken) == ("true", {token_of(1, "price", "offer"): ""})
+    assert journal_of(waiter.steps).get(Kind.MESSAGE, "").value[2] == log["Trip/approved"][1]
+
+
+@with_travels
+@pytest.mark.parametrize(("session", "is_delivered"), [("Trip/stopped", False), ("Trip/compensating", True)])
+def test_a_stop_is_read_in_the_stored_form(log, session, is_delivered):
+    commit = newest_commit(log, "travels", session)
+    assert_fields(commit, cursor=0, signals=[stop_of(1)])
+    assert (journal_of(commit.steps).get(Kind.STOPPED, "") is not None, "refund" in commit.steps) == (is_delivered,) * 2
+
+
+@with_travels
+def test_call_events_are_read_and_written_in_the_stored_form(log):
+    [bodies] = internal_sessions(log, "states/travels:events/Trip/narrated")
+    records = [record_of(bodies[number]) for number in sorted(bodies)]
+    assert [record.packed() for record in records] == [bodies[number] for number in sorted(bodies)]
+    groups = [group for record in records for group in record.groups]
+    values = [json.loads(value) for group in groups for value in group.values]
+    assert values == [{"fare": "9.50"}, *([text, "the release"] for text in ("false start", "opening", "story"))]
+    assert [[*group.steps] for group in groups if group.discards] == [["opening"]]
+
+
+@with_travels
+def test_grants_and_a_commit_that_sends_one_are_read_in_the_stored_form(log):
+    changes = [json.loads(body) for body in log["$trilogue/grants/bob~"].values()]
+    assert any("upto" in change and "chat" in change["write"] for change in changes), "there is no snapshot"
+    [(target, _, first_n, [body])] = newest_commit(log, "travels", "Party/over").sends
+    assert (target, first_n, json.loads(body)) == ("$trilogue/grants/ann~", 1, {"write": ["party-over"]})

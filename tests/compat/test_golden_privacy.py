@@ -13,6 +13,8 @@ ARCHIVES = sorted(golden.FOLDER.glob("*/*.tar.xz"))
 ABSOLUTE_PATH = re.compile(rb"/(?:tmp|var|home|root|usr|opt|srv|mnt|work|Users|private)/[ -~]*")
 ADDRESS = re.compile(rb"\.\d{1,3}\.\d{1,3}\.\d{1,3}")
 HEX_SECRET = re.compile(rb"[0-9a-f]{64}")
+CHECKSUM = re.compile(rb'(?:"sha256": |\[|, )"[0-9a-f]{64}"')
+"""In a backup's manifest, where the token and the settings are escaped text."""
 
 
 def private_details(name, content):
@@ -25,7 +27,7 @@ def private_details(name, content):
     if name.endswith(("token", ".pem", ".key")) and content.strip() != golden.TOKEN.encode():
         found.append(content)
     if name.endswith(".json"):
-        found += HEX_SECRET.findall(content)
+        found += HEX_SECRET.findall(CHECKSUM.sub(b"", content) if "/manifest-" in name else content)
     return found
 
 
@@ -45,6 +47,7 @@ def test_archives_contain_no_private_data(path):
         ("register.db", b"\xab10.1.2.3:7000"),
         ("data/token", b"hunter2\n"),
         ("run.json", b'{"token": "%s"}' % (b"5e" * 32)),
+        ("store-1/manifest-1.json", b'{"files": {"token": "%s"}}' % (b"5e" * 32)),
     ],
 )
 def test_the_privacy_check_detects_each_kind_of_private_data(name, content):

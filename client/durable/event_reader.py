@@ -92,7 +92,7 @@ class EventReader:
     def _task_ended(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled():
-            task.exception()  # Whoever needs the task raises its error.
+            task.exception()  # The code that awaits the task raises its error.
 
     async def _next_events(self) -> list[CallEvent]:
         if self._ending is None:

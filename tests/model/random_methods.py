@@ -112,6 +112,14 @@ class World:
     tickets_requested: set[str] = field(default_factory=set)
     violations: list[str] = field(default_factory=list)
 
+    @property
+    def compensation(self):
+        return generate(self.seed + 1, 1, UNDO)
+
+    @property
+    def emits(self):
+        return bool({"emit", "stream"} & (self.method.kinds | self.compensation.kinds))
+
     def require(self, holds, text):
         if not holds:
             self.violations.append(f"attempt {len(self.attempts)}: {text}")
@@ -193,7 +201,7 @@ class Attempt:
         await asyncio.sleep(0)
         try:
             await self.witness(UNDO, sorted(self.completed))
-            await self.run(generate(self.world.seed + 1, 1, UNDO))
+            await self.run(self.world.compensation)
         except asyncio.CancelledError:
             await self.ctx.once("second stop", self.world.violations.append, "the stop was raised again")
             raise

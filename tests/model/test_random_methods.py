@@ -25,7 +25,7 @@ OUTAGES = ("work", "method")
 STOPS = ("stop_in_work", "stop_in_minute")
 WAITS = {"sleep", "receive", "sleeping_call"}
 MINUTES_MAX = 60
-SMALL_SEEDS = (5, 6, 8)
+SMALL_SEEDS = (5, 6)
 CI_SEEDS = range(28)
 
 # A failed `gather` leaves its other branches running.
@@ -38,7 +38,7 @@ def drive(system, world, stop_in_minute):
     method = system.client.actor(Subject, "1").run
     world.handle = method.handle(1)  # The work may need it before `start` returns.
     method.start()
-    reading = world.threads.submit(world.read)
+    reading = world.threads.submit(world.read if world.emits else lambda: None)
     system.advance(10)
     for minute in range(1, MINUTES_MAX):
         if world.handle.done():
@@ -69,7 +69,8 @@ def call_and_check(system, world, stop_in_minute):
     if world.violations:
         return
     check_calls(system, world)
-    check_events(world)
+    if world.emits:
+        check_events(world)
     received, stored = world.attempts[-1].received, {number for number, is_stored in world.signals.items() if is_stored}
     world.require(len({*received}) == len(received) and {*received} <= stored, f"of the signals {stored}, it got {received}")
     if world.is_stopped:
@@ -144,7 +145,7 @@ def first_failure(method, seed):
     return None
 
 
-@pytest.mark.parametrize("seed", [*SMALL_SEEDS, *map(full_size, range(9, 37))])
+@pytest.mark.parametrize("seed", [*SMALL_SEEDS, *map(full_size, range(7, 37))])
 def test_no_interruption_changes_what_a_method_does(seed):
     failure = first_failure(generate(seed), seed)
     assert failure is None, f"{failure}\nMinimise it with: python tests/model/test_random_methods.py {seed}"
@@ -169,7 +170,7 @@ def stop_and_crashes(seed):
     return [(stop, random.randint(1, 2 if stop == "stop_in_minute" else 4)), *others]
 
 
-@pytest.mark.parametrize("seeds", [CI_SEEDS, full_size(range(28, 300))], ids=str)
+@pytest.mark.parametrize("seeds", [range(16), full_size(range(16, 300))], ids=str)
 def test_many_methods_only_compensate_after_a_stop_and_crashes(seeds):
     interrupted = 0
     for seed in seeds:

@@ -1,0 +1,38 @@
+"""Calls that stream, sleep, wait for signals and are stopped, on the real processes under simulated faults."""
+
+from __future__ import annotations
+
+from concurrent.futures import ProcessPoolExecutor
+
+import pytest
+from handled.bugs import Bug, planted
+from planting import first_detection
+from real_shells.long_calls import LongCallsRun
+from real_shells.seeded_run import play
+from soak import REPLAY, play_long_calls_chunk, play_until_covered
+
+from sizes import sizes
+from trilogue.client.workers import dispatcher, long_calls
+
+SEEDS = 60
+EXPECTED_COVERAGE = ("approved", "timed out", "stopped", "children stopped", "signals stored", "signals too late")
+BUGS = {
+    "a rewritten commit drops a new signal": Bug(
+        0, dispatcher.Dispatcher, "rebase", "*remaining(added, progress.cursor, {})", ""
+    ),
+    "a received signal stays in the commit": Bug(0, long_calls, "remaining", "one.token not in taken", "True"),
+}
+
+
+@sizes("seeds", ci=2, long=SEEDS)
+def test_long_calls_lose_and_repeat_nothing(pool: ProcessPoolExecutor, seeds: int) -> None:
+    played = play_until_covered(pool, play_long_calls_chunk, EXPECTED_COVERAGE, seeds, SEEDS)
+    assert [f"{anomaly}\n    {REPLAY} {seed} --long-calls" for seed, anomaly in played.failed] == []
+    assert [name for name in EXPECTED_COVERAGE if not played.covered[name]] == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", BUGS)
+def test_each_bug_planted_in_long_calls_is_detected(name: str) -> None:
+    with planted(BUGS[name]):
+        assert first_detection(one for seed in range(SEEDS) for one in play(seed, kind=LongCallsRun).anomalies)

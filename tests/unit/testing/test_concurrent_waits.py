@@ -1,7 +1,8 @@
-"""Which recorded wait a branch gets when its method runs again."""
+"""Which outcome a wait gets if it races other waits, or a signal."""
 
 import asyncio
 import contextvars
+import threading
 from dataclasses import dataclass
 
 import pytest
@@ -11,6 +12,7 @@ from trilogue.testing import TestSystem
 
 app = App("concurrent-waits")
 delays_s: dict[str, float] = {}
+has_begun, may_continue = threading.Event(), threading.Event()
 
 
 async def request(name: str) -> None:
@@ -41,6 +43,11 @@ class Agent:
         await asyncio.gather(work("a"), work("b"))
         await ctx.sleep("end", 60)
         return found
+
+    async def impatient(self, ctx: Context) -> str | None:
+        has_begun.set()
+        may_continue.wait(60)  # This blocks the worker, so that it cannot learn of the signal.
+        return await ctx.receive("approval", str, timeout=0)
 
     async def moved(self, ctx: Context) -> str:
         wait = ctx.receive("approval", str)
@@ -80,3 +87,12 @@ def test_a_wait_keeps_its_signal_if_a_pool_gives_it_to_another_branch(system):
 def test_a_wait_keeps_its_signal_if_changed_code_moves_it_to_another_branch(system):
     handle = system.client.actor(Agent, "1").moved.start()
     assert result_after_swap(system, handle, ("approval", "yes")) == "yes"
+
+
+@pytest.mark.filterwarnings("ignore:.*has blocked its worker")
+def test_a_stored_signal_beats_a_timeout_that_is_not_yet_committed(system):
+    handle = system.client.actor(Agent, "1").impatient.start()
+    assert has_begun.wait(60)
+    assert handle.signal("approval", "just in time")
+    may_continue.set()
+    assert handle.result() == "just in time"

@@ -125,7 +125,7 @@ class TestSystem:
     def _time_out_calls(self, reasons: dict[str, str], waited_s: float) -> None:
         """Make this system's own clients give up their calls to these sessions. It runs in the workers' thread."""
         for client in (*self._async_clients, *([] if self._client is None else [self._client._client])):
-            if reasons and client._owner.is_open:
+            if reasons and client._owner.is_open and client._parts is not None:
                 caller = client._parts.caller
                 with contextlib.suppress(RuntimeError):  # The client's loop has closed.
                     caller.loop.call_soon_threadsafe(caller.time_out_hopeless, reasons, waited_s)

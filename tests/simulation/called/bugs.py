@@ -8,7 +8,7 @@ from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
 from trilogue.actors.session.call_results import CallResults
 from trilogue.client.durable.commits import HandlerCommit
 from trilogue.client.handlers.method_runner import ActorRunner
-from trilogue.client.workers import dispatcher
+from trilogue.client.workers import dispatcher, failures
 from trilogue.client.workers.dispatcher import Dispatcher
 from trilogue.client.workers.failures import Failures
 from trilogue.client.workers.handler_call import HandlerCall
@@ -47,8 +47,8 @@ BUGS = {
         "timers = self.timers.finished()",
         "self.timers.finish_event(); timers = self.timers.finished()",
     ),
-    "an error is not a result": Bug(1, Failures, "_give_up", "{**results, **answer.results}", "results"),
-    "an error drops the results before it": Bug(10, Failures, "_give_up", "{**results, **answer.results}", "answer.results"),
+    "an error is not a result": Bug(1, Failures, "_give_up", "commit, answer.results)", "commit, {})"),
+    "an error drops the results before it": Bug(10, failures, "_answered", "{**results, **answers}", "answers"),
     "an error is not sent to on_error": Bug(3, Failures, "_give_up", "[*sends, *answer.sends]", "sends"),
     "a result is not sent to reply_to": Bug(3, ActorRunner, "_finish", "running.sender_id).reply_to", "'').reply_to"),
     "an actor's own schedule is lost": Bug(2, ActorRunner, "schedule_own", "scheduled_calls.apply(", "(lambda *_: None)("),

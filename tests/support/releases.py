@@ -16,6 +16,8 @@ V0_2 = "df470a4"
 """The last release without change logs, shares, divisions, cancelled calls and the rules for restricted callers."""
 V0_3 = "59baefb"
 """The commit that wrote the golden files of version 0.3.0."""
+V0_4 = "f3e58c6"
+"""The commit that wrote the golden files of version 0.4.0."""
 LATEST = V0_3
 """The newest release with a lower version than the current code's. Change it together with `RELEASE`."""
 PROGRAMS = {
@@ -40,6 +42,16 @@ PROGRAMS = {
         "golden_thread",
         "golden_library_scenario",
         "golden_division_scenario",
+    ),
+    V0_4: (
+        "golden_scenario",
+        "golden_app",
+        "golden_actor_scenario",
+        "golden_dataset",
+        "golden_thread",
+        "golden_library_scenario",
+        "golden_division_scenario",
+        "golden_travel_scenario",
     ),
 }
 """The test programs that run on each release's code. They may import only what that release and the current code both have.

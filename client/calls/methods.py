@@ -237,7 +237,7 @@ class CallHandle(Generic[R]):
         `VersionMismatch` while a worker or the SessionActor runs an earlier release. After `Unavailable`, repeat this call.
 
         With `running`, a call that has begun is stopped: its method gets `asyncio.CancelledError` once, and may compensate.
-        The result is False if the call ends first. To find that out, this waits up to 10 s for a connected worker.
+        The result is False if the call ends first. To find that out, this waits up to 10 s for a worker.
         """
         method = self._method
         return await method._caller().stored.cancel(method._group, method._session, self.seq, running)

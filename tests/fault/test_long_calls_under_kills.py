@@ -57,7 +57,7 @@ def running_worker(system: BareSystem, place: int, notes: Path) -> Iterator[subp
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, process_group=0) as process:
         try:
             yield process
-            assert process.poll() is None, "a worker has stopped by itself"
+            assert process.poll() is None, "a worker has exited without being killed"
         finally:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)

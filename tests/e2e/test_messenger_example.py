@@ -3,7 +3,6 @@
 import re
 import secrets
 import shutil
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -16,6 +15,7 @@ import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from local_system.browser import chromium
+from local_system.ports import unused_port
 from local_system.scripts import DEADLINE_S, Running, Scripts
 from local_system.system import directory_on_disk
 from local_system.waiting import eventually
@@ -41,21 +41,13 @@ class Messenger(NamedTuple):
     worker: Running
 
 
-def free_ports(count: int) -> list[int]:
-    listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [listener.getsockname()[1] for listener in listeners]
-    for listener in listeners:
-        listener.close()
-    return ports
-
-
 @pytest.fixture(scope="module")
 def messenger() -> Iterator[Messenger]:
     folder = directory_on_disk("messenger-")
     with ExitStack() as stack:
         stack.callback(shutil.rmtree, folder)
         scripts = stack.enter_context(closing(Scripts(folder)))
-        gateway_port, web_port = free_ports(2)
+        gateway_port, web_port = unused_port(), unused_port()
         ports = {":4437": f":{gateway_port}", ":8000": f":{web_port}"}
         for name, code in FILES.items():
             (folder / name).write_text(re.sub("|".join(ports), lambda port: ports[port[0]], code))

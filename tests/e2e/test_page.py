@@ -288,7 +288,13 @@ def test_unsent_messages_of_the_released_page_are_stored_once_after_an_upgrade(
         gateway.kill()
         gateway.start(releases.install(releases.V0_3, tmp_path))
         device = new_device(gateway)
-        old = device.signed_in()
+        old = device.tab(token=token_of(device.member))
+        expect(old.locator("#top")).not_to_be_empty()
+        # The released page reloads at its first sign-in, and a service worker cannot claim a page that is still loading.
+        old.evaluate("async () => { await navigator.serviceWorker.ready }")
+        old.reload()
+        old.wait_for_function("() => navigator.serviceWorker.controller")
+        expect(old.locator("#top")).not_to_be_empty()
         assert not old.locator("#activity").count()
         device.network.swallow_acks = True
         write(old, *texts[:2])

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from local_system.ports import unused_port
 from local_system.waiting import eventually
 from ray_home import quiet_home
 from redis_server import missing
@@ -107,11 +108,6 @@ def user(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Newcomer]:
         user.run("sh", "-c", down)
 
 
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return probe.getsockname()[1]
-
-
 def is_listening(port: int) -> bool:
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0
@@ -121,7 +117,7 @@ def is_listening(port: int) -> bool:
 def agent_url(user: Newcomer, tmp_path: Path) -> Iterator[str]:
     """Run the agent example with `GATED_WORDS`, which looks for files in `tmp_path`. Stop it with Ctrl-C."""
     pytest.importorskip("playwright")  # `make versions` installs no development tools.
-    port, words = free_port(), GATED_WORDS.replace("GATES", repr(str(tmp_path)))
+    port, words = unused_port(), GATED_WORDS.replace("GATES", repr(str(tmp_path)))
     program = WHILE_UP["assistant"].replace("8000", str(port)).replace("if __name__ ==", f"{words}if __name__ ==")
     with subprocess.Popen([sys.executable, "-c", program], cwd=user.folder, env=user.environment) as process:
         try:
@@ -238,7 +234,7 @@ def test_the_test_of_the_bank_example_passes_without_a_system(newcomer: Newcomer
 @pytest.mark.long
 def test_the_http_example_stores_a_message_and_follows_it(newcomer: Newcomer) -> None:
     block = next(text for language, text in BLOCKS if language == "sh" and "--http 4437" in text)
-    *lines, follow, down = block.replace("4437", str(free_port())).splitlines()
+    *lines, follow, down = block.replace("4437", str(unused_port())).splitlines()
     # A user would press Ctrl-C once the message arrives. The test closes the stream instead.
     close = "curl -X POST $S -H 'stream-closed: true'"
     try:
@@ -252,6 +248,6 @@ def test_the_http_example_stores_a_message_and_follows_it(newcomer: Newcomer) ->
 def test_each_documented_program_runs_unchanged(newcomer: Newcomer, name: str) -> None:
     if "import serve" in EMBEDDED[name]:
         pytest.importorskip("ray.serve", exc_type=ImportError)
-    output = newcomer.run(sys.executable, "-c", EMBEDDED[name].replace("8000", str(free_port())))
+    output = newcomer.run(sys.executable, "-c", EMBEDDED[name].replace("8000", str(unused_port())))
     for line in EXPECTED_OUTPUT[name]:
         assert line in output

@@ -14,9 +14,10 @@ from pathlib import Path
 import httpx
 import pytest
 
+from local_system.ports import unused_port
 from local_system.waiting import eventually
 
-from .test_readme import DEADLINE_S, ROOT, Newcomer, free_port, new_user
+from .test_readme import DEADLINE_S, ROOT, Newcomer, new_user
 
 BLOCK = re.compile(r'^```(\w+)(?: title="(.*?)")?\n(.*?)^```', re.MULTILINE | re.DOTALL)
 EXAMPLE_PID = "12345"
@@ -114,7 +115,7 @@ def edit(path: Path, diff: str) -> None:
 
 @pytest.mark.timeout(3600)
 def test_each_step_of_the_tutorial_gives_the_output_that_it_shows(tmp_path_factory: pytest.TempPathFactory) -> None:
-    user, port = new_user(tmp_path_factory), free_port()
+    user, port = new_user(tmp_path_factory), unused_port()
     logs, user.folder = user.folder, user.folder / "shop"
     user.folder.mkdir()
     install, *blocks = BLOCK.findall((ROOT / "docs/tutorial.md").read_text().replace("4437", str(port)))

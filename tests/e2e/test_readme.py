@@ -158,7 +158,9 @@ class TestWhileTheSystemIsUp:
 
     @pytest.mark.parametrize("name", sorted(WHILE_UP.keys() - {"alice", "bank", "assistant"}))
     def test_each_example_runs_unchanged(self, user: Newcomer, name: str) -> None:
-        assert user.run(sys.executable, "-c", WHILE_UP[name]) == OUTPUT_WHILE_UP[name]
+        # Older versions of Ray print a warning about the number of their processes to the program's output.
+        lines = user.run(sys.executable, "-c", WHILE_UP[name]).splitlines(keepends=True)
+        assert "".join(line for line in lines if "PYTHON worker processes have been" not in line) == OUTPUT_WHILE_UP[name]
 
     @pytest.mark.parametrize("name", [name for name, text in EMBEDDED.items() if "import ray" not in text])
     def test_programs_that_do_not_import_ray_also_work_on_a_system_started_by_up(self, user: Newcomer, name: str) -> None:

@@ -18,7 +18,7 @@ check() {
     # The test tools come second, so that they cannot raise a version of the product's dependencies.
     $uv pip freeze --quiet --python "$environment" --exclude-editable > "$environment/versions.txt"
     $uv pip install --quiet --python "$environment" --constraint "$environment/versions.txt" \
-        pytest pytest-timeout pytest-xdist hypothesis ${4:+httpx langgraph-checkpoint-conformance==0.0.2}
+        pytest pytest-timeout pytest-xdist hypothesis ${4:+fastapi httpx langgraph-checkpoint-conformance==0.0.2}
     shift 4
     "$environment/bin/python" -m pytest -q tests/e2e/test_readme.py tests/unit/cluster/test_typed_input.py "$@"
 }

@@ -14,7 +14,9 @@ check() {
     echo "== $1: $2, $3 versions, extras: ${4:-none}"
     rm -rf "$environment"
     $uv venv --quiet --python "$2" "$environment"
-    $uv pip install --quiet --python "$environment" --resolution "$3" --editable ".$4"
+    # Serve in the lowest version of Ray fails with protobuf 7, although Ray allows it.
+    if [ "$3" = lowest-direct ]; then echo "protobuf<7"; fi > "$environment/limits.txt"
+    $uv pip install --quiet --python "$environment" --resolution "$3" --constraint "$environment/limits.txt" --editable ".$4"
     # The test tools come second, so that they cannot raise a version of the product's dependencies.
     $uv pip freeze --quiet --python "$environment" --exclude-editable > "$environment/versions.txt"
     $uv pip install --quiet --python "$environment" --constraint "$environment/versions.txt" \

@@ -243,7 +243,7 @@ def test_trimmed_data_is_counted_correctly_if_index_segments_merge_during_the_co
         if segment == SMALL.index_merge_segments_max - 1:
             store.append((TRIM, "s", 300 * segment + 301, 9))
             store.catch_up()
-            assert store.compactor._count_step()
+            assert store.compactor.reclaimable.count_step()
         store.catch_up()
         store.write_index()
     store.indexes.tidy(FOR_EVER, rest=False)

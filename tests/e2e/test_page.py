@@ -278,6 +278,29 @@ def test_page_continues_after_the_browser_has_cleared_its_database(device: Devic
     shows(page, ["before", "after", "mine"], ["stored"])
 
 
+def test_calls_that_are_using_the_database_survive_when_the_browser_clears_it(device: Device, room: Room) -> None:
+    room.post("before")
+    shows(page := device.signed_in(), ["before"])
+    page.evaluate("""async () => {
+      const { client } = await import("./database.js")
+      const work = async () => {
+        for (window.rounds = 0; !window.isOver; window.rounds++) {
+          await Promise.all([client.rooms(), client.outbox(), client.read("elsewhere"), client.discard("nothing")])
+        }
+      }
+      window.working = work().finally(() => window.rounds = Infinity)
+    }""")
+    browser = device.context.new_cdp_session(page)
+    for _ in range(10):
+        page.wait_for_function(
+            "before => window.rounds > before + 1 || before === Infinity", arg=page.evaluate("window.rounds")
+        )
+        browser.send("Storage.clearDataForOrigin", {"origin": page.evaluate("location.origin"), "storageTypes": "indexeddb"})
+    page.evaluate("() => { window.isOver = true; return window.working }")
+    write(page, "mine")
+    shows(page, ["before", "mine"], ["stored"])
+
+
 @pytest.mark.parametrize("old_tab", ["closed", pytest.param("open", marks=pytest.mark.long)])
 def test_unsent_messages_of_the_released_page_are_stored_once_after_an_upgrade(
     new_device: Callable[..., Device], system: BareSystem, room: Room, tmp_path: Path, old_tab: str

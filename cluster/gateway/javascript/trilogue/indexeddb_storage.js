@@ -1,8 +1,10 @@
-// A storage in IndexedDB, which all tabs share. If the browser closes the database, the next transaction opens it again.
+// A storage in IndexedDB, which all tabs share. If the browser closes or clears the database, it is opened again,
+// and the transactions that were aborted are repeated. So a transaction's work must be safe to repeat.
 
 /** @import { Storage, Table } from "../trilogue.js" */
 
 const STORE = "records"
+const TRANSACTION_MAX_ATTEMPTS = 3
 
 /** @template T @param {IDBRequest<T>} request @returns {Promise<T>} */
 export const resultOf = request => new Promise((resolve, reject) => {
@@ -28,6 +30,22 @@ export class IndexedDbStorage {
 
   /** @template T @param {(table: Table) => Promise<T>} work @param {"read" | "write" | "durable"} mode */
   async transaction(work, mode) {
+    for (let attempts = 1; ; attempts++) {
+      try {
+        return await this.#attempt(work, mode)
+      } catch (error) {
+        if (this.#database || attempts === TRANSACTION_MAX_ATTEMPTS) throw error
+      }
+    }
+  }
+
+  close() {
+    this.#database?.close()
+    this.#database = undefined
+  }
+
+  /** @template T @param {(table: Table) => Promise<T>} work @param {"read" | "write" | "durable"} mode */
+  async #attempt(work, mode) {
     const transaction = await this.#begin(mode)
     const store = transaction.objectStore(STORE)
     const working = work({
@@ -46,11 +64,6 @@ export class IndexedDbStorage {
       }
       throw error
     }
-  }
-
-  close() {
-    this.#database?.close()
-    this.#database = undefined
   }
 
   /** @param {"read" | "write" | "durable"} mode */

@@ -34,14 +34,13 @@ export class RoomList {
   }
 
   async #refresh() {
+    const names = this.#changed
+    this.#changed = new Set()
     try {
-      await this.#database.read(async tx => {
-        const names = this.#changed
-        this.#changed = new Set()
-        const records = await (names ? Promise.all([...names].map(name => getRoom(tx, name))) : allRooms(tx))
-        for (const name of names ?? this.#rooms.keys()) this.#rooms.delete(name)
-        for (const record of records) if (record) this.#rooms.set(record.name, Object.freeze(publicRoom(record)))
-      })
+      const records = await this.#database.read(tx =>
+        names ? Promise.all([...names].map(name => getRoom(tx, name))) : allRooms(tx))
+      for (const name of names ?? this.#rooms.keys()) this.#rooms.delete(name)
+      for (const record of records) if (record) this.#rooms.set(record.name, Object.freeze(publicRoom(record)))
     } catch (error) {
       this.invalidate()
       throw error

@@ -1,7 +1,6 @@
 """The guide's recipe for web servers, run verbatim on real servers."""
 
 import os
-import random
 import re
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -12,9 +11,9 @@ from pathlib import Path
 import psutil
 import pytest
 
+from local_system.ports import unused_port
 from local_system.scripts import DEADLINE_S, Scripts
 from local_system.waiting import eventually
-from trilogue.cluster.config.ports import PORTS, free_port
 
 GUIDE = (Path(__file__).parents[2] / "docs/guide.md").read_text()
 HEADING = "In a web server"
@@ -34,7 +33,7 @@ def scripts(tmp_path):
 @contextmanager
 def serving(scripts, command, port_option):
     """Run the guide's command, and yield a function that posts a visit. Then stop the command with SIGTERM."""
-    port = free_port(random.sample(PORTS, 100))
+    port = unused_port()
     running = scripts.python(*command.split(), port_option.format(port))
     program = psutil.Process(running.process.pid)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
 import shutil
 import subprocess
 import sys
@@ -12,11 +11,11 @@ from dataclasses import dataclass
 from functools import partial
 
 from local_system.bare import NEW, PATIENCE_S, BareSystem, serving
+from local_system.ports import unused_port
 from members import begun, keyed_gateway, member
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client import Client
 from trilogue.cluster import App, Context, launch
-from trilogue.cluster.config.ports import free_port
 from trilogue.testing import at_every_crash_point
 
 app = App("rooms")
@@ -101,7 +100,7 @@ def test_retention_spares_grants(tmp_path):
 
 def test_a_running_gateway_gets_the_grants_of_a_restored_backup(tmp_path):
     data, backup = tmp_path / "data", tmp_path / "backup"
-    port = free_port(random.sample(range(20_000, 30_000, 20), 50))
+    port = unused_port()
     start = partial(launch, data=data, in_process=True, allow_tmpfs=True, listen=f"127.0.0.1:{port}")
     clusters = [start(partitions=2)]
     connect = partial(Client, "admin", address=clusters[0].address, token=clusters[0].token)

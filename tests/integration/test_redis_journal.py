@@ -23,6 +23,7 @@ import pytest
 import redis
 
 from history_checker.redis_logs import read_redis_store
+from local_system.ports import unused_port
 from local_system.waiting import eventually
 from redis_server import SERVERS, NewServer
 from redis_store import CLUSTER, DURABLE, JUMP, LOG_ID, RedisStore, fence
@@ -40,7 +41,6 @@ from trilogue.actors.protocol.format.frames import decode_frame
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.store.contents import StoreContents
 from trilogue.bench.harness.redis_process import HOST, RedisServer
-from trilogue.cluster.config.ports import PORTS, free_port
 
 IMPATIENT = Limits(hedge_ms=250, member_lag_ms=500, redis_timeout_ms=1_000)
 KEY = f"trilogue:{{{CLUSTER[:12]}/store-1}}"
@@ -302,7 +302,7 @@ def test_opening_waits_for_a_server_that_is_loading_its_data(store: RedisStore) 
 
 
 def test_tls_connection_requires_a_trusted_certificate(new_server: NewServer, tmp_path: Path) -> None:
-    key, certificate, port = tmp_path / "key.pem", tmp_path / "certificate.pem", free_port(PORTS, HOST)
+    key, certificate, port = tmp_path / "key.pem", tmp_path / "certificate.pem", unused_port()
     made = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-days", "2"]
     made += ["-subj", "/CN=redis", "-addext", f"subjectAltName=IP:{HOST}", "-keyout", str(key), "-out", str(certificate)]
     subprocess.run(made, check=True, capture_output=True)
@@ -626,7 +626,7 @@ def test_a_store_works_as_a_restricted_redis_user_without_revealing_the_user_nam
 def new_cluster(new_server: NewServer, *slots: tuple[int, int] | None) -> list[RedisServer]:
     """Start a Redis Cluster with one node per slot range. A node without slots replicates the first node."""
     settings = {**DURABLE, "cluster_enabled": "yes", "cluster_node_timeout": "2000"}
-    buses = (free_port(PORTS, HOST), free_port(reversed(PORTS), HOST))  # The default bus port (port + 10,000) may be in use.
+    buses = (unused_port(), unused_port())  # The default bus port (port + 10,000) may be in use.
     servers = [new_server(**settings, cluster_port=str(bus)) for bus in buses]
     first, second = map(client_of, servers)
     for server, some in zip(servers, slots, strict=True):

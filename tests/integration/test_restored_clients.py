@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import random
 import shutil
 import subprocess
 import sys
@@ -20,10 +19,10 @@ from typing import Any
 import pytest
 
 from asgi import AsgiRequest, producer
+from local_system.ports import unused_port
 from sync_events import SyncView
 from trilogue.client import Client, InvalidRange, ProofOfLoss, SyncClient, Unsent
 from trilogue.cluster import App, launch
-from trilogue.cluster.config.ports import free_port
 from trilogue.cluster.gateway import Gateway
 from trilogue.cluster.on_ray import launcher
 
@@ -60,7 +59,7 @@ class Site:
         self.root = root
         self.stack = contextlib.AsyncExitStack()
         self.is_reused = False  # Whether others write past the parties before these reach the restored system.
-        self._port = free_port(random.sample(range(20_000, 30_000, 20), 50))
+        self._port = unused_port()
         self._cluster = self._launch(partitions=2)
         self._address = self._cluster.address
         self._token = self._cluster.token

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import random
 import subprocess
 import urllib.parse
 import urllib.request
@@ -12,10 +11,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from local_system.ports import unused_port
 from local_system.waiting import eventually
 from redis_server import missing
 from trilogue.bench.harness.redis_process import find_server
-from trilogue.cluster.config.ports import PORTS, free_port
 
 DEADLINE_S = 600.0
 
@@ -31,7 +30,7 @@ def program(name: str) -> Path:
 def prometheus(root: Path, jobs: dict[str, dict[str, Any]], rules: Path) -> Iterator[Callable[..., Any]]:
     """Run Prometheus and yield an API function: ``ask("query", query="up")``. `jobs` configures each job's targets."""
     address, opener = (
-        f"127.0.0.1:{free_port(random.sample(PORTS, 50))}",
+        f"127.0.0.1:{unused_port()}",
         urllib.request.build_opener(urllib.request.ProxyHandler({})),
     )
     config = {

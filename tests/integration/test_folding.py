@@ -95,20 +95,25 @@ def test_replicas_that_were_all_backfilled_from_folded_logs_answer_retries(folde
     folded.verify()
 
 
-@pytest.mark.long
 @pytest.mark.guarantee("G5")
-def test_a_damaged_file_of_each_store_in_turn_is_repaired_from_folded_logs(folded: FoldingSystem) -> None:
-    for turn in range(3):
+@pytest.mark.parametrize(
+    "turns", [pytest.param((0, 1, 2), marks=pytest.mark.long), (0, 0)], ids=["each store", "one store twice"]
+)
+def test_damaged_files_are_repaired_from_folded_logs(folded: FoldingSystem, turns: tuple[int, ...]) -> None:
+    garbage = b"\xff" * 700
+    for turn in turns:
         with folded.stopped() as replicas:
-            closed = sorted(replicas[turn].glob("journal-*.trl"))[:-1]
+            store = sorted(replicas)[turn]
+            closed = sorted(store.glob("journal-*.trl"))[:-1]
             damaged = max(closed, key=lambda path: path.read_bytes().count(b"message "))
             content = bytearray(damaged.read_bytes())
-            at = content.index(b"message ") - 600  # Before a kept message, there are folded frames.
-            content[max(at, 200) : at + 700] = b"\xff" * (at + 700 - max(at, 200))
+            at = max(content.index(b"message ") - 600, 200)  # Before a kept message, there are folded frames.
+            content[at : at + len(garbage)] = garbage
             damaged.write_bytes(content)
-            for path in [*replicas[turn].glob("index.db*"), *replicas[turn].glob("journal-*.sum")]:
+            for path in [*store.glob("index.db*"), *store.glob("journal-*.sum")]:
                 path.unlink()
         folded.check()
+        eventually(lambda path=damaged: garbage not in path.read_bytes(), PATIENCE_S, "the damaged file is rewritten")
     folded.delete_indexes()
     folded.check()
     folded.verify()

@@ -555,12 +555,13 @@ class LogWriter:
     def _fill_or_merge(self) -> list[Effect]:
         """Backfill the frames from before the last ensemble change, to one replica at a time.
 
-        Once all replicas have those frames, merge the last two frame ranges of the partition record.
+        Once all replicas have those frames, merge the last two frame ranges of the partition record. With only one range,
+        backfill the holes from damage that has not raised a store's incarnation (``journal.scan``).
         """
         ranges = self.record.ranges
-        if len(ranges) < 2 or self._filling or self.committed < self.open_at:
+        if self._filling or self.committed < self.open_at:
             return []
-        older = ranges[-2]
+        older = ranges[max(0, len(ranges) - 2)]
         for key in (member.key for member in self.members):
             if key not in self.connected:
                 return []
@@ -576,7 +577,7 @@ class LogWriter:
                 self._filling = key
                 self._fills += 1
                 return [Backfill(self._fills, key, older.first, base - 1, sources)]
-        if any(self._bases.get(member.key, ranges[-1].first) > older.first for member in self.members):
+        if len(ranges) < 2 or any(self._bases.get(member.key, ranges[-1].first) > older.first for member in self.members):
             return []
         self._merge = self.record._replace(ranges=merged(ranges))
         return [WriteRecordEffect(self.version, self._merge)]

@@ -757,6 +757,19 @@ def test_incomplete_backfill_is_retried_without_merging_frame_ranges() -> None:
     assert (copy.store, copy.first, copy.last) == (D.key, 1, 5)
 
 
+@pytest.mark.guarantee("G2")
+def test_a_replica_with_a_hole_is_backfilled_although_the_ensemble_has_not_changed() -> None:
+    """Not all damage raises a store's incarnation."""
+    driver = Driver()
+    driver.lost(C)
+    driver.up(C)
+    assert driver.fenced(C, base=7) == [Backfill(1, C.key, 1, 6, keys(A, B))]
+    assert driver.told(BackfillDoneEvent(1, C.key, 4)) == [Backfill(2, C.key, 1, 3, keys(A, B))]
+    assert driver.told(BackfillDoneEvent(2, C.key, 1)) == []
+    assert driver.log.whole == list(keys(A, B, C))
+    assert driver.log.is_at_rest
+
+
 def test_one_replica_is_backfilled_at_a_time() -> None:
     driver, effects = merging(bases=(1, 11, 11))
     (copy,) = effects

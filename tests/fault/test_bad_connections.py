@@ -99,7 +99,7 @@ def test_invalid_half_open_or_stalled_connections_do_not_block_a_normal_client(t
             for name, found in asyncio.run(measure()).items():
                 p50, p99 = (1000 * found[int(share * len(found))] for share in (0.5, 0.99))
                 print(f"{name}: p50 {p50:.2f} ms, p99 {p99:.2f} ms, in {sum(found):.0f} s")
-        assert intruder.returncode == 0
+        assert intruder.returncode == 0, system.run("logs", "--last", "100").stdout
         assert sum(one["counts"]["turned_away"] for one in system.status()["actors"].values()) >= BAD
         assert psutil.Process(owner["pid"]).memory_info().rss - before < 100 * MIB
         assert len(system.run("logs", "--last", "2000").stdout.splitlines()) < 500

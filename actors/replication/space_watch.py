@@ -38,6 +38,7 @@ class SpaceWatch:
         self._on_change = on_change
         self._log: LogWriter | None = None
         self._reports: dict[str, SpaceReport] = {}  # by store key
+        self._disks: dict[str, str] = {}  # by store key
         self._without_room: frozenset[str] = frozenset()
         self._asking: asyncio.Task[None] | None = None
         self._has_asked_all = False
@@ -49,11 +50,12 @@ class SpaceWatch:
 
     def connected(self, store: str) -> None:
         """Subscribe to the reports of a store that has just connected."""
-        spawn(self._ask(self._links.by_key[store]), "a store's report of its space")
+        spawn(self._ask(store, self._links.by_key[store]), "a store's report of its space")
 
     def lost(self, store: str) -> None:
         """Forget a disconnected store's report."""
         self._reports.pop(store, None)
+        self._disks.pop(store, None)
 
     def reported(self, store: str, report: SpaceReport) -> None:
         """Handle SPACE_LEFT."""
@@ -73,7 +75,7 @@ class SpaceWatch:
         elif self._asking is None:
             self._asking = spawn(self._ask_while_full(), "the stores' reports of their space")
         is_known = self._has_asked_all or not full_disks
-        if is_known and (without_room := stores_without_room(self._reports, replicas)) != self._without_room:
+        if is_known and (without_room := stores_without_room(self._reports, replicas, self._disks)) != self._without_room:
             self._without_room = without_room
             self._notify(FullDisksEvent(without_room))
         refusal = f"{full_disks[0]}: {ADVICE}" if full_disks else ""
@@ -85,13 +87,15 @@ class SpaceWatch:
 
     async def _ask_while_full(self) -> None:
         while self.refusal:
-            await asyncio.gather(*map(self._ask, self._links.by_key.values()))
+            await asyncio.gather(*(self._ask(store, connection) for store, connection in self._links.by_key.items()))
             self._has_asked_all = True
             self.review()
             await asyncio.sleep(ASK_AGAIN_S)
         self._asking = None
 
-    async def _ask(self, connection: Connection) -> None:
+    async def _ask(self, store: str, connection: Connection) -> None:
         if connection.version >= SPACE_SINCE:
             with contextlib.suppress(Unavailable, Refused):
-                await connection.request(MessageType.SPACE, timeout_ms=REPORT_WAIT_MS)
+                disk = await connection.request(MessageType.SPACE, timeout_ms=REPORT_WAIT_MS)
+                if isinstance(disk, str) and store in self._reports:
+                    self._disks[store] = disk

@@ -28,6 +28,7 @@ class SpaceKeeper:
         self._held = held
         self._compactor = compactor
         self._report = SpaceReport()
+        self._disk: str | None = None  # The first store on this disk gives it its name.
         self._writers: set[Connection] = set()
         self._segments = journal.closed_segments()
 
@@ -36,7 +37,7 @@ class SpaceKeeper:
         self.check()
         self._writers.add(connection)
         connection.send([MessageType.SPACE_LEFT, *self._report])
-        connection.reply(request, None)
+        connection.reply(request, self._disk)
 
     def wrote(self) -> None:
         """Check the space if a write has begun a segment. Other writes go to space that is already allocated."""
@@ -81,6 +82,7 @@ class SpaceKeeper:
         self.total_bytes = None if usage is None else usage.total_bytes
         if usage is None:
             return SpaceReport(used_bytes=used_bytes)
+        self._disk = min(usage.stores, default=None)
         full_disk = self._describe() if is_full(usage, was_full=self.is_full) else ""
         return SpaceReport(full_disk, window_bytes(usage, logs), used_bytes, max(0, usage.free_bytes))
 

@@ -5,6 +5,7 @@
 3. SQLite and small files cannot allocate in advance. For them, the file gives up enough to keep `SLACK_BYTES` free. Regular
    checks give up at most half of `METADATA_BYTES` in that way, because another program may take whatever is free.
 4. The file's size is its only state, so a process that must write `cluster.json` can shrink it too.
+5. The stores on one disk pool their reserves, because the last one to grow its file may have found no space.
 """
 
 from __future__ import annotations
@@ -57,7 +58,8 @@ class ReserveFile:
                 self._shrink(min(SLACK_BYTES - disk.free, METADATA_BYTES // 2 - missing_bytes))
             elif not self._grow(min(missing_bytes, disk.free - SLACK_BYTES)):
                 return DiskUsage(disk.total, -missing_bytes)  # A quota is exhausted, which `disk.free` does not show.
-            return DiskUsage(disk.total, disk.free - missing_bytes)
+            stores = tuple(one._directory.name for one in self._pool())
+            return DiskUsage(disk.total, disk.free - missing_bytes, stores)
 
     def make_room(self) -> None:
         """Ensure that a small write to another file succeeds now, if the reserve allows."""
@@ -88,10 +90,17 @@ class ReserveFile:
     def allocate(self, fd: int, offset: int, size: int) -> None:
         """Allocate a range of a file, from the reserve if the disk is full. Raises `OSError`."""
         with self._lock:
-            for _ in range(ALLOCATION_TRIES):  # Another program may take the released space first.
+            if _try_to_allocate(fd, offset, size):
+                return
+            pool = self._pool()
+            for _ in range(ALLOCATION_TRIES * len(pool)):  # Another store or program may take the released space first.
+                missing_bytes = size
+                for reserve in pool:
+                    released_bytes = max(0, min(missing_bytes, reserve._held_bytes() - SLACK_BYTES))
+                    reserve._shrink(released_bytes)
+                    missing_bytes -= released_bytes
                 if _try_to_allocate(fd, offset, size):
                     return
-                self._shrink(min(size, self._held_bytes() - SLACK_BYTES))
             os.posix_fallocate(fd, offset, size)
 
     def end_draft(self) -> None:
@@ -99,6 +108,11 @@ class ReserveFile:
         with self._lock, contextlib.suppress(OSError):
             self.draft_bytes = 0
             self._grow(min(self._wanted_bytes - self._held_bytes(), shutil.disk_usage(self._directory).free - SLACK_BYTES))
+
+    def _pool(self) -> list[ReserveFile]:
+        """Return this reserve, and then the others on its disk."""
+        stores = _stores_on_disk_of(self._directory, self._directory.parent)
+        return [self, *(ReserveFile(store) for store in stores if store != self._directory)]
 
     def _held_bytes(self) -> int:
         try:
@@ -130,9 +144,18 @@ def make_room_in(data: Path) -> None:
     with contextlib.suppress(OSError):
         if shutil.disk_usage(data).free >= SMALL_WRITE_BYTES:
             return
-        for path in data.glob(f"store-*/{FILE}"):
-            if path.stat().st_dev == data.stat().st_dev:
-                ReserveFile(path.parent).make_room()
+        for store in _stores_on_disk_of(data, data):
+            ReserveFile(store).make_room()
+
+
+def _stores_on_disk_of(place: Path, data: Path) -> list[Path]:
+    """Return the directories of the stores in `data` that have a reserve on the same disk as `place`."""
+    stores = []
+    for path in data.glob(f"store-*/{FILE}"):
+        with contextlib.suppress(OSError):
+            if path.stat().st_dev == place.stat().st_dev:
+                stores.append(path.parent)
+    return stores
 
 
 def _try_to_allocate(fd: int, offset: int, size: int) -> bool:

@@ -254,7 +254,7 @@ class MessageType(IntEnum):
     # [id, probe] -> a `DiskReport` as an array, or None (``slow_disks``). If `probe` is true, a store without recent writes
     # measures its disk with a temporary file. Since version 10
     DISK = 210
-    # [id] -> None: send SPACE_LEFT before the response, and after each change. Since version 10
+    # [id] -> the disk's name, or None: send SPACE_LEFT before the response, and after each change. Since version 10
     SPACE = 211
 
     # ---------------------------------------------------------------- a store to a SessionActor

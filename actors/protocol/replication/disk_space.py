@@ -6,9 +6,10 @@
    stores on one disk therefore become full together.
 3. A full store still takes frames. Its writers admit nothing that adds content, so their frames only free space.
 4. As space runs out, a store narrows its *window*: the bytes that each writer may have in flight, and may have queued. What is
-   under way when the store becomes full then fits into the reserve.
+   under way when the store becomes full then fits into the reserve. The stores on one disk divide its free space for that.
 5. A full replica is replaced only by a store with room for its share of the data. Any other store would become full during
-   its backfill, and a store with an incomplete log cannot free space.
+   its backfill, and a store with an incomplete log cannot free space. A store on the same disk never has room, whatever its
+   latest report says.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ class DiskUsage(NamedTuple):
 
     total_bytes: int
     free_bytes: int
+    stores: tuple[str, ...] = ()  # The names of all stores on the disk, where they are known.
 
 
 class SpaceReport(NamedTuple):
@@ -78,18 +80,26 @@ def is_full(usage: DiskUsage, *, was_full: bool) -> bool:
 
 def window_bytes(usage: DiskUsage, logs: int) -> int:
     """Return each writer's window (rule 4). It is a power of two, so that it seldom changes."""
-    room = max(0, usage.free_bytes) + _in_flight_bytes(usage.total_bytes, logs)
+    room = max(0, usage.free_bytes) // max(1, len(usage.stores)) + _in_flight_bytes(usage.total_bytes, logs)
     share = min(max(WINDOW_BYTES_MIN, room // max(1, logs) // (BACKLOG_WINDOWS + 1)), WINDOW_BYTES_MAX)
     return 1 << (share.bit_length() - 1)
 
 
-def stores_without_room(reports: Mapping[str, SpaceReport], replicas: Collection[str]) -> frozenset[str]:
-    """Return the stores that should not be replicas: the full ones, and those that cannot replace a full replica (rule 5)."""
+def stores_without_room(
+    reports: Mapping[str, SpaceReport], replicas: Collection[str], disks: Mapping[str, str] | None = None
+) -> frozenset[str]:
+    """Return the stores that should not be replicas: the full ones, and those that cannot replace a full replica (rule 5).
+
+    `disks` names each store's disk, where it is known.
+    """
+    disks = disks or {}
     full = {store for store, report in reports.items() if report.full_disk}
     spares = {store: report.free_bytes for store, report in reports.items() if store not in full and store not in replicas}
     used_bytes = max((reports[store].used_bytes for store in full.intersection(replicas)), default=0)
     needed_bytes = used_bytes * 5 // 4 // max(1, len(spares))
-    return frozenset(full.union(store for store, free in spares.items() if free is not None and free < needed_bytes))
+    too_small = {store for store, free in spares.items() if free is not None and free < needed_bytes}
+    full_disks = {disks[store] for store in full.intersection(replicas, disks)}
+    return frozenset(full | too_small | {store for store in spares if disks.get(store) in full_disks})
 
 
 def stores_to_do_without(without_room: frozenset[str], replicas: Collection[str], min_copies: int) -> frozenset[str]:

@@ -65,6 +65,18 @@ def test_the_window_narrows_as_space_runs_out_but_never_closes() -> None:
     assert window_bytes(DiskUsage(100 * MIB, 0), 256) == MIB
 
 
+def test_the_stores_on_one_disk_divide_its_free_space_among_their_windows() -> None:
+    alone, shared = (DiskUsage(100 * GIB, 4 * GIB, stores) for stores in [("a",), ("a", "b", "c", "d")])
+    assert [window_bytes(alone, 8), window_bytes(shared, 8)] == [128 * MIB, 32 * MIB]
+
+
+def test_a_store_on_the_disk_of_a_full_replica_does_not_replace_it() -> None:
+    """Their reports differ for a moment whenever space is freed."""
+    roomy = with_room(1_000 * GIB)
+    reports = {"a": FULL, "beside": roomy, "elsewhere": roomy, "unknown": roomy}
+    assert stores_without_room(reports, ["a"], {"a": "one", "beside": "one", "elsewhere": "two"}) == {"a", "beside"}
+
+
 def test_a_full_replica_is_replaced_only_by_a_store_with_room_for_its_data() -> None:
     assert stores_without_room({"a": FULL, "spare": with_room(101 * GIB)}, ["a"]) == {"a", "spare"}
     assert stores_without_room({"a": FULL, "spare": with_room(200 * GIB)}, ["a"]) == {"a"}

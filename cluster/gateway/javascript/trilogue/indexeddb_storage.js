@@ -12,11 +12,19 @@ export const resultOf = request => new Promise((resolve, reject) => {
   request.addEventListener("error", () => reject(request.error))
 })
 
-/** @param {IDBTransaction} transaction */
-export const commitOf = transaction => new Promise((resolve, reject) => {
-  transaction.addEventListener("complete", resolve)
-  transaction.addEventListener("abort", () => reject(transaction.error ?? new Error("IndexedDB has aborted a transaction.")))
-})
+/**
+ * Chromium never ends a transaction that begins just as it closes the database, so the closing counts as an abort too.
+ * @param {IDBTransaction} transaction
+ */
+export function commitOf(transaction) {
+  const ended = new AbortController()
+  return new Promise((resolve, reject) => {
+    const abort = () => reject(transaction.error ?? new DOMException("IndexedDB has aborted a transaction.", "AbortError"))
+    transaction.addEventListener("complete", resolve)
+    transaction.addEventListener("abort", abort)
+    transaction.db.addEventListener("close", abort, { signal: ended.signal })
+  }).finally(() => ended.abort())
+}
 
 /** @implements {Storage} */
 export class IndexedDbStorage {
@@ -34,7 +42,9 @@ export class IndexedDbStorage {
       try {
         return await this.#attempt(work, mode)
       } catch (error) {
-        if (this.#database || attempts === TRANSACTION_MAX_ATTEMPTS) throw error
+        if (!(error instanceof DOMException)) throw error
+        this.close()  // The browser may have lost the connection.
+        if (attempts === TRANSACTION_MAX_ATTEMPTS) throw error
       }
     }
   }
@@ -60,7 +70,7 @@ export class IndexedDbStorage {
       try {
         transaction.abort()
       } catch {
-        this.close()  // The browser has aborted it, and may have lost the connection too.
+        // The browser has aborted it already.
       }
       throw error
     }

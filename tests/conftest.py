@@ -9,7 +9,6 @@ from __future__ import annotations
 import gc
 import signal
 import sys
-import time
 from collections.abc import Generator
 from pathlib import Path
 from typing import Any, NoReturn
@@ -17,6 +16,7 @@ from typing import Any, NoReturn
 import pytest
 from hypothesis import HealthCheck, settings
 
+from gate import is_in_gate
 from guarantees import GUARANTEES
 from ray_home import quiet_home
 from redis_server import new_server, redis_binary  # noqa: F401  (fixtures for all test levels)
@@ -32,7 +32,6 @@ settings.register_profile(
 settings.register_profile("trilogue", settings.get_profile("full"), max_examples=CI_EXAMPLES)
 settings.load_profile("trilogue")
 
-BEGAN_S = time.monotonic()
 WITHOUT_RAY = [Path(__file__).parent / level for level in ("unit", "model", "simulation")]
 WHERE = "Ray is not allowed on this test level: move the test to tests/integration (see tests/README.md)"
 
@@ -51,8 +50,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--guarantee", action="append", choices=GUARANTEES, help="run only the tests of this guarantee; may be repeated"
     )
-    parser.addoption("--share", metavar="K/N", help="run only every Nth of the selected tests, beginning with the Kth")
-    parser.addoption("--start-within", type=float, metavar="SECONDS", help="skip the tests that would start after this time")
 
 
 def pytest_configure() -> None:
@@ -82,7 +79,7 @@ def guarantees_of(item: pytest.Item) -> set[str]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None, None, None]:
-    """Mark the `quick` tests, apply `--guarantee` and `--share`, and group and order the tests for `--dist loadgroup`."""
+    """Mark the `quick` and `gate` tests, apply `--guarantee`, and group and order the tests for `--dist loadgroup`."""
     if wanted := set(config.getoption("guarantee") or ()):
         config.hook.pytest_deselected(items=[item for item in items if not wanted & guarantees_of(item)])
         items[:] = [item for item in items if wanted & guarantees_of(item)]
@@ -90,20 +87,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         item.add_marker(pytest.mark.xdist_group(group_of(item)))
         if is_selected(item.nodeid) and not item.get_closest_marker("long"):
             item.add_marker(pytest.mark.quick)
+        if is_in_gate(item.nodeid):
+            item.add_marker(pytest.mark.gate)
     yield
-    if share := config.getoption("share"):
-        number, shares = map(int, share.split("/"))
-        config.hook.pytest_deselected(items=[item for k, item in enumerate(items) if k % shares != number - 1])
-        items[:] = items[number - 1 :: shares]
     if config.getoption("loadgroup", False):  # xdist sets this in its workers.
         ranks = {group: rank for rank, group in enumerate(SLOWEST_GROUPS)}
         items.sort(key=lambda item: ranks.get(group_of(item), len(ranks)))
-
-
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    limit_s = item.config.getoption("start_within")
-    if limit_s is not None and time.monotonic() - BEGAN_S > limit_s:
-        pytest.skip(f"the {limit_s:g} s of --start-within are over")
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -37,15 +36,3 @@ def commands_of(target):
     """Return the commands that the target would run in a fresh clone."""
     command = ["make", "--dry-run", "--always-make", target]
     return subprocess.check_output(command, cwd=TESTS.parent, text=True, env={"PATH": os.environ["PATH"]}).splitlines(True)
-
-
-def test_each_long_test_is_in_exactly_one_share():
-    def collected(*options):
-        file = TESTS / "model" / "test_calls_model.py"
-        command = [sys.executable, "-m", "pytest", "--collect-only", "-q", file, *options]
-        return re.findall(r"::(\S.*)", subprocess.run(command, capture_output=True, text=True, timeout=600).stdout)
-
-    first, second, everything = collected("--share", "1/2"), collected("--share", "2/2"), collected()
-    assert first
-    assert second
-    assert sorted(first + second) == sorted(everything)

@@ -4,7 +4,8 @@
    picks the host with the most of them and closes that host's oldest. A host whose handshakes fail repeatedly is *suspect*.
    Because TLS handshakes are expensive, the handshakes of suspect hosts run in a thread, and only one starts every
    `suspect_gap_ms`. The other suspect connections wait in a queue. Once `suspects_max` are waiting, a host that also has an
-   authenticated connection skips the queue.
+   authenticated connection skips the queue. The handshakes of other hosts run in a second thread while more than
+   `LOOP_HANDSHAKES_MAX` connections are unauthenticated, so that a burst of them cannot delay a writer's heartbeats.
 2. The server checks each message from a principal against the principal's rights (``protocol.rights``), on every port. It reads
    these messages only as fast as the principal's rate limits allow. A quarter of all connections is reserved for the system
    token.
@@ -18,7 +19,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from typing import Any, Final
 
 from trilogue.actors.net import in_memory
 from trilogue.actors.net.addresses import join_address, split_address
@@ -37,6 +38,8 @@ from trilogue.actors.runtime.tasks import Timer
 from trilogue.actors.status import ServerStatus, TlsMode
 
 logger = logging.getLogger(__name__)
+
+LOOP_HANDSHAKES_MAX: Final = 8  # A TLS handshake blocks the event loop for up to 5 ms.
 
 
 class Server:
@@ -60,6 +63,7 @@ class Server:
         self._failed_upto_s: dict[str, float] = {}  # host -> end of its penalty; each failed handshake adds `failure_ms`
         self._suspects: dict[Connection, None] = {}  # connections from suspect hosts that await their handshake
         self._tls_executor = ThreadPoolExecutor(1, thread_name_prefix="trilogue-handshakes")
+        self._burst_executor = ThreadPoolExecutor(1, thread_name_prefix="trilogue-handshake-bursts")
         self._greeting = Timer(self._greet_suspect)
         self._principals: dict[str, Principal] = {}
         self._trust = Trust.of(trust)
@@ -128,7 +132,7 @@ class Server:
         self._unauthenticated_count += 1
         failed_s = self._failed_upto_s.get(connection.machine, 0.0) - asyncio.get_running_loop().time()
         if not self._trust.tls or failed_s <= limits.suspect_ms / 1000:
-            connection.greet()
+            connection.greet(self._burst_executor if self._unauthenticated_count > LOOP_HANDSHAKES_MAX else None)
         elif len(self._suspects) >= limits.suspects_max and any(one.machine == connection.machine for one in self.connections):
             connection.greet(self._tls_executor)
         else:

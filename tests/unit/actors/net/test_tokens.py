@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import functools
 import shutil
+import ssl
+import threading
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -163,6 +165,29 @@ async def test_idle_unauthenticated_connections_do_not_block_authenticated_peers
     assert (server.status()["strangers"], server.counts.turned_away) == (3, 17)
     for _, writer in strangers:
         writer.close()
+
+
+@in_loop
+async def test_a_burst_of_tls_handshakes_from_a_new_host_runs_mostly_outside_the_event_loop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each handshake takes milliseconds, so hundreds in one iteration would make a writer miss its heartbeats."""
+    trust = Trust("t", tls=str(issue(tmp_path)))
+    server = await echo(trust)
+    loop_thread = threading.current_thread()
+    first_threads: dict[ssl.SSLObject, threading.Thread] = {}
+    do_handshake = ssl.SSLObject.do_handshake
+
+    def recorded(side: ssl.SSLObject) -> None:
+        if side.server_side:
+            first_threads.setdefault(side, threading.current_thread())  # The first step signs, which is the expensive part.
+        do_handshake(side)
+
+    monkeypatch.setattr(ssl.SSLObject, "do_handshake", recorded)
+    peers = await asyncio.gather(*(dial(server, trust) for _ in range(60)))
+    assert [await peer.request(MessageType.PING) for peer in peers] == [[]] * 60
+    assert len(first_threads) == 60
+    assert [*first_threads.values()].count(loop_thread) <= 8
 
 
 @in_loop

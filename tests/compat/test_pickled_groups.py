@@ -14,10 +14,20 @@ import pytest
 import releases
 from local_system.system import COMMAND_TIMEOUT_S
 
+DIRECTIONS = pytest.mark.parametrize("is_upgrade", [True, False], ids=["from the release", "to the release"])
+SHOP = {
+    "result": "Basket/ann paid 1.10",
+    "error": "a negative amount",
+    "total": "1.30",
+    "dead": ["Ledger/main"],
+    "shelf": ["tea costs 3 EUR", "cup costs 5 EUR"],
+}
+LONG_CALL = {"events": ["waiting"], "refund": "refunded 2", "tool": "UsageError"}
+
 
 @pytest.fixture(scope="module")
-def released(tmp_path_factory):
-    return releases.install(releases.LATEST, tmp_path_factory.mktemp("released"))
+def installed(tmp_path_factory):
+    return {one: releases.install(one, tmp_path_factory.mktemp("released")) for one in (releases.V0_3, releases.LATEST)}
 
 
 def run(code, *arguments):
@@ -32,9 +42,20 @@ def run(code, *arguments):
     return report
 
 
-@pytest.mark.parametrize("is_upgrade", [True, False], ids=["from the release", "to the release"])
-def test_a_pickled_group_with_actor_classes_runs_in_the_other_release(released, tmp_path, is_upgrade):
-    writer, reader = (released, None) if is_upgrade else (None, released)
-    run(writer, "dump", tmp_path / "group")
-    report = run(reader, "use", tmp_path / "group")
-    assert report == {"result": "Basket/ann paid 1.10", "error": "a negative amount", "total": "1.30", "dead": 1}
+@DIRECTIONS
+@pytest.mark.parametrize("release", [releases.V0_3, releases.LATEST])
+def test_a_pickled_group_with_actor_classes_runs_in_the_other_release(installed, release, tmp_path, is_upgrade):
+    writer, reader = (installed[release], None) if is_upgrade else (None, installed[release])
+    has_long_calls = release != releases.V0_3
+    run(writer, "dump", tmp_path / "group", *["long-calls"] * has_long_calls)
+    assert run(reader, "use", tmp_path / "group") == SHOP | (LONG_CALL if has_long_calls else {})
+
+
+@DIRECTIONS
+def test_each_public_name_in_a_pickle_is_the_same_name_in_the_other_release(installed, tmp_path, is_upgrade):
+    """A pickle names a class or a function by the module that defines it, however the user's program has imported it."""
+    writer, reader = (installed[releases.LATEST], None) if is_upgrade else (None, installed[releases.LATEST])
+    run(writer, "dump-names", tmp_path / "names")
+    report = run(reader, "use-names", tmp_path / "names")
+    assert report["wrong"] == {}
+    assert {"trilogue.cluster.Context", "trilogue.cluster.RebuildReport", "trilogue.client.DurableList"} <= {*report["same"]}

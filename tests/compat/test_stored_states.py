@@ -27,6 +27,7 @@ def test_states_that_another_python_has_stored_load_equal(path):
     assert stored_states.differing(json.loads(path.read_text())) == []
 
 
-def test_the_latest_release_loads_the_states_of_this_code(tmp_path):
+@pytest.mark.parametrize("release", [releases.V0_3, releases.LATEST])
+def test_a_release_loads_the_states_of_this_code(release, tmp_path):
     (tmp_path / "states.json").write_bytes(run("store"))
-    run("check", tmp_path / "states.json", code=[releases.install(releases.LATEST, tmp_path / "release")])
+    run("check", tmp_path / "states.json", code=[releases.install(release, tmp_path / "release")])

@@ -16,10 +16,10 @@ V0_2 = "df470a4"
 """The last release without change logs, shares, divisions, cancelled calls and the rules for restricted callers."""
 V0_3 = "59baefb"
 """The commit that wrote the golden files of version 0.3.0."""
-V0_4 = "f3e58c6"
-"""The commit that wrote the golden files of version 0.4.0."""
-LATEST = V0_3
-"""The newest release with a lower version than the current code's. Change it together with `RELEASE`."""
+V0_4 = "3c221a7"
+"""Version 0.4.0. Its ancestor f3e58c6, which has the same stored formats, wrote the golden files in `golden.FOLDER`."""
+LATEST = V0_4
+"""The newest release. It may have the same version number as the current code."""
 PROGRAMS = {
     FIRST: ("golden_scenario", "make_eventful_stores"),
     PREVIOUS: ("golden_scenario", "golden_app", "make_agent_threads", "local_system.bare_actor", "local_system.steady_sender"),

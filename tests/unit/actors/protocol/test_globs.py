@@ -40,10 +40,11 @@ def test_lists_of_patterns_match_the_names_that_fnmatch_matches() -> None:
     for _ in range(400):
         patterns = ["".join(chance.choices(parts, k=chance.randint(0, 6))) for _ in range(chance.choice([1, 2, 9]))]
         patterns += [f"b{k}{'*' * (k % 2)}" for k in range(chance.choice([0, 100]))]
+        automaton = Automaton(patterns)
         for _ in range(30):
             name = "".join(chance.choices("aaabb12*[]!-^\\\né\U0010ffff", k=chance.randint(0, 4)))
             matched += (expected := any(fnmatchcase(name, one) for one in patterns))
-            assert bool(matcher((*patterns,))(name)) == Automaton(patterns).matches(name) == expected, (patterns, name)
+            assert bool(matcher((*patterns,))(name)) == automaton.matches(name) == expected, (patterns, name)
     assert 1000 < matched < 11_000
 
 

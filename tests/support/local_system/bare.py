@@ -19,6 +19,7 @@ from pathlib import Path
 from types import MappingProxyType, TracebackType
 from typing import Any
 
+from local_system.ports import Reservation
 from local_system.waiting import eventually
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.dialling import connect
@@ -26,7 +27,6 @@ from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.client import Ack, Client
-from trilogue.cluster.config.ports import choose_ports
 from trilogue.cluster.files import ClusterRecord
 
 TOKEN = "the token"
@@ -55,8 +55,9 @@ class BareSystem:
         self.stores = tuple(f"store-{k}" for k in range(1, stores + 1))
         self.sessions = tuple(f"session-{k}" for k in range(sessions))
         self.limits = limits
-        ports = choose_ports((*self.stores, *self.sessions), "127.0.0.1", 0, {})
-        self._addresses = {name: f"127.0.0.1:{port}" for name, port in ports.items()}
+        names = *self.stores, *self.sessions
+        self._reservation = Reservation(len(names))  # An actor whose port is taken would listen where nobody finds it.
+        self._addresses = {name: f"127.0.0.1:{port}" for name, port in zip(names, self._reservation.ports, strict=True)}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def __enter__(self) -> BareSystem:
@@ -66,8 +67,9 @@ class BareSystem:
         self.end()
 
     def end(self) -> None:
-        """`kill -9` all running processes."""
+        """`kill -9` all running processes, and release their ports."""
         self.kill(*self._processes)
+        self._reservation.release()
 
     def start(self, *names: str, code: Path | None = None) -> None:
         """Start these actors without waiting for them. `code` selects another version (see ``next_version``)."""

@@ -34,11 +34,12 @@ def back_up(system: LocalSystem, disturb) -> dict:
 
 def test_a_backup_continues_when_the_stores_restart_and_when_partitions_are_added() -> None:
     sent = {session: [] for session in SESSIONS}
+    dice = random.Random(1)
 
     def fill() -> None:
         with SyncClient("ann", address=",".join(system.run_file()["addresses"]), token=system.token) as client:
             for session in SESSIONS * 30:
-                sent[session].append(random.randbytes(200_000))
+                sent[session].append(dice.randbytes(200_000))
                 client.send(session, sent[session][-1])
 
     def kill_stores() -> None:

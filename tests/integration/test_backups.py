@@ -22,6 +22,7 @@ from trilogue.cluster.terminal import run
 
 NO_BARS = SimpleNamespace(advance=lambda *_: None)
 DEADLINE_S = 120
+FILLER = random.Random(1)
 
 
 class Killed(BaseException):
@@ -58,7 +59,7 @@ def back_up(trilogue):
 
 
 def fill(client, session, count, size=10_000):
-    bodies = [random.randbytes(size) for _ in range(count)]
+    bodies = [FILLER.randbytes(size) for _ in range(count)]
     for body in bodies:
         client.drain()
         client.post(session, body)

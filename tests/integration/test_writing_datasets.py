@@ -7,6 +7,7 @@ import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import psutil
@@ -59,12 +60,14 @@ def test_killed_tasks_and_a_repeated_job_store_each_row_once_and_in_order(system
     assert bodies("ordered-1") == bodies("ordered-2") == [str(k) for k in range(ROWS)]
 
 
-def test_a_repeated_task_that_computes_other_bodies_in_another_order_stores_each_row_once(system: Any) -> None:
+def test_a_repeated_task_that_computes_other_bodies_in_another_order_stores_each_row_once(system: Any, tmp_path: Path) -> None:
     import ray.data
 
     def sample(table: Any) -> Any:
         rows = [row | {"body": f"{row['id']} {uuid.uuid4()}"} for row in table.to_pylist()]
-        return table.from_pylist(random.SystemRandom().sample(rows, len(rows)))
+        attempt = len([*tmp_path.iterdir()])
+        (tmp_path / str(attempt)).touch()
+        return table.from_pylist(random.Random(attempt).sample(rows, len(rows)))
 
     dataset = ray.data.from_items(rows_of("sampled"), override_num_blocks=1)
     dataset = dataset.map_batches(sample, batch_size=None, batch_format="pyarrow")

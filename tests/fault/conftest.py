@@ -1,4 +1,4 @@
-"""Fixtures shared by the fault campaigns, and the final report of the seed and recovery times."""
+"""Fixtures shared by the fault campaigns, and the final report of recovery times."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from local_system.campaign import Campaign, seed_of_this_run
+from local_system.campaign import Campaign
 from local_system.redis_system import RedisSystem
 from local_system.system import LocalSystem
 from redis_server import binaries, missing
+from seeds import seed
 from trilogue.bench.harness.redis_process import find_server
 
 PARTITIONS = 2
-_seed = seed_of_this_run()
 _campaigns: list[Campaign] = []
 
 
@@ -24,19 +24,23 @@ def new_campaign() -> Callable[[LocalSystem, int], Campaign]:
     """Return a factory of campaigns, given a system and the sessions per partition. They appear in the final report."""
 
     def make(system: LocalSystem, sessions_each: int) -> Campaign:
-        _campaigns.append(Campaign(system, _seed, sessions_each))
+        _campaigns.append(Campaign(system, seed(), sessions_each))
         return _campaigns[-1]
 
     return make
 
 
+@pytest.fixture(autouse=True)
+def _seed_the_campaign(request: pytest.FixtureRequest) -> None:
+    """Give each test its own series of choices, also if it shares its campaign."""
+    if "campaign" in request.fixturenames:
+        request.getfixturevalue("campaign").reseed(seed())
+
+
 def kinds_of_stores() -> list[Any]:
-    """Return the store layouts: all in files, one of three on Redis, all on Redis. Each has a spare; the last two are
-    `long`."""
-    server = binaries()[0]
+    """Return the store layouts: all in files, and all on Redis. Each has a spare. ``test_redis_servers`` mixes the two."""
     return [
         pytest.param((None, ()), id="files"),
-        pytest.param((server, ("files", "files", "redis", "files")), id="one-on-redis", marks=pytest.mark.long),
         pytest.param((binaries()[-1], ("redis",) * 4), id="all-on-redis", marks=pytest.mark.long),
     ]
 
@@ -68,13 +72,13 @@ def campaign(request: pytest.FixtureRequest, new_campaign: Callable[[LocalSystem
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Print the seed that reproduces the faults, and the recovery time of each kind of fault."""
+    """Print the recovery time of each kind of fault."""
     if not _campaigns:
         return
     seconds = defaultdict(list)
     for one in (recovery for campaign in _campaigns for recovery in campaign.recoveries):
         seconds[one.what].append(one.seconds)
-    terminalreporter.section(f"faults (TRILOGUE_FAULT_SEED={_seed})")
+    terminalreporter.section("faults")
     terminalreporter.line("seconds from the fault, or its end, until every session had acked a later message")
     for what, found in seconds.items():
         found.sort()

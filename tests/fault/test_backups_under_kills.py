@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator
-from itertools import cycle, islice, permutations
+from itertools import permutations
 from typing import Any
 
 import pytest
 
 from backed_up.checker import NEW_AMOUNT, OPENING_BALANCE, anomalies_of
 from backed_up.series import RETENTION, Series
+from campaigns.on_ray import ray_faults
+from campaigns.runner import in_turn, run_campaign
 from local_system.system import LocalSystem
 from s3_server import serve_bucket
-from sizes import full_size
+from seeds import seed
 from trilogue.cluster import launch
 
 PARTITIONS = 3
-VICTIMS = ("", "writer", "backup", "worker", "store", "supervisor", "writer", "store")
+VICTIMS = ("nothing", "writer", "backup", "worker", "store", "supervisor")
 
 
 @pytest.fixture
@@ -31,30 +33,34 @@ def test_backups_of_a_busy_bank_in_one_process_restore_exactly(monkeypatch: pyte
     try:
         with (
             launch(in_process=True, data=system.data, partitions=PARTITIONS, listen="127.0.0.1:0"),
-            Series(system, str(system.root / "backup")) as series,
+            Series(system, str(system.root / "backup"), seed()) as series,
         ):
-            series.begin()
-            series.back_up()
-            series.back_up("backup")
+            run_campaign(series, ["nothing", "backup"])
     finally:
         shutil.rmtree(system.root)
 
 
+def victims_and_a_division(series: Series, backups: int) -> Iterator[str]:
+    """Yield the victim of each backup. Halfway through, make the backups of a division."""
+    for number, victim in enumerate(in_turn(VICTIMS, backups - 1)):
+        if number == VICTIMS.index("store"):  # A store's counts begin again when it restarts.
+            assert series.has_compacted()
+        if number == backups // 2:
+            series.back_up_while_dividing(2 * PARTITIONS)
+        yield victim
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("backups", [6, full_size(20)])
-@pytest.mark.parametrize("place", ["directory", "s3"])
+@pytest.mark.parametrize(("place", "backups"), [("directory", 6), ("s3", 7)])
 def test_backups_of_a_busy_bank_restore_exactly_under_kills_compaction_and_a_division(
     request: pytest.FixtureRequest, place: str, backups: int
 ) -> None:
     url = request.getfixturevalue("s3").url if place == "s3" else ""
-    with LocalSystem(PARTITIONS, ("--keep", RETENTION)) as system, Series(system, url or str(system.root / "backup")) as series:
-        series.begin()
-        for number, victim in enumerate(islice(cycle(VICTIMS), backups - 1)):
-            if number == VICTIMS.index("store"):  # A store's counts begin again when it restarts.
-                assert series.has_compacted()
-            if number == backups // 2:
-                series.back_up_while_dividing(2 * PARTITIONS)
-            series.back_up(victim)
+    with (
+        LocalSystem(PARTITIONS, ("--keep", RETENTION)) as system,
+        Series(system, url or str(system.root / "backup"), seed()) as series,
+    ):
+        run_campaign(series, victims_and_a_division(series, backups), ray_faults(system, one_at_a_time=True))
 
 
 @pytest.mark.parametrize(

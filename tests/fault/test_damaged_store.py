@@ -10,10 +10,11 @@ from typing import Any, Protocol
 
 import pytest
 
-from local_system.campaign import seed_of_this_run
+from campaigns.runner import shuffled
 from local_system.redis_system import RedisSystem
 from local_system.system import LocalSystem
 from local_system.waiting import eventually
+from seeds import seed
 from trilogue.client import SyncClient
 
 BACK_S = 900.0
@@ -29,9 +30,7 @@ class Building:
     """A system and every message that it has acked."""
 
     def __init__(self, system: LocalSystem) -> None:
-        seed = seed_of_this_run()
-        print(f"TRILOGUE_FAULT_SEED={seed}")
-        self.system, self.random = system, random.Random(seed)
+        self.system, self.random = system, random.Random(seed())
         self.acked: dict[str, list[bytes]] = {room: [] for room in ROOMS}
 
     def client(self) -> SyncClient:
@@ -174,16 +173,18 @@ def test_nothing_is_lost_when_each_store_is_damaged_at_a_different_location(
 @pytest.mark.guarantee("G2", "G11")
 def test_every_kind_of_damage_is_repaired_even_after_a_second_crash(building: Building) -> None:
     system, dice = building.system, building.random
-    for kind in A_WHOLE_STORE * 2:
+    endings = shuffled(("down", "kill"), len(A_WHOLE_STORE), dice)
+    crashes_again = shuffled(("yes", "no"), len(A_WHOLE_STORE), dice)
+    for kind, ending, again in zip(A_WHOLE_STORE, endings, crashes_again, strict=True):
         building.write()
         building.check()
-        if dice.random() < 0.5:
+        if ending == "down":
             system.down()
         else:
             system.kill_everything()
         building.damage((kind, *dice.choices(ONE_FRAME, k=3)))
         system.up()
-        if dice.random() < 0.5:
+        if again == "yes":
             system.kill_everything()  # This interrupts the backfill.
             system.up()
         building.check()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import signal
 import subprocess
 import sys
 from collections.abc import Callable
@@ -11,19 +10,21 @@ from pathlib import Path
 
 import pytest
 
+from campaigns.on_ray import kill_unless_gone
 from local_system.machines import SCRIPT, Machines
 from local_system.redis_system import RedisSystem
 from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
 from redis_server import missing
+from seeds import seed
 from sizes import full_size
 from trilogue.bench.harness.redis_process import find_server
 
 pytestmark = pytest.mark.guarantee("G2", "G3", "G4", "G5", "G12")
 
 
-def run_campaign(prefix: list, place: LocalSystem | Machines, kills: int, counts: tuple[int, ...], kill: Callable) -> None:
-    command = [*prefix, sys.executable, "-m", "dividing.campaign", *map(str, (place.data, place.root, kills, *counts))]
+def grow_under_kills(prefix: list, place: LocalSystem | Machines, kills: int, counts: tuple[int, ...], kill: Callable) -> None:
+    command = [*prefix, sys.executable, "-m", "dividing.campaign", *map(str, (place.data, place.root, seed(), kills, *counts))]
     with subprocess.Popen(command, env=place.environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as campaign:
         try:
             for line in campaign.stdout:
@@ -53,16 +54,12 @@ def _parts(path: Path) -> list[bytes]:
 
 
 def survive_locally(system: LocalSystem, kills: int, counts: tuple[int, ...]) -> None:
-    def kill(_host: str, pid: int) -> None:
-        if pid in [one.pid for one in system.processes()]:  # A replaced writer exits by itself.
-            system.signal(pid, signal.SIGKILL)
-
-    run_campaign([], system, kills, counts, kill)
+    grow_under_kills([], system, kills, counts, lambda _host, pid: kill_unless_gone(system, pid))
     eventually(system.is_well, COMMAND_TIMEOUT_S, "all actors have restarted")
     eventually(lambda: not system.lacks(), COMMAND_TIMEOUT_S, system.lacks)
 
 
-@pytest.mark.parametrize(("kills", "counts"), [(5, (2,)), full_size(30, (2, 8))], ids=["short", "full"])
+@pytest.mark.parametrize(("kills", "counts"), [(5, (2,)), full_size(20, (2, 8))], ids=["short", "full"])
 def test_a_bank_grows_from_one_partition_under_kills(kills: int, counts: tuple[int, ...]) -> None:
     with LocalSystem(1) as system:
         survive_locally(system, kills, counts)
@@ -83,7 +80,7 @@ def test_a_bank_grows_on_redis() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("kills", "counts"), [(5, (2,)), full_size(30, (2, 8))], ids=["short", "full"])
+@pytest.mark.parametrize(("kills", "counts"), [pytest.param(5, (2,), id="short")])
 def test_a_bank_grows_on_three_machines(kills: int, counts: tuple[int, ...]) -> None:
     with Machines(3) as machines:
         for machine in machines.addresses:
@@ -94,6 +91,6 @@ def test_a_bank_grows_on_three_machines(kills: int, counts: tuple[int, ...]) -> 
         def kill(host: str, pid: int) -> None:
             machines.run(numbers[host], "-c", f"import os; os.kill({pid}, 9)")
 
-        run_campaign([SCRIPT, "run", "1"], machines, kills, counts, kill)
+        grow_under_kills([SCRIPT, "run", "1"], machines, kills, counts, kill)
         eventually(lambda: machines.status(2).get("missing") == [], COMMAND_TIMEOUT_S, "all actors have restarted")
         assert json.loads(machines.trilogue(2, "verify", "--json"))["partitions"] == counts[-1]

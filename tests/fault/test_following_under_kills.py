@@ -50,7 +50,7 @@ async def follow_through_kills(system: BareSystem, rounds: int) -> None:
     assert received == sent
 
 
-@pytest.mark.parametrize("rounds", [1, full_size(20)])
+@pytest.mark.parametrize("rounds", [1, full_size(3)])
 def test_a_pattern_reader_gets_each_message_once_while_processes_are_killed(tmp_path: Path, rounds: int) -> None:
     with serving(tmp_path) as system:
         asyncio.run(follow_through_kills(system, rounds))

@@ -84,9 +84,9 @@ def test_a_store_with_a_full_disk_is_read_only_until_space_is_freed(
     (system.data / FULL / "ballast").unlink()
     eventually(system.is_well, ACTOR_BOUND_S, "the system is healthy after space is freed")
     eventually(lambda: FULL in campaign.owner(0)["spares"], ACTOR_BOUND_S, f"{FULL} is a spare")
-    campaign.kill_actor(campaign.random.choice(campaign.owner(0)["members"]))
+    campaign.kill_actor(campaign.dice.choice(campaign.owner(0)["members"]))
     assert FULL in campaign.owner(0)["members"], "the recovered store was the only spare"
-    campaign.rest()
+    campaign.stop()
     campaign.checked_history()
     assert system.verify()["ok"]
 

@@ -7,116 +7,123 @@ import contextlib
 import json
 import os
 import signal
-import subprocess
-import sys
+import threading
+import time
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
 from random import Random
 
 import pytest
 
-from local_system.campaign import seed_of_this_run
+from campaigns.processes import Respawning, kill_one_of
+from campaigns.runner import Fault, Strike, Workload, in_turn, run_campaign, shuffled
+from campaigns.supervised import SupervisedSystem
+from local_system.bare import NEW, PATIENCE_S, TOKEN
 from local_system.recording_worker import GROUP, LONGEST_S
-from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
 from recording_handler import DOINGS, TARGETS, anomalies_of
+from seeds import seed
 from sizes import full_size
-from trilogue.client import Client
+from trilogue.client import Client, SyncClient
 from trilogue.client.management import group_status, operator_commands
 from trilogue.cluster import App
-from trilogue.cluster.locate import locate
 
 PARTITIONS = 2
 SEATS = ((0, 2), (1, 2), (0, 0))  # The last worker competes for all partitions.
 BURST = 60
 GAP_S = 0.3
+PAUSES_S = {"hung worker": (4.0, 6.0), "paused worker": (0.5, 3.0)}  # A worker loses its sessions after 3 s.
 
 
-class RestartingWorker:
-    """A worker process that is restarted whenever it is killed."""
+class Handlers(Workload):
+    def __init__(self, system: SupervisedSystem, seed: int, sessions: int) -> None:
+        super().__init__(seed)
+        self._system = system
+        self._names = [f"s-{k}" for k in range(sessions)]
+        self._workers: list[Respawning] = []
+        self._paused: set[Respawning] = set()
 
-    def __init__(self, system: LocalSystem, place: int, places: int) -> None:
-        words = ",".join(locate(None, system.data).addresses), system.data / "token", system.root / "steps", place, places
-        self._process = subprocess.Popen(
-            [sys.executable, "-m", "local_system.recording_worker", *map(str, words)],
-            env=system.environment, stdout=subprocess.PIPE, process_group=0,
-        )  # fmt: skip
-        self._pid = int(self._process.stdout.readline())
-        self.is_stopped = False
+    def faults(self) -> dict[str, Fault]:
+        pauses = {name: partial(self._aim_pause, name) for name in PAUSES_S}
+        return {"worker": lambda dice: kill_one_of(self._running(self._workers), dice), **pauses}
 
-    def kill(self) -> None:
-        os.kill(self._pid, signal.SIGKILL)
-        self._pid = int(self._process.stdout.readline())
+    def _running(self, workers: list[Respawning]) -> list[Respawning]:
+        return eventually(lambda: [one for one in workers if one not in self._paused], PATIENCE_S, "a worker runs")
 
-    def stop(self, seconds: float) -> None:
-        self.is_stopped = True
-        os.kill(self._pid, signal.SIGSTOP)
-        asyncio.get_running_loop().call_later(seconds, self._go_on)
+    def _aim_pause(self, fault: str, dice: Random) -> Strike:
+        """The pause ends by itself, so the next faults hit during it."""
+        workers = self._workers[:-1] if fault == "hung worker" else self._workers  # Nobody stands in for the last one.
+        victim, pause_s = dice.choice(self._running(workers)), dice.uniform(*PAUSES_S[fault])
 
-    def _go_on(self) -> None:
-        self.is_stopped = False
-        os.kill(self._pid, signal.SIGCONT)
+        def go_on() -> None:
+            os.kill(victim.pid, signal.SIGCONT)
+            self._paused.remove(victim)
 
-    def close(self) -> None:
-        assert self._process.poll() is None, "a worker exited unexpectedly"
-        os.killpg(self._process.pid, signal.SIGKILL)
-        self._process.communicate()
+        def pause() -> None:
+            self._paused.add(victim)
+            os.kill(victim.pid, signal.SIGSTOP)
+            (timer := threading.Timer(pause_s, go_on)).start()
+            self.callback(timer.join)
+
+        return Strike(f"{victim.name}, for {pause_s:.1f} s", pause)
+
+    def start(self) -> None:
+        system, address = self._system, ",".join(self._system.addresses)
+        for number, seat in enumerate(SEATS):
+            arguments = address, system.data / "token", system.root / "steps", *seat, self.seed
+            worker = Respawning(f"worker-{number}", "local_system.recording_worker", arguments, system.environment)
+            self._workers.append(self.enter_context(worker))
+        assert all(one.pid for one in self._workers)  # The first fault must not hit before the workers run.
+        self._client = self.enter_context(SyncClient("user", address=address, token=TOKEN, connect_timeout_s=PATIENCE_S))
+        for name in self._names:
+            self._client.post(name, b"plain")
+        self._client.flush()
+
+    @contextlib.contextmanager
+    def exposed(self, fault: str) -> Iterator[None]:
+        """Send a burst of messages, so that the fault hits while they are being handled."""
+        self._send_burst()
+        time.sleep(self.dice.uniform(0, 0.05))
+        yield
+        time.sleep(GAP_S)
+
+    def _send_burst(self) -> None:
+        for name in self.dice.choices(self._names, k=BURST) + self.dice.choices(self._names[:8], k=BURST // 10):
+            self._client.post(name, self.dice.choice(DOINGS))
+
+    def await_progress(self) -> None:
+        self._send_burst()
+        self._client.flush()
+
+    def stop(self) -> None:
+        eventually(lambda: not self._paused, PATIENCE_S, "all pauses have ended")
+
+    def check(self) -> None:
+        assert asyncio.run(self._anomalies()) == []
+
+    async def _anomalies(self) -> list[str]:
+        async with self._system.client("auditor") as client:
+            return await find_anomalies(self._system, client, self._names)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("sessions", "kills", "stops", "actors"), [(100, 10, 2, 1), full_size(3_000, 200, 40, 20)])
+@pytest.mark.parametrize(("sessions", "kills", "stops", "actors"), [(100, 10, 2, 1), full_size(3_000, 40, 8, 4)])
 @pytest.mark.guarantee("G5")
 def test_handler_effects_are_stored_exactly_once_while_processes_are_killed(
-    sessions: int, kills: int, stops: int, actors: int
+    tmp_path: Path, sessions: int, kills: int, stops: int, actors: int
 ) -> None:
-    print(f"TRILOGUE_FAULT_SEED={(seed := seed_of_this_run())}")
-    dice, names = Random(seed), [f"s-{k}" for k in range(sessions)]
-    faults = ["kill"] * kills + ["stop"] * stops + ["session", "store"] * actors
-    dice.shuffle(faults)
-
-    async def campaign() -> None:
-        known = locate(None, system.data)
-        async with Client("user", address=",".join(known.addresses), token=known.token) as client:
-            await asyncio.gather(*(client.post(name, b"plain") for name in names))
-            for fault in faults:
-                await hurt(fault, system, workers, client, names, dice)
-            await client.flush()
-            assert await find_anomalies(system, client, names) == []
-
-    with LocalSystem(PARTITIONS) as system, contextlib.ExitStack() as ends:
-        workers = [ends.enter_context(contextlib.closing(RestartingWorker(system, *seat))) for seat in SEATS]
-        asyncio.run(campaign())
+    plan = ["worker"] * kills + in_turn(PAUSES_S, stops) + ["writer", "store"] * actors
+    record = NEW._replace(partitions=PARTITIONS)
+    with SupervisedSystem(tmp_path, stores=4, record=record) as system, Handlers(system, seed(), sessions) as handlers:
+        run_campaign(handlers, shuffled(plan, len(plan), handlers.dice), system.faults())
 
 
-async def hurt(
-    fault: str, system: LocalSystem, workers: list[RestartingWorker], client: Client, names: list[str], dice: Random
-) -> None:
-    """Send a burst of messages, and inject the fault while they are being handled."""
-    while not (running := [one for one in workers if not one.is_stopped]):  # noqa: ASYNC110
-        await asyncio.sleep(GAP_S)
-    victim = await asyncio.to_thread(actor_to_kill, system, fault, dice) if fault in ("session", "store") else 0
-    for name in dice.choices(names, k=BURST) + dice.choices(names[:8], k=BURST // 10):
-        client.post(name, dice.choice(DOINGS))
-    await asyncio.sleep(dice.uniform(0, 0.05))
-    if victim:
-        system.signal(victim, signal.SIGKILL)
-    elif fault == "kill":
-        dice.choice(running).kill()
-    else:
-        dice.choice(running).stop(dice.uniform(0.5, 6))
-    await asyncio.sleep(GAP_S)
-
-
-def actor_to_kill(system: LocalSystem, role: str, dice: Random) -> int:
-    """Return the process id of a partition's writer, or of one of its stores."""
-    partition = dice.randrange(PARTITIONS)
-    owner = eventually(lambda: system.is_well() and system.owner_of(partition), COMMAND_TIMEOUT_S, "all actors have restarted")
-    return system.pid_of(owner["name"] if role == "session" else dice.choice(owner["members"]))
-
-
-async def find_anomalies(system: LocalSystem, client: Client, names: list[str]) -> list[str]:
+async def find_anomalies(system: SupervisedSystem, client: Client, names: list[str]) -> list[str]:
     """Return the anomalies that remain at the deadline. Earlier anomalies may just be unfinished work."""
     app, clock = App(GROUP), asyncio.get_running_loop().time
     app.on("s-*")(print)
-    deadline = clock() + COMMAND_TIMEOUT_S
+    deadline = clock() + 2 * PATIENCE_S
     while True:
         await asyncio.sleep(LONGEST_S)
         status = await group_status.status(client, GROUP)

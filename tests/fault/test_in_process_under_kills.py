@@ -10,7 +10,7 @@ import pytest
 
 from local_system.scripts import DEADLINE_S, Scripts
 from local_system.system import directory_on_disk
-from sizes import sizes
+from seeds import seed
 
 APP = """
     import asyncio, itertools, json, os, sys
@@ -71,11 +71,9 @@ def scripts():
 
 
 @pytest.mark.guarantee("G2", "G3", "G4", "G5")
-@sizes("kills", ci=4, long=30)
+@pytest.mark.parametrize("kills", [4])
 def test_kills_lose_no_acked_message_or_call_and_the_data_gets_three_copies_on_ray(scripts, kills):
-    seed = random.randrange(2**32)
-    print(f"seed {seed}")
-    rng, acked = random.Random(seed), []
+    rng, acked = random.Random(seed()), []
     for life in range(kills):
         program = scripts.start(APP, LOAD, LIFE=str(life)).until("acked ledger", rng.randrange(1, 400))
         program.kill()

@@ -1,6 +1,6 @@
 """No message is lost, duplicated or reordered under load when actors are killed or paused, or a disk is lost.
 
-This file injects one fault of each kind into one system (`make shortfaults`). `make fault` runs more (``test_long_campaigns``).
+This file injects one fault of each kind into one system (`make shortfaults`). ``test_long_campaigns`` combines faults.
 The tests pass in any order. In this order, `verify` and the checker see the data that all the faults left.
 """
 
@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from campaigns.runner import run_campaign
 from history_checker import Kind, read_register
 from local_system.campaign import Campaign
 from local_system.compound_faults import pause_owner
@@ -21,7 +22,7 @@ from local_system.redis_system import RedisSystem
 @pytest.fixture
 def running(campaign: Campaign) -> Campaign:
     """The shared system, up and under load, whichever test ran before."""
-    campaign.resume()
+    campaign.start()
     return campaign
 
 
@@ -35,44 +36,37 @@ def stopped(campaign: Campaign) -> Campaign:
 @pytest.mark.parametrize("kind", ["session", "store", "supervisor"])
 @pytest.mark.guarantee("G2", "G3", "G4", "G5", "G6", "G7", "G11")
 def test_killing_an_actor_under_load_causes_no_loss_duplicates_or_reordering(running: Campaign, kind: str) -> None:
-    running.until_acked(100)
-    running.kill_actor(running.victim(kind))
-    running.check()
+    run_campaign(running, [kind])
 
 
 @pytest.mark.guarantee("G2", "G3", "G5", "G9", "G11")
 def test_a_paused_writer_is_replaced_and_acks_nothing_when_resumed(running: Campaign) -> None:
     running.until_acked(50)
     pause_owner(running, 0)
-    running.check()
+    running.stop_and_check()
 
 
 @pytest.mark.guarantee("G1", "G2", "G11")
 def test_a_store_is_replaced_and_recreated_after_its_directory_is_deleted(running: Campaign) -> None:
-    running.until_acked(50)
-    running.delete_store(running.victim("store"))
-    running.check()
+    run_campaign(running, ["directory"])
 
 
 @pytest.mark.guarantee("G2", "G3", "G4", "G5", "G10", "G11")
 def test_killing_all_processes_under_load_causes_no_loss_duplicates_or_reordering(running: Campaign) -> None:
     running.until_acked(100)
     running.kill_everything()
-    running.check()
+    running.stop_and_check()
 
 
 @pytest.mark.guarantee("G4", "G5", "G10")
 def test_killing_a_sender_loses_no_message_in_its_outbox(running: Campaign) -> None:
-    for name in ("alice", "gateway"):
-        running.until_acked(100)
-        running.kill_program(name)
-    running.check()
+    run_campaign(running, ["alice", "gateway"])
 
 
 @pytest.mark.guarantee("G1", "G2")
 def test_a_system_verifies_and_shuts_down_cleanly_after_all_kills(running: Campaign) -> None:
     running.until_acked(200)
-    running.rest()
+    running.stop()
     report = running.system.verify()
     running.system.down()
     history = running.checked_history()

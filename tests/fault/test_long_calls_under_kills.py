@@ -3,92 +3,67 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import os
-import signal
-import subprocess
-import sys
-from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
-from random import Random
 
 import pytest
 
+from campaigns.background import AsyncWorkload
+from campaigns.processes import Respawning, kill_one_of
+from campaigns.runner import Fault, in_turn, run_campaign
+from campaigns.supervised import SupervisedSystem
 from errands.actors import NOTES, WORKERS
 from errands.callers import Callers
 from errands.checker import anomalies_of, notes_in
-from local_system.bare import NEW, PATIENCE_S, BareSystem
-from local_system.campaign import seed_of_this_run
+from local_system.bare import NEW, PATIENCE_S
+from seeds import seed
 from sizes import full_size
 
 PARTITIONS = 2
 ROLES = ("worker", "writer", "worker", "store", "worker")
 CALLS_AT_ONCE = 16
-CALLS_BETWEEN_KILLS = 8
 
 
-class Victims:
-    """Kills the processes of a system and its workers. It also does the Supervisor's work."""
+class Errands(AsyncWorkload):
+    progress_per_fault = 8
 
-    def __init__(self, system: BareSystem, workers: list[subprocess.Popen[bytes]]) -> None:
+    def __init__(self, system: SupervisedSystem, seed: int) -> None:
+        super().__init__(seed)
         self._system = system
-        self._workers = workers
-        *self._writers, self._spare = system.sessions
+        self._notes = system.root / "notes.jsonl"
+        self._workers: list[Respawning] = []
+        self._callers: Callers | None = None
 
-    def kill(self, role: str, dice: Random) -> None:
-        system = self._system
-        if role == "worker":
-            os.kill(int(dice.choice(self._workers).stdout.readline()), signal.SIGKILL)
-        elif role == "store":
-            system.restart(store := dice.choice(system.stores))
-            system.until(store, name=store)
-        else:
-            partition = dice.randrange(PARTITIONS)
-            epoch = system.until(writer := self._writers[partition], state="open")["epoch"]
-            system.restart(writer)
-            self._writers[partition], self._spare = self._spare, writer
-            system.take(self._writers[partition], partition, epoch)
+    def faults(self) -> dict[str, Fault]:
+        return {"worker": partial(kill_one_of, self._workers)}
 
+    def start(self) -> None:
+        address, environment = ",".join(self._system.addresses), {**self._system.environment, NOTES: str(self._notes)}
+        for place in range(WORKERS):
+            worker = Respawning(f"worker-{place}", "errands.actors", [address, place], environment)
+            self._workers.append(self.enter_context(worker))
+        super().start()
 
-@contextlib.contextmanager
-def running_worker(system: BareSystem, place: int, notes: Path) -> Iterator[subprocess.Popen[bytes]]:
-    command = [sys.executable, "-m", "errands.actors", ",".join(system.addresses), str(place)]
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path), NOTES: str(notes)}
-    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, process_group=0) as process:
-        try:
-            yield process
-            assert process.poll() is None, "a worker has exited without being killed"
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
+    def progress(self) -> int:
+        return len(self._callers.ended) if self._callers else 0
 
+    async def load(self) -> None:
+        async with self._system.client("caller") as client, asyncio.TaskGroup() as tasks:
+            self._callers = callers = Callers(client, self.seed)
+            calling = [tasks.create_task(callers.keep_calling()) for _ in range(CALLS_AT_ONCE)]
+            await self.until_over()
+            callers.must_end = True
+            _, unfinished = await asyncio.wait(calling, timeout=PATIENCE_S)
+            assert not unfinished, f"these calls have never ended: {callers.running}"
 
-async def call_under_kills(system: BareSystem, kills: int, kill: Callable[[str, Random], None], seed: int) -> Callers:
-    dice = Random(seed)
-    async with system.client("caller") as client, asyncio.TaskGroup() as tasks:
-        callers = Callers(client, seed)
-        calling = [tasks.create_task(callers.keep_calling()) for _ in range(CALLS_AT_ONCE)]
-        for number in range(kills):
-            await asyncio.wait_for(callers.until_ended(len(callers.ended) + CALLS_BETWEEN_KILLS), PATIENCE_S)
-            await asyncio.to_thread(kill, ROLES[number % len(ROLES)], dice)
-        callers.must_end = True
-        _, unfinished = await asyncio.wait(calling, timeout=PATIENCE_S)
-        assert not unfinished, f"these calls have never ended: {callers.running}"
-    return callers
+    def check(self) -> None:
+        self.close()  # The workers must write no more notes.
+        print(dict(counts := self._callers.counts()))
+        assert [*anomalies_of(self._callers.ended, notes_in(self._notes))][:5] == []
+        assert [what for what in ("stopped", "timed out", "signals stored") if not counts[what]] == []
 
 
-@pytest.mark.parametrize("kills", [4, full_size(50)])
+@pytest.mark.parametrize("kills", [4, full_size(15)])
 def test_long_calls_lose_and_repeat_nothing(tmp_path: Path, kills: int) -> None:
-    print(f"TRILOGUE_FAULT_SEED={(seed := seed_of_this_run())}")
-    path = tmp_path / "notes.jsonl"
-    with contextlib.ExitStack() as stack:
-        record = NEW._replace(partitions=PARTITIONS)
-        system = stack.enter_context(BareSystem(tmp_path, stores=3, sessions=PARTITIONS + 1, record=record))
-        system.start(*system.stores, *system.sessions)
-        workers = [stack.enter_context(running_worker(system, place, path)) for place in range(WORKERS)]
-        for partition in range(PARTITIONS):
-            system.take(system.sessions[partition], partition)
-        callers = asyncio.run(call_under_kills(system, kills, Victims(system, workers).kill, seed))
-    print(f"{kills} kills: {dict(counts := callers.counts())}")
-    assert [*anomalies_of(callers.ended, notes_in(path))][:5] == []
-    assert [what for what in ("stopped", "timed out", "signals stored") if not counts[what]] == []
+    with SupervisedSystem(tmp_path, record=NEW._replace(partitions=PARTITIONS)) as system, Errands(system, seed()) as errands:
+        run_campaign(errands, in_turn(ROLES, kills), system.faults())

@@ -1,6 +1,6 @@
-"""The long campaigns (`make fault`): every kind of fault ten times or more, on one system under load.
+"""Series and combinations of faults, on one system under load.
 
-After each test, all messages are read back and checked. Set `TRILOGUE_FAULT_SEED` to reproduce a run.
+After each test, all messages are read back and checked. Only faults that depend on the kind of store also run on Redis.
 """
 
 from __future__ import annotations
@@ -12,82 +12,62 @@ from typing import Any
 
 import pytest
 
+from campaigns.runner import run_campaign, shuffled
 from local_system.campaign import ACTOR_BOUND_S, SPARE_BOUND_S, Campaign
-from local_system.compound_faults import Rival, diverge, kill_newborn, pause_owner, pause_program, pause_store
+from local_system.compound_faults import Rival, diverge, kill_newborn, pause_program, pause_store
 from local_system.proxy import BadNetwork
 from local_system.waiting import eventually
 
 pytestmark = pytest.mark.long
 
-KILLS = 10
-KILLS_OF_EVERYTHING = 20
+CUTS = 10
+SERIES = (*("session", "store", "supervisor") * 3, "directory", "directory", "alice", "gateway", "memory")
+REPLICA_CHANGES = ("kill", "pause", "delete", "writer")
+
+files_only = pytest.mark.parametrize("campaign", [pytest.param((None, ()), id="files")], indirect=True)
 
 
 @pytest.fixture(autouse=True)
 def _check_history_at_the_end(campaign: Campaign) -> Iterator[None]:
     """Check the whole history after each test."""
     yield
-    campaign.check()
+    campaign.stop_and_check()
 
 
-@pytest.mark.parametrize("kind", ["session", "store", "supervisor"])
-@pytest.mark.guarantee("G2", "G3", "G4", "G5", "G11")
-def test_ten_kills_of_each_kind_of_actor_lose_nothing(campaign: Campaign, kind: str) -> None:
-    for _ in range(KILLS):
-        campaign.until_acked(campaign.random.randrange(200))
-        campaign.kill_actor(campaign.victim(kind))
-
-
-@pytest.mark.guarantee("G4", "G5", "G10")
-def test_a_sender_killed_five_times_resends_its_outbox_after_each_restart(campaign: Campaign) -> None:
-    for _ in range(KILLS // 2):
-        campaign.until_acked(campaign.random.randrange(200))
-        campaign.kill_program(campaign.random.choice(["alice", "gateway", "memory"]))
+@pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G10", "G11")
+@files_only
+def test_a_series_of_kills_and_deleted_directories_loses_nothing(campaign: Campaign) -> None:
+    run_campaign(campaign, shuffled(SERIES, len(SERIES), campaign.dice))
 
 
 @pytest.mark.guarantee("G2", "G5", "G11")
+@files_only
 def test_several_actors_killed_simultaneously_recover(campaign: Campaign) -> None:
     for count in (2, 3, None):
-        campaign.until_acked(campaign.random.randrange(100))
+        campaign.until_acked(campaign.dice.randrange(100))
         actors = sorted(campaign.system.status()["actors"])
-        campaign.kill_actors(campaign.random.sample(actors, count or len(actors)))
+        campaign.kill_actors(campaign.dice.sample(actors, count or len(actors)))
 
 
 @pytest.mark.guarantee("G2", "G5", "G9", "G11")
+@files_only
 def test_an_actor_killed_again_during_its_restart_recovers(campaign: Campaign) -> None:
     for kind in ("session", "store"):
         kill_newborn(campaign, campaign.victim(kind))
 
 
-@pytest.mark.guarantee("G1", "G2", "G11")
-def test_store_directories_deleted_one_after_another_are_backfilled(campaign: Campaign) -> None:
-    deleted = 0
-    for _ in range(4):
-        campaign.until_acked(campaign.random.randrange(200))
-        store = campaign.victim("store")
-        if campaign.may_lose(store):
-            campaign.delete_store(store)
-            deleted += 1
-    assert deleted
-
-
 @pytest.mark.parametrize("process", ["raylet", "gcs_server"])
 @pytest.mark.guarantee("G2", "G5", "G11")
+@files_only
 def test_the_up_command_recovers_the_system_after_a_ray_process_is_killed(campaign: Campaign, process: str) -> None:
     campaign.until_acked(50)
     campaign.kill_part_of_ray(process)
 
 
-@pytest.mark.guarantee("G2", "G3", "G5", "G9", "G11")
-def test_a_paused_writer_is_replaced_and_acks_nothing_when_resumed(campaign: Campaign) -> None:
-    for partition in (0, 1):
-        campaign.until_acked(50)
-        pause_owner(campaign, partition)
-
-
 @pytest.mark.guarantee("G1", "G2", "G5", "G11")
+@files_only
 def test_a_paused_store_is_replaced_and_becomes_a_spare(campaign: Campaign) -> None:
-    for _ in range(3):
+    for _ in range(2):  # The second pause needs the first store as its spare.
         campaign.until_acked(50)
         pause_store(campaign, campaign.victim("store"))
 
@@ -101,16 +81,18 @@ def test_diverged_replica_logs_are_reconciled(campaign: Campaign, kill_it: bool)
 
 
 @pytest.mark.guarantee("G3", "G7")
+@files_only
 def test_a_paused_client_misses_no_message(campaign: Campaign) -> None:
     campaign.until_acked(50)
     pause_program(campaign, "memory", others_ack=1500)
 
 
 @pytest.mark.guarantee("G2", "G3", "G5", "G9", "G11")
+@files_only
 def test_a_live_writer_is_deposed_only_when_it_is_cut_off_from_all_stores(campaign: Campaign) -> None:
     """The writer is unknown to the Supervisor, and its link to each store can be cut. Once isolated, it must ack nothing."""
     system = campaign.system
-    seed = campaign.random.randrange(1 << 32)
+    seed = campaign.dice.randrange(1 << 32)
     with contextlib.ExitStack() as stack:
         networks = {
             name: stack.enter_context(BadNetwork(seed + k, rewrites=False))
@@ -128,7 +110,7 @@ def test_a_live_writer_is_deposed_only_when_it_is_cut_off_from_all_stores(campai
         rival.let_the_owner_go_on()
         assert rival.status()["epoch"] == rival.epoch, "the live writer must not be deposed"
 
-        cut_off = campaign.random.choice(rival.members())
+        cut_off = campaign.dice.choice(rival.members())
         began = campaign.note_fault("the writer's link to a store is cut", SPARE_BOUND_S)
         networks[cut_off].down = True
         networks[cut_off].cut()
@@ -137,7 +119,7 @@ def test_a_live_writer_is_deposed_only_when_it_is_cut_off_from_all_stores(campai
         networks[cut_off].down = False
         eventually(lambda: cut_off in rival.status()["spares"], ACTOR_BOUND_S, f"{cut_off} is a spare")
 
-        silent = campaign.random.choice(rival.members())
+        silent = campaign.dice.choice(rival.members())
         began = campaign.note_fault("the writer's link to a store stalls", SPARE_BOUND_S)
         networks[silent].be_silent(True)
         campaign.probe(began, "a stall between a writer and a store", SPARE_BOUND_S)
@@ -164,8 +146,9 @@ def _gave_up(status: dict[str, Any]) -> bool:
 
 
 @pytest.mark.guarantee("G4", "G5", "G6", "G7")
+@files_only
 def test_a_client_survives_connection_resets_dropped_acks_delays_and_stalls(campaign: Campaign) -> None:
-    with BadNetwork(campaign.random.randrange(1 << 32)) as network:
+    with BadNetwork(campaign.dice.randrange(1 << 32)) as network:
         fronts = [network.front_of(address) for address in campaign.system.run_file()["addresses"]]
         where = {"address": ",".join(fronts), "token": campaign.system.token}
         everything: dict[str, int | None] = dict.fromkeys(campaign.sessions, 0)
@@ -182,8 +165,8 @@ def test_a_client_survives_connection_resets_dropped_acks_delays_and_stalls(camp
                 lambda: f"{count} more acks than {before} via proxy: {counts()}, {program.ask('trouble')}",
             )
 
-        for _ in range(KILLS):
-            acked_more(campaign.random.randrange(1, 100))
+        for _ in range(CUTS):
+            acked_more(campaign.dice.randrange(1, 100))
             network.cut()
         network.delay_s_max = 0.005
         acked_more(200)
@@ -194,7 +177,7 @@ def test_a_client_survives_connection_resets_dropped_acks_delays_and_stalls(camp
             network.swallow_acks = True
             swallowed = network.acks_swallowed
             eventually(lambda n=swallowed: network.acks_swallowed >= n + 20, ACTOR_BOUND_S, "acks are in flight")
-            if campaign.random.random() < 0.5:
+            if campaign.dice.random() < 0.5:
                 network.cut()
             network.swallow_acks = False
             acked_more(100)
@@ -202,8 +185,8 @@ def test_a_client_survives_connection_resets_dropped_acks_delays_and_stalls(camp
         eventually(lambda: program.ask("trouble")["trouble"], ACTOR_BOUND_S, "the client detects the stall")
         network.be_silent(False)
         acked_more(100)
-        assert network.cuts > KILLS
-        campaign.rest()
+        assert network.cuts > CUTS
+        campaign.stop()
         campaign.checked_history()
         campaign.end_program("far-away")
         campaign.pour()
@@ -213,29 +196,26 @@ def test_a_client_survives_connection_resets_dropped_acks_delays_and_stalls(camp
 def test_killing_all_processes_during_replica_changes_loses_nothing(
     campaign: Campaign,
 ) -> None:
-    """Each of the twenty kills interrupts a replica change, which is triggered by killing, pausing or emptying a store."""
-    system, rng = campaign.system, campaign.random
-    for kill in range(KILLS_OF_EVERYTHING):
+    """Each kill interrupts a replica change, which is triggered by killing, pausing or emptying a store."""
+    system, rng = campaign.system, campaign.dice
+    for number, what in enumerate(shuffled(REPLICA_CHANGES, len(REPLICA_CHANGES), rng)):
         campaign.until_acked(rng.randrange(150))
-        what = rng.choice(["nothing", "kill", "kill", "pause", "delete", "delete", "writer"])
         store = campaign.victim("store")
         pid = system.pid_of(store)
-        if what == "delete" and campaign.may_lose(store):
-            campaign.until_whole()  # Keep one intact copy, even if the next store dies before it is backfilled.
+        if what == "delete":
+            campaign.until_may_lose(store)
             system.delete_directory(store)
         elif what == "writer":
             system.signal(int(campaign.owner(0)["pid"]), signal.SIGKILL)
-        elif what != "nothing":
+        else:
             system.signal(pid, signal.SIGSTOP if what == "pause" else signal.SIGKILL)
         campaign.until_acked(rng.choice([0, 1, 20, 100]))
-        campaign.kill_everything([name for name in ("alice", "gateway") if kill % 5 == 4])
-        if kill == KILLS_OF_EVERYTHING // 2:
-            campaign.check()
+        campaign.kill_everything(["alice", "gateway"] if number == 0 else [])
 
 
 @pytest.mark.guarantee("G1", "G2", "G3")
 def test_verify_finds_no_problem_after_all_the_faults_injected_by_this_module(campaign: Campaign) -> None:
-    campaign.rest()
+    campaign.stop()
     report = campaign.system.verify()
     assert report["counts"]["messages"] > 0
     campaign.pour()

@@ -52,8 +52,8 @@ def test_the_store_and_the_session_actor_of_a_lost_node_are_replaced(campaign: C
         owner = campaign.owner(partition)
         assert owner["name"] not in lost
         assert victim not in owner["members"]
-    campaign.check()
+    campaign.stop_and_check()
 
     eventually(system.is_well, BACK_S, f"{lost} are back on another node")
     campaign.until_acked(100)
-    campaign.check()
+    campaign.stop_and_check()

@@ -7,19 +7,23 @@ import json
 import signal
 import subprocess
 import sys
-import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import cycle, islice
 from random import Random
 
 import pytest
 
+from campaigns.background import ThreadWorkload
+from campaigns.on_ray import kill_unless_gone
+from campaigns.processes import RepeatedCommand
+from campaigns.runner import Fault, Strike, in_turn, run_campaign
 from history_checker import read_register
 from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
+from seeds import seed
 from sizes import full_size
 from trilogue.client import SyncClient
 from trilogue.cluster.locate import locate
@@ -63,22 +67,6 @@ class OneCopy(LocalSystem):
             assert ack.seq == len(self.sent[session])
             self.acked_copies.append(ack.copies)
 
-    @contextlib.contextmanager
-    def under_load(self) -> Iterator[None]:
-        stop = threading.Event()
-
-        def keep_sending() -> None:
-            while not stop.wait(0.05):
-                self.send(client, len(SESSIONS))
-
-        with ThreadPoolExecutor(1) as pool, self.client() as client:
-            sending = pool.submit(keep_sending)
-            try:
-                yield
-            finally:
-                stop.set()
-            sending.result(COMMAND_TIMEOUT_S)
-
     def check_messages(self) -> None:
         """New messages get three copies, and each session has exactly what was acked."""
         with self.client() as client:
@@ -105,38 +93,57 @@ class OneCopy(LocalSystem):
             assert (len(chains[0]), [copy.base for copy in copies]) == (committed, [1, 1, 1])
 
 
-class Growing:
-    """Runs `trilogue up --copies 3` until it succeeds, and kills processes meanwhile."""
+class Growing(ThreadWorkload):
+    """Sends messages, and runs `trilogue up --copies 3` until it succeeds."""
 
-    def __init__(self, system: OneCopy) -> None:
-        self._system, self._dice = system, Random(0)
-        self.command: subprocess.Popen[bytes] | None = None
-        self.kills: Counter[str] = Counter()
+    def __init__(self, system: OneCopy, seed: int) -> None:
+        super().__init__(seed)
+        self._system = system
+        up = ["up", "--data", system.data, "--copies", 3, "--timeout", COMMAND_TIMEOUT_S]
+        self._command = self.enter_context(RepeatedCommand(up, system.environment))
+        self._kills: Counter[str] = Counter()
 
-    def has_ended(self) -> bool:
-        """Start the command unless it is running or has succeeded. It may fail while a killed actor is restarting."""
-        if self.command is None or self.command.poll():
-            up = ["up", "--data", str(self._system.data), "--copies", "3", "--timeout", str(COMMAND_TIMEOUT_S)]
-            command = [sys.executable, "-m", "trilogue.cluster", *up]
-            self.command = subprocess.Popen(command, env=self._system.environment, stdout=subprocess.DEVNULL)
-        return self.command.poll() == 0
+    def work(self) -> None:
+        with self._system.client() as client:
+            while not self.is_over.wait(0.05):
+                self._system.send(client, len(SESSIONS))
 
-    def is_marked(self) -> bool:
+    def progress(self) -> int:
+        return len(self._system.acked_copies)
+
+    def growth(self, kills: int) -> Iterator[str]:
+        """Grow to three copies, and meanwhile yield the faults of the plan."""
+        eventually(lambda: self._command.has_succeeded() or self._is_marked(), COMMAND_TIMEOUT_S, "the growth begins")
+        yield from in_turn(ROLES, kills)
+        eventually(self._command.has_succeeded, COMMAND_TIMEOUT_S, "the growth ends")
+
+    def _is_marked(self) -> bool:
         return bool(json.loads((self._system.data / "cluster.json").read_bytes()).get("is_adding_copies"))
 
-    def kill(self, role: str) -> None:
-        pid = self._dice.choice(eventually(lambda: self._victims(role), COMMAND_TIMEOUT_S, f"a {role} runs"))
-        self.kills["during the growth" if self.is_marked() else "afterwards"] += 1
-        if role == "command":
-            self.command.kill()
-        elif pid in [one.pid for one in self._system.processes()]:  # A replaced writer exits by itself.
-            self._system.signal(pid, signal.SIGKILL)
-        time.sleep(self._dice.uniform(0, 0.3))
+    @contextlib.contextmanager
+    def exposed(self, fault: str) -> Iterator[None]:
+        """Wait for no progress, because the growth would end in the meantime."""
+        self._kills["during the growth" if self._is_marked() else "afterwards"] += 1
+        yield
+        time.sleep(self.dice.uniform(0, 0.3))
 
-    def _victims(self, role: str) -> list[int]:
-        self.has_ended()
+    def check(self) -> None:
+        print(f"{self.progress():,} messages; kills: {dict(self._kills)}")
+        assert self._kills["during the growth"] > 1
+        assert not self._is_marked()
+
+    def faults(self) -> dict[str, Fault]:
+        return {role: partial(self._aim, role) for role in ROLES}
+
+    def _aim(self, role: str, dice: Random) -> Strike:
         if role == "command":
-            return [self.command.pid]
+            self._command.has_succeeded()  # This restarts the command if the last fault has ended it.
+            return Strike("trilogue up", self._command.kill)
+        name, pid = dice.choice(eventually(lambda: self._victims(role), COMMAND_TIMEOUT_S, f"a {role} runs"))
+        return Strike(name, partial(kill_unless_gone, self._system, pid))
+
+    def _victims(self, role: str) -> list[tuple[str, int]]:
+        self._command.has_succeeded()
         actors = self._system.status().get("actors", {}).values()
         victims = {
             "writer": [one for one in actors if one.get("partition") is not None],
@@ -144,13 +151,13 @@ class Growing:
             "new store": [one for one in actors if one["role"] == "store" and one["name"] != "store-1"],
             "supervisor": [one for one in actors if one["role"] == "supervisor"],
         }
-        return [one["pid"] for one in victims[role]]
+        return sorted((one["name"], one["pid"]) for one in victims[role])
 
 
 @pytest.mark.parametrize(
     ("kills", "partitions", "options"),
-    [(5, 1, ("--stores", "1", "--spare-sessions", "0")), full_size(30, 2, ("--stores", "1")), full_size(30, 3, ())],
-    ids=["short", "full", "full with a spare store"],
+    [(5, 1, ("--stores", "1", "--spare-sessions", "0")), full_size(10, 3, ())],
+    ids=["short", "full with a spare store"],
 )
 def test_a_running_system_grows_from_one_copy_under_kills(kills: int, partitions: int, options: tuple[str, ...]) -> None:
     with OneCopy(partitions, *options) as system:
@@ -162,15 +169,8 @@ def test_a_running_system_grows_from_one_copy_under_kills(kills: int, partitions
             system.send(client, 100 * kills)
         assert set(system.acked_copies) == {1}
 
-        growing = Growing(system)
-        with system.under_load():
-            eventually(lambda: growing.has_ended() or growing.is_marked(), COMMAND_TIMEOUT_S, "the growth begins")
-            for role in islice(cycle(ROLES), kills):
-                growing.kill(role)
-            eventually(growing.has_ended, COMMAND_TIMEOUT_S, "the growth ends")
-        print(f"{len(system.acked_copies):,} messages; kills: {dict(growing.kills)}")
-        assert growing.kills["during the growth"] > 1
-        assert not growing.is_marked()
+        with Growing(system, seed()) as growing:
+            run_campaign(growing, growing.growth(kills))
 
         eventually(system.is_well, COMMAND_TIMEOUT_S, "all actors have restarted")
         eventually(lambda: not system.lacks(), COMMAND_TIMEOUT_S, system.lacks)

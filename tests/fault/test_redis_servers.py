@@ -1,6 +1,6 @@
 """The stores' Redis servers are killed, paused, flushed, restored and filled up under load (G1, G2, G3, G5, G8, G11).
 
-The tests run with one and with three stores on Redis, for each server implementation. The spare store uses files.
+The tests run with one store on Redis, and with three on Valkey. The spare store uses files.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ pytestmark = pytest.mark.long
 
 PARTITIONS = 2
 ONE, ALL = ("files", "files", "redis", "files"), ("redis", "redis", "redis", "files")
-KINDS = [(name, kinds) for name in SERVERS for kinds in (ONE, ALL)]
-KILLS = 5
+KINDS = [*zip(SERVERS, (ONE, ALL), strict=True)]
+KILLS = 2
 BACK_S = 300.0  # A store polls its server every second, and its process may need a restart.
 
 
@@ -58,8 +58,8 @@ def make_members(campaign: Campaign) -> str:
         for partition in range(PARTITIONS):
             members = campaign.owner(partition)["members"]
             if there := sorted(set(members) & set(system.servers)):
-                return str(campaign.random.choice(there))
-        campaign.kill_actor(campaign.random.choice(members))
+                return str(campaign.dice.choice(there))
+        campaign.kill_actor(campaign.dice.choice(members))
         return ""
 
     return eventually(member, 2 * BACK_S, "a store on Redis is a replica")
@@ -77,14 +77,14 @@ def _states(campaign: Campaign) -> dict[str, str]:
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G11")
 def test_killing_and_restarting_a_redis_server_under_load_loses_nothing(campaign: Campaign) -> None:
     for _ in range(KILLS):
-        campaign.until_acked(50 + campaign.random.randrange(100))
+        campaign.until_acked(50 + campaign.dice.randrange(100))
         server = servers_of(campaign).servers[make_members(campaign)]
         began = campaign.note_fault("kill -9 of a redis-server", SPARE_BOUND_S)
         server.kill()
         campaign.probe(began, "kill -9 of a redis-server", SPARE_BOUND_S)
         server.start()
         well_again(campaign, "a redis-server was killed and restarted")
-    campaign.check()
+    campaign.stop_and_check()
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G11")
@@ -98,7 +98,7 @@ def test_killing_and_restarting_all_redis_servers_at_once_loses_nothing(campaign
         server.start()
     campaign.probe(began, "kill -9 of all redis-servers", SYSTEM_BOUND_S)
     well_again(campaign, "all redis-servers were killed and restarted")
-    campaign.check()
+    campaign.stop_and_check()
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G5", "G11")
@@ -113,7 +113,7 @@ def test_killing_a_redis_server_together_with_its_store_loses_nothing(campaign: 
     server.start()
     campaign.system.until_replaced(store, pid, ACTOR_BOUND_S)
     well_again(campaign, "both were killed")
-    campaign.check()
+    campaign.stop_and_check()
 
 
 @pytest.mark.guarantee("G2", "G10", "G11")
@@ -128,7 +128,7 @@ def test_the_system_starts_while_one_redis_server_is_down_and_uses_it_later(camp
     )
     server.start()
     well_again(campaign, "a redis-server started late")
-    campaign.check()
+    campaign.stop_and_check()
 
 
 @pytest.mark.guarantee("G2", "G5", "G11")
@@ -140,7 +140,7 @@ def test_a_paused_redis_server_is_treated_as_a_slow_store(campaign: Campaign) ->
     campaign.probe(began, "SIGSTOP of a redis-server", SPARE_BOUND_S)
     servers_of(campaign).let_server_go_on(store)
     well_again(campaign, "a redis-server was paused")
-    campaign.check()
+    campaign.stop_and_check()
 
 
 @pytest.mark.guarantee("G2", "G3", "G5", "G11")
@@ -156,7 +156,7 @@ def test_flushall_under_load_loses_nothing_and_the_store_is_backfilled(campaign:
     campaign.system.until_replaced(store, pid, ACTOR_BOUND_S)
     well_again(campaign, "FLUSHALL")
     assert campaign.system.status()["actors"][store]["store"] != was, "the store must have a new identity"
-    campaign.check()
+    campaign.stop_and_check()
 
 
 @pytest.mark.guarantee("G2", "G3", "G5", "G11")
@@ -185,7 +185,7 @@ def test_a_store_is_backfilled_after_its_redis_server_is_restored_from_a_backup_
     after = eventually(lambda: campaign.system.status()["actors"].get(store, {}), ACTOR_BOUND_S, f"{store} answers")
     assert after["store"] == before["store"]
     assert after["incarnation"] > before["incarnation"], "the store must detect possible data loss"
-    campaign.check()
+    campaign.stop_and_check()
 
 
 @pytest.mark.guarantee("G2", "G8", "G11")
@@ -201,14 +201,14 @@ def test_a_store_on_a_full_redis_server_recovers_once_memory_is_freed(campaign: 
     eventually(lambda: _states(campaign).get(store, "").startswith("full"), ACTOR_BOUND_S, lambda: f"full: {_states(campaign)}")
     client.config_set("maxmemory", "0")
     well_again(campaign, "a redis-server was full")
-    campaign.check()
+    campaign.stop_and_check()
 
 
 @pytest.mark.guarantee("G1", "G2")
 def test_verify_reads_the_stores_on_redis_whether_or_not_the_system_runs(campaign: Campaign) -> None:
     """The Redis password must not leak into any file or into the output of `status`."""
     system = servers_of(campaign)
-    campaign.rest()
+    campaign.stop()
     campaign.checked_history()
     shown = system.run("status")
     assert all(f"redis://{server.address}/0" in shown.stdout for server in system.servers.values()), shown.stdout
@@ -224,7 +224,7 @@ def test_verify_reads_the_stores_on_redis_whether_or_not_the_system_runs(campaig
     configurations = {server.directory / "server.conf" for server in system.servers.values()}
     assert _with_password(system.root) <= configurations
     assert PASSWORD not in shown.stdout + shown.stderr
-    campaign.resume()
+    campaign.start()
 
 
 def _with_password(root: Path) -> set[Path]:

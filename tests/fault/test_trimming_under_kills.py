@@ -5,43 +5,73 @@ Only trimmed messages disappear, a retry of a trimmed message always gets its or
 
 from __future__ import annotations
 
-import asyncio
 import shutil
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Collection
+from functools import partial
+from random import Random
 
 import pytest
 
+from campaigns.background import AsyncWorkload
+from campaigns.runner import Fault, Strike, run_campaign, shuffled
+from campaigns.supervised import SupervisedSystem
 from history_checker import Kind, StoreContents, summary
-from local_system.campaign import seed_of_this_run
 from local_system.system import directory_on_disk
-from local_system.trimming import KEEP_BYTES, TrimmedSystem
+from local_system.trimming import KEEP_BYTES, TrimmedSystem, system_with_small_files, until_whole
+from seeds import seed
 
 MIB = 1024 * 1024
 RETRIES = 200
 ON_DISK_BYTES_MAX = 4 * KEEP_BYTES
 """Allows for retained data, the active file, the numbers of trimmed messages, and files not yet worth compacting."""
 
-Scenario = Callable[[TrimmedSystem], Awaitable[None]]
+FAULTS = ("writer", "store", "directory")
+NO_VOTER = "store-4"
 
 
-def run_scenario(scenario: Scenario) -> None:
-    """Run the scenario on a dedicated on-disk system, and check the result."""
-    seed = seed_of_this_run()
+class Trimming(AsyncWorkload):
+    progress_per_fault = MIB
 
-    async def whole() -> None:
-        root = directory_on_disk("trilogue-trim-")
-        try:
-            async with TrimmedSystem(root, seed) as one:
-                await scenario(one)
-                await finish(one)
-        finally:
-            shutil.rmtree(root, ignore_errors=True)
+    def __init__(self, system: SupervisedSystem, seed: int) -> None:
+        super().__init__(seed)
+        self._system = system
+        self._trimmed = TrimmedSystem(system, seed)
 
-    try:
-        asyncio.run(whole())
-    except BaseException as error:
-        error.add_note(f"TRILOGUE_FAULT_SEED={seed}")
-        raise
+    def faults(self) -> dict[str, Fault]:
+        return {"directory": lambda dice: Strike(NO_VOTER, partial(self._lose_directory, dice))}
+
+    def _lose_directory(self, dice: Random) -> None:
+        """Delete the directory of a replica that is not a voter. The store then rejoins and is backfilled."""
+        system = self._system
+        if NO_VOTER not in (members := until_whole(system)["members"]):
+            self._replace_by_spare(dice.choice(sorted(members)))
+        system.kill(NO_VOTER)
+        shutil.rmtree(system.root / NO_VOTER)
+        system.start(NO_VOTER)
+        status = system.until_writer(members=lambda members: len(members) == 3, spares=[NO_VOTER])
+        self._replace_by_spare(dice.choice(sorted(status["members"])))
+
+    def _replace_by_spare(self, store: str) -> None:
+        self._system.kill(store)
+        self._system.until_writer(members=lambda members: NO_VOTER in members)
+        until_whole(self._system)
+        self._system.start(store)
+
+    def start(self) -> None:
+        super().start()
+        self.await_progress()  # The first fault must find trimmed messages.
+
+    def progress(self) -> int:
+        return self._trimmed.written_bytes
+
+    async def load(self) -> None:
+        async with self._trimmed:
+            await self.until_over()
+            await finish(self._trimmed)
+
+    def stop(self) -> None:
+        self.until_progress(3 * ON_DISK_BYTES_MAX)
+        super().stop()
 
 
 async def finish(one: TrimmedSystem) -> None:
@@ -78,26 +108,9 @@ def the_net_is_no_hole(one: TrimmedSystem, contents: list[StoreContents], member
 @pytest.mark.guarantee("G2", "G3", "G5", "G8")
 def test_trimming_during_kills_deletes_only_the_trimmed_messages() -> None:
     """Their disk space must also be reclaimed."""
-
-    async def scenario(one: TrimmedSystem) -> None:
-        await one.until_written(2 * MIB)
-        await one.kill_owner()
-        await one.until_written(MIB)
-        await one.kill_store()
-        await one.lose_directory()
-        await one.until_written(max(MIB // 2, 3 * ON_DISK_BYTES_MAX - one.written_bytes))
-
-    run_scenario(scenario)
-
-
-@pytest.mark.long
-@pytest.mark.guarantee("G2", "G3", "G5", "G8")
-def test_a_minute_of_trimming_during_kills_deletes_only_the_trimmed_messages() -> None:
-    async def scenario(one: TrimmedSystem) -> None:
-        faults: list[Callable[[], Awaitable[object]]] = [one.kill_owner, one.kill_store] * 8 + [one.lose_directory] * 3
-        one.random.shuffle(faults)
-        for fault in faults:
-            await one.until_written(MIB // 2)
-            await fault()
-
-    run_scenario(scenario)
+    root = directory_on_disk("trilogue-trim-")
+    try:
+        with system_with_small_files(root) as system, Trimming(system, seed()) as trimming:
+            run_campaign(trimming, shuffled(FAULTS, len(FAULTS), trimming.dice), system.faults())
+    finally:
+        shutil.rmtree(root, ignore_errors=True)

@@ -1,4 +1,4 @@
-"""The bank's programs: ``python -m backed_up.programs worker``, ``… load PROGRESS_FILE`` and ``… audit DATA RELAYED_BEFORE``.
+"""The bank's programs: ``python -m backed_up.programs worker``, ``… load PROGRESS SEED`` and ``… audit DATA RELAYED_BEFORE``.
 
 The worker and the load locate the system through the environment. The audit runs the restored data itself.
 """
@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import os
-import random
 import sys
 import time
 from itertools import count, permutations
 from pathlib import Path
+from random import Random
 
 from backed_up.accounts import Account, Counter, Teller, app
 from backed_up.checker import NEW_AMOUNT, anomalies_of
@@ -26,17 +26,17 @@ FILLER_PAUSE_S = 0.1
 SETTLING_S = 120
 
 
-async def load(progress: Path) -> None:
+async def load(progress: Path, dice: Random) -> None:
     """Move money, raise the relay, and write messages that are soon removed. `progress` has the relay's last complete value."""
 
     async def transfer() -> None:
         while True:
-            source, to = random.sample(ACCOUNTS, 2)
-            await client.actor(Account, source).transfer.options(timeout_s=None)(to, random.randint(1, 99))
+            source, to = dice.sample(ACCOUNTS, 2)
+            await client.actor(Account, source).transfer.options(timeout_s=None)(to, dice.randint(1, 99))
 
     async def move(teller: str) -> None:
         while True:
-            await client.actor(Teller, teller).move.options(timeout_s=None)(*random.sample(ACCOUNTS, 2), random.randint(1, 99))
+            await client.actor(Teller, teller).move.options(timeout_s=None)(*dice.sample(ACCOUNTS, 2), dice.randint(1, 99))
 
     async def relay() -> None:
         for value in count(1):
@@ -79,8 +79,8 @@ if __name__ == "__main__":
     match sys.argv[1:]:
         case ["worker"]:
             app.run()
-        case ["load", progress]:
-            asyncio.run(load(Path(progress)))
+        case ["load", progress, seed]:
+            asyncio.run(load(Path(progress), Random(seed)))
         case ["audit", data, relayed_before]:
             with launch(in_process=True, data=data, listen="127.0.0.1:0", timeout_s=SETTLING_S), app.start():
                 found = asyncio.run(audit(int(relayed_before)))

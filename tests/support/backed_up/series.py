@@ -10,14 +10,14 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
-from random import Random
 from typing import Any
 
 import psutil
 
-from local_system.campaign import seed_of_this_run
+from campaigns.runner import Fault, Strike, Workload
 from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
 from trilogue.cluster.locate import locate
@@ -31,47 +31,61 @@ def _has_connected(process: subprocess.Popen[bytes]) -> bool:
     return process.poll() is not None or bool(psutil.Process(process.pid).net_connections("tcp"))
 
 
-class Series(contextlib.ExitStack):
+class Series(Workload):
     """A bank's load and its two workers, in front of a running system, and the backups of that system in one place."""
 
-    def __init__(self, system: LocalSystem, place: str) -> None:
-        super().__init__()
-        print(f"TRILOGUE_FAULT_SEED={(seed := seed_of_this_run())}")
-        self._system, self._place, self._dice = system, place, Random(seed)
+    def __init__(self, system: LocalSystem, place: str, seed: int) -> None:
+        super().__init__(seed)
+        self._system, self._place = system, place
         self._progress = system.root / "relayed"
         self._relayed_before = 0  # The relay's value before the last complete backup.
         self._shortest_s = 3.0  # The shortest time for which a backup was connected.
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Start the bank, and wait until it is busy."""
         self._workers = [self._start_program("worker") for _ in range(2)]
-        self._load = self._start_program("load", self._progress)
-        self._await_progress()
+        self._load = self._start_program("load", self._progress, self.seed)
+        self.await_progress()
 
-    def back_up(self, victim: str = "") -> None:
-        """Make a backup and audit it. Meanwhile, kill a "writer", "store", "supervisor" or "worker", or the "backup" itself."""
-        relayed = self._await_progress()
-        pid = self._pid_of(victim) if victim in ("writer", "store", "supervisor") else 0
-        backup = self._start_backup()
-        eventually(lambda: _has_connected(backup), COMMAND_TIMEOUT_S, "the backup has started")
+    def faults(self) -> dict[str, Fault]:
+        return {
+            "nothing": lambda _: Strike("no victim", lambda: None),
+            "worker": lambda _: Strike("the older worker", self._replace_worker),
+            "backup": lambda _: Strike("trilogue backup", self._interrupt_backup),
+        }
+
+    def _replace_worker(self) -> None:
+        self._workers.pop(0).kill()
+        self._workers.append(self._start_program("worker"))
+
+    def _interrupt_backup(self) -> None:
+        """Kill the backup, audit what it has left, and start it again."""
+        self._backup.kill()
+        self._backup.wait()
+        self.await_progress()
+        self._audit()
+        self._backup = self._start_backup()
+
+    @contextlib.contextmanager
+    def exposed(self, fault: str) -> Iterator[None]:
+        """Make a backup that the fault hits, and audit it."""
+        relayed = self.await_progress()
+        self._backup = self._start_backup()
+        eventually(lambda: _has_connected(self._backup), COMMAND_TIMEOUT_S, "the backup has started")
         began = time.monotonic()
-        if victim:
-            time.sleep(self._dice.uniform(0, self._shortest_s / 2))
-            print(f"killing: {victim}; the backup {'runs' if backup.poll() is None else 'has ended'}")
-        if pid:
-            self._system.signal(pid, signal.SIGKILL)
-        elif victim == "worker":
-            self._workers.pop(0).kill()
-            self._workers.append(self._start_program("worker"))
-        elif victim == "backup":
-            backup.kill()
-            backup.wait()
-            self._await_progress()
-            self._audit()
-            backup = self._start_backup()
-        self._finish(backup, relayed)
+        time.sleep(self.dice.uniform(0, self._shortest_s / 2))
+        print(f"The backup {'runs' if self._backup.poll() is None else 'has ended'}.")
+        yield
+        self._finish(self._backup, relayed)
         self._shortest_s = min(self._shortest_s, time.monotonic() - began)
         self._audit()
+
+    def stop(self) -> None:
+        self.close()
+
+    def check(self) -> None:
+        """Each backup was audited as soon as it was complete, so this only requires that there was one."""
+        assert self._relayed_before > 0
 
     def back_up_while_dividing(self, partitions: int) -> None:
         """Begin a backup together with a division, and more backups until that has ended. Audit the first and the last two.
@@ -122,19 +136,10 @@ class Series(contextlib.ExitStack):
         assert [one.args for one in (self._load, *self._workers) if one.poll() is not None] == []
         return int(self._progress.read_text()) if self._progress.exists() else 0
 
-    def _await_progress(self) -> int:
+    def await_progress(self) -> int:
         before = self._relayed()
         eventually(lambda: self._relayed() > before + 1, COMMAND_TIMEOUT_S, "the bank works")
         return self._relayed()
-
-    def _pid_of(self, victim: str) -> int:
-        system, partition = self._system, self._dice.randrange(self._system.partitions)
-        owner = eventually(
-            lambda: system.is_well() and not system.lacks() and system.owner_of(partition),
-            COMMAND_TIMEOUT_S,
-            "all has recovered",
-        )
-        return system.pid_of({"writer": owner["name"], "store": owner["members"][0]}.get(victim, victim))
 
     def _start_backup(self) -> subprocess.Popen[bytes]:
         return self._start(

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from itertools import count, cycle
 from pathlib import Path
-from random import Random, sample
+from random import Random
 from typing import Any, NamedTuple
 
 import httpx
@@ -25,6 +25,7 @@ import uvloop
 
 from bank.accounts import Account, app
 from bank.checker import records_in
+from campaigns.processes import respawn_when_killed
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.client import Client
 from trilogue.client.workers.worker import HandlerWorker
@@ -122,10 +123,10 @@ async def call_directly(client: Client, call: dict[str, Any]) -> Outcome:
         return _refusal(str(error))
 
 
-async def call_over_http(http: httpx.AsyncClient, gateways: list[str], call: dict[str, Any]) -> Outcome:
+async def call_over_http(http: httpx.AsyncClient, gateways: list[str], dice: Random, call: dict[str, Any]) -> Outcome:
     """Try the gateways in turn, with the same key, until one returns the outcome."""
     path, headers = f"/v1/actor/Account/{call['account']}/{call['method']}", {"Idempotency-Key": call["id"]}
-    urls = cycle(sample(gateways, len(gateways)))
+    urls = cycle(dice.sample(gateways, len(gateways)))
     while True:
         with contextlib.suppress(httpx.TransportError):
             response = await http.post(next(urls) + path, json=call["arguments"], headers=headers)
@@ -140,7 +141,8 @@ async def call_over_http(http: httpx.AsyncClient, gateways: list[str], call: dic
 async def run(config: Config) -> None:
     if config.gateways:
         async with httpx.AsyncClient(timeout=None, trust_env=False) as http:
-            await LoggingCaller(config, partial(call_over_http, http, config.gateways)).run()
+            dice = Random(f"{config.seed} {config.name}")
+            await LoggingCaller(config, partial(call_over_http, http, config.gateways, dice)).run()
         return
     token = Path(config.token_file).read_text().strip()
     async with Client(config.name, address=config.address, token=token, connect_timeout_s=600) as client:
@@ -154,8 +156,5 @@ async def run(config: Config) -> None:
 if __name__ == "__main__":
     logging.disable(logging.WARNING)
     app.group.handlers[0].runner.prepare()  # The children inherit the loaded codecs.
-    while child := os.fork():
-        print(child, flush=True)
-        if not os.WIFSIGNALED(status := os.waitpid(child, 0)[1]):
-            sys.exit(os.WEXITSTATUS(status))
+    respawn_when_killed()
     uvloop.run(run(Config(*json.loads(sys.argv[1]))))

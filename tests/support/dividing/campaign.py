@@ -1,7 +1,7 @@
 """A bank, HTTP producers and readers run while partitions are added and processes are killed.
 
-``python -m dividing.campaign DATA DIRECTORY KILLS COUNT…`` runs on a machine of the system. It asks its parent to kill an actor
-by printing "kill HOST PID", and waits for a line in return. It exits with 0 if all checks pass.
+``python -m dividing.campaign DATA DIRECTORY SEED KILLS COUNT…`` runs on a machine of the system. It asks its parent to kill an
+actor by printing "kill HOST PID", and waits for a line in return. It exits with 0 if all checks pass.
 """
 
 from __future__ import annotations
@@ -9,17 +9,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import subprocess
 import sys
+import threading
 import time
 from collections import Counter
-from itertools import cycle
+from collections.abc import Iterator
+from functools import partial
+from itertools import cycle, islice
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 
-from bank.campaign import Bank
-from bank.programs import STOP
+from bank.workload import Bank
+from campaigns.processes import RepeatedCommand
+from campaigns.runner import Fault, Strike, run_campaign
 from dividing.traffic import Traffic
 from local_system.system import COMMAND_TIMEOUT_S
 from local_system.waiting import eventually
@@ -28,94 +31,105 @@ from trilogue.cluster.locate import locate
 from trilogue.cluster.status import gather
 
 ROLES = ("child", "command", "parent", "store", "worker", "supervisor", "gateway", "child", "caller", "parent")
+ACTOR_ROLES = ("child", "parent", "store", "supervisor")
 OLD_FRAMES = 4_000  # These make the copying last, so that kills hit it.
 
 
 class DividingBank(Bank):
     """The methods block, so they run in a thread."""
 
-    def __init__(self, data: Path, root: Path) -> None:
+    def __init__(self, data: Path, root: Path, seed: int) -> None:
         place = SimpleNamespace(root=root, data=data, environment=dict(os.environ), partitions=2)
-        super().__init__(place, locate(None, data).addresses, accounts=50, callers=2, gateways=1)
-        self._data, self._dice = data, Random(self._config.seed)
-        self._command: subprocess.Popen[bytes] | None = None
+        super().__init__(place, locate(None, data).addresses, seed, accounts=50, callers=2, gateways=1)
+        self.has_started = threading.Event()
         self.kills_by_step: Counter[str] = Counter()
 
     def start(self) -> None:
-        self._start(*self._counts)
+        super().start()
+        self.has_started.set()
 
     def url(self) -> str:
-        return self._gateways[0].url
+        return self.gateways[0].url
 
-    def grow(self, counts: list[int], kills: int) -> None:
-        roles, killed = cycle(ROLES), Counter()
+    def growth(self, counts: list[int], kills: int) -> Iterator[str]:
+        """Divide into each of these numbers of partitions, and meanwhile yield the faults of the plan."""
+        roles = cycle(ROLES)
         for partitions in counts:
-            eventually(lambda count=partitions: self._has_begun(count), COMMAND_TIMEOUT_S, "the division begins")
-            for role in (next(roles) for _ in range(kills // len(counts))):
-                killed[role] += 1
-                self._kill(role, partitions)
-            eventually(lambda count=partitions: self._has_ended(count), COMMAND_TIMEOUT_S, "the division ends")
+            up = ["up", "--data", self._system.data, "--partitions", partitions]
+            self._command = self.enter_context(RepeatedCommand(up, self._system.environment))
+            eventually(self._has_begun, COMMAND_TIMEOUT_S, "the division begins")
+            yield from islice(roles, kills // len(counts))
+            eventually(self._command.has_succeeded, COMMAND_TIMEOUT_S, "the division ends")
             assert len(self._status()["partitions"]) == partitions
-            self._command = None
-        with self._at_full_speed():
-            (self._system.root / STOP).touch()
-        assert [one.process.wait(COMMAND_TIMEOUT_S) for one in self._callers] == [0] * len(self._callers)
-        self._check(killed)
 
-    def _has_begun(self, partitions: int) -> bool:
-        return self._has_ended(partitions) or "division" in self._status()
+    def _has_begun(self) -> bool:
+        return self._command.has_succeeded() or "division" in self._status()
 
-    def _has_ended(self, partitions: int) -> bool:
-        """Start the command if it is not running. It is refused while a killed actor is restarting."""
-        if self._command is None or self._command.poll():
-            up = ["up", "--data", str(self._data), "--partitions", str(partitions)]
-            self._command = subprocess.Popen([sys.executable, "-m", "trilogue.cluster", *up], stdout=subprocess.DEVNULL)
-        return self._command.poll() == 0
+    def faults(self) -> dict[str, Fault]:
+        programs = {**super().faults(), "command": lambda _: Strike("trilogue up", self._command.kill)}
+        return {
+            **{role: partial(self._aim_at_program, aim) for role, aim in programs.items()},
+            **{role: partial(self._aim_at_actor, role) for role in ACTOR_ROLES},
+        }
+
+    def _aim_at_program(self, aim: Fault, dice: Random) -> Strike:
+        self._look()
+        return aim(dice)
+
+    def _look(self) -> dict:
+        """Restart the command if a fault has ended it, note the division's step, and return the status."""
+        self._command.has_succeeded()
+        status = self._status()
+        self._step = status.get("division", {}).get("step", "afterwards")
+        return status
+
+    @contextlib.contextmanager
+    def exposed(self, fault: str) -> Iterator[None]:
+        """Wait for no progress, because the division would end in the meantime."""
+        self.kills_by_step[self._step] += 1
+        yield
+        time.sleep(self.dice.uniform(0, 0.5))
 
     def _status(self) -> dict:
         with contextlib.suppress(TrilogueError):
-            return dict(asyncio.run(gather(locate(None, self._data))))
+            return dict(asyncio.run(gather(locate(None, self._system.data))))
         return {"actors": {}, "stores": []}
 
-    def _kill(self, role: str, partitions: int) -> None:
-        status, victims = eventually(lambda: self._victims(role, partitions), COMMAND_TIMEOUT_S, f"a {role} runs")
-        self.kills_by_step[status.get("division", {}).get("step", "afterwards")] += 1
-        victim = self._dice.choice(victims)
-        if isinstance(victim, dict):
-            print("kill", victim["address"].rpartition(":")[0], victim["pid"], flush=True)
-            sys.stdin.readline()
-        else:
-            victim.kill()
-        if role == "gateway":
-            victim.start()
-        time.sleep(self._dice.uniform(0, 0.5))
+    def _aim_at_actor(self, role: str, dice: Random) -> Strike:
+        victims = eventually(lambda: self._actors(role), COMMAND_TIMEOUT_S, f"a {role} runs")
+        victim = dice.choice(sorted(victims, key=lambda one: one["name"]))
+        return Strike(victim["name"], partial(ask_parent_to_kill, victim))
 
-    def _victims(self, role: str, partitions: int) -> tuple[dict, list] | None:
-        """Return the status and the processes of this role. Only one store may be down at a time."""
-        self._has_ended(partitions)
-        actors = [*(status := self._status())["actors"].values()]
+    def _actors(self, role: str) -> list[dict]:
+        """Return the actors of this role. Only one store may be down at a time."""
+        actors = [*(status := self._look())["actors"].values()]
         writers = [one for one in actors if one["role"] == "session" and one["partition"] is not None]
         children = [one for one in writers if one["inheritance"]]
         has_all_stores = not any(name.startswith("store") for name in status.get("missing", ()))
-        victims = {
+        return {
             "child": children if "division" in status else writers,
             "parent": [one for one in writers if one not in children],
             "store": [one for one in actors if one["role"] == "store" and has_all_stores],
             "supervisor": [one for one in actors if one.get("leads")],
-            "command": [self._command], "worker": self._workers, "caller": self._callers, "gateway": self._gateways,
-        }[role]  # fmt: skip
-        return (status, victims) if victims else None
+        }[role]
 
 
-async def main(data: Path, root: Path, kills: int, counts: list[int]) -> None:
+def ask_parent_to_kill(actor: dict) -> None:
+    print("kill", actor["address"].rpartition(":")[0], actor["pid"], flush=True)
+    sys.stdin.readline()
+
+
+async def main(data: Path, root: Path, seed: int, kills: int, *counts: int) -> None:
     known = locate(None, data)
     async with Client("user", address=",".join(known.addresses), token=known.token) as client:
         for _ in range(OLD_FRAMES):
             await client.send("old", b"")
-        with DividingBank(data, root) as bank:
-            await asyncio.to_thread(bank.start)
-            growing = asyncio.ensure_future(asyncio.to_thread(bank.grow, counts, kills))
-            traffic = Traffic(client, Random(0), lambda: not growing.done(), pause_s=0.2)
+        with DividingBank(data, root, seed) as bank:
+            growing = asyncio.ensure_future(asyncio.to_thread(run_campaign, bank, bank.growth([*counts], kills)))
+            await asyncio.to_thread(
+                eventually, lambda: bank.has_started.is_set() or growing.done(), COMMAND_TIMEOUT_S, "it starts"
+            )
+            traffic = Traffic(client, Random(seed), lambda: not growing.done(), pause_s=0.2)
             producers = (traffic.keep_producing(f"producer-{k}", bank.url) for k in range(2))
             await asyncio.gather(growing, traffic.keep_sending("ann"), *producers)
             assert (anomalies := await traffic.anomalies(COMMAND_TIMEOUT_S)) == [], anomalies[:10]
@@ -125,4 +139,4 @@ async def main(data: Path, root: Path, kills: int, counts: list[int]) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(main(Path(sys.argv[1]), Path(sys.argv[2]), int(sys.argv[3]), [*map(int, sys.argv[4:])]))
+    asyncio.run(main(Path(sys.argv[1]), Path(sys.argv[2]), *map(int, sys.argv[3:])))

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 
 import uvloop
 
+from campaigns.processes import respawn_when_killed
 from local_system.bare import PATIENCE_S, TOKEN
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.client import Client
@@ -106,8 +107,5 @@ async def work(address: str, place: int) -> None:
 if __name__ == "__main__":
     logging.disable(logging.WARNING)
     app.group.prepare()  # The children inherit the loaded codecs.
-    while child := os.fork():
-        print(child, flush=True)
-        if not os.WIFSIGNALED(status := os.waitpid(child, 0)[1]):
-            sys.exit(os.WEXITSTATUS(status))
+    respawn_when_killed()
     uvloop.run(work(sys.argv[1], int(sys.argv[2])))

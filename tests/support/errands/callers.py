@@ -44,7 +44,6 @@ class Callers:
         self.running: dict[str, Seen] = {}
         self._couriers_stopped = 0
         self.must_end = False
-        self._has_ended = asyncio.Condition()
         self._client = client
         self._seed = seed
         self._numbers = itertools.count()
@@ -54,13 +53,6 @@ class Callers:
             id = str(next(self._numbers))
             await self._errand(self.running.setdefault(id, Seen(id)))
             self.ended.append(self.running.pop(id))
-            async with self._has_ended:
-                self._has_ended.notify_all()
-
-    async def until_ended(self, count: int) -> None:
-        """Wait until this many errands have ended."""
-        async with self._has_ended:
-            await self._has_ended.wait_for(lambda: len(self.ended) >= count)
 
     def counts(self) -> Counter[str]:
         """Count what has happened to the errands."""

@@ -1,4 +1,4 @@
-"""A worker of the growing actors: ``python -m growing.worker ADDRESS TOKEN_FILE DIRECTORY PLACE PLACES``.
+"""A worker of the growing actors: ``python -m growing.worker ADDRESS TOKEN_FILE DIRECTORY PLACE PLACES SEED``.
 
 It runs in a child process, which is restarted immediately when it is killed. Each child's process id is printed.
 If DIRECTORY has the file `TRAP`, one worker renames it to "trapped PID PARTITION" in the middle of a snapshot, and stands still
@@ -9,14 +9,15 @@ from __future__ import annotations
 
 import logging
 import os
-import random
 import sys
 import time
 from functools import partial
 from pathlib import Path
+from random import Random
 
 import uvloop
 
+from campaigns.processes import respawn_when_killed
 from growing.actors import app, worker_name
 from growing.snapshots import watching_snapshots
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
@@ -26,8 +27,8 @@ from trilogue.client.workers.worker import HandlerWorker
 TRAP = "trap"
 
 
-def stand_if_trapped(directory: Path, partition: int, _count: int) -> None:
-    if random.random() < 0.5:  # Not always at the first chunk.
+def stand_if_trapped(directory: Path, dice: Random, partition: int, _count: int) -> None:
+    if dice.random() < 0.5:  # Not always at the first chunk.
         return
     try:
         trapped = (directory / TRAP).rename(directory / f"trapped {os.getpid()} {partition}")
@@ -37,8 +38,8 @@ def stand_if_trapped(directory: Path, partition: int, _count: int) -> None:
         time.sleep(0.002)
 
 
-async def run(address: str, token_file: str, directory: str, place: str, places: str) -> None:
-    for patch in watching_snapshots(partial(stand_if_trapped, Path(directory))):
+async def run(address: str, token_file: str, directory: str, place: str, places: str, seed: str) -> None:
+    for patch in watching_snapshots(partial(stand_if_trapped, Path(directory), Random(f"{seed} {place}"))):
         setattr(*patch)
     worker_name.set(f"worker-{place}")
     async with Client("worker", address=address, token=Path(token_file).read_text().strip(), connect_timeout_s=600) as client:
@@ -48,8 +49,5 @@ async def run(address: str, token_file: str, directory: str, place: str, places:
 if __name__ == "__main__":
     logging.disable(logging.WARNING)
     app.group.prepare()  # The children inherit the loaded codecs.
-    while child := os.fork():
-        print(child, flush=True)
-        if not os.WIFSIGNALED(status := os.waitpid(child, 0)[1]):
-            sys.exit(os.WEXITSTATUS(status))
+    respawn_when_killed()
     uvloop.run(run(*sys.argv[1:]))

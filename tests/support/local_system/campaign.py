@@ -1,4 +1,4 @@
-"""A fault campaign: a system under load, a series of faults, and a final check of the history.
+"""The workload of the log itself: senders and readers, the faults that they must survive, and the check of their history.
 
 Each fault is recorded and followed by probes: new messages to every session, which must be acked within the fault's recovery
 bound (G11). All waits are for conditions, never for fixed durations.
@@ -10,12 +10,13 @@ import json
 import os
 import random
 import signal
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from time import monotonic_ns
-from types import TracebackType
 from typing import Any, NamedTuple
 
+from campaigns.runner import Fault, Strike, Workload
 from history_checker import Anomaly, History, check_history, load, read_register, summary
 from local_system.load import Config
 from local_system.programs import LoadProgram
@@ -38,18 +39,12 @@ class Recovery(NamedTuple):
     seconds: float
 
 
-def seed_of_this_run() -> int:
-    """Return `TRILOGUE_FAULT_SEED`, or a random seed if it is unset."""
-    return int(os.environ.get("TRILOGUE_FAULT_SEED") or random.SystemRandom().randrange(1 << 32))
-
-
-class Campaign:
+class Campaign(Workload):
     """A system with its load and faults. Use as a context manager. `check` verifies the history recorded so far."""
 
     def __init__(self, system: LocalSystem, seed: int, sessions_each: int = 3) -> None:
+        super().__init__(seed)
         self.system = system
-        self.seed = seed
-        self.random = random.Random(seed)
         self.history_directory = system.root / "history"
         self.history_directory.mkdir()
         self.sessions = [
@@ -58,15 +53,17 @@ class Campaign:
         self.programs: dict[str, LoadProgram] = {}
         self.recoveries: list[Recovery] = []
         self._heads: dict[str, int] = {}  # session -> last seq already read back
-        self._account = (self.history_directory / "nemesis.1.jsonl").open("a", buffering=1)
+        self._account = self.enter_context((self.history_directory / "nemesis.1.jsonl").open("a", buffering=1))
+        self.callback(self._end_programs)
 
-    def __enter__(self) -> Campaign:
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def _end_programs(self) -> None:
         for program in self.programs.values():
             program.end()
-        self._account.close()
+
+    def reseed(self, seed: int) -> None:
+        """Begin a new series of choices, so that a test on a shared system draws the same ones when it runs alone."""
+        self.seed = seed
+        self.dice.seed(seed)
 
     # ------------------------------------------------------------------ load
 
@@ -89,7 +86,7 @@ class Campaign:
             name=name,
             life=1,
             history=str(self.history_directory),
-            seed=self.random.randrange(1 << 32),
+            seed=self.dice.randrange(1 << 32),
             outbox=str(self.system.root / f"{name}.db") if outbox else None,
             **{"sessions": self.sessions, "senders": [name], **values},
         )
@@ -101,6 +98,9 @@ class Campaign:
         for program in self.programs.values():
             if program.config.pours:
                 program.ask("pour")
+
+    def await_progress(self) -> None:
+        self.until_acked(self.dice.randrange(50, 200))
 
     def until_acked(self, count: int, deadline_s: float = QUIET_BOUND_S) -> None:
         """Wait until `count` more messages are acked."""
@@ -120,6 +120,19 @@ class Campaign:
         return {name: program.ask("trouble")["trouble"] for name, program in self.programs.items()}
 
     # ------------------------------------------------------------------ faults
+
+    def faults(self) -> dict[str, Fault]:
+        """Return a kill of each kind of actor and of each program, and the loss of a store's directory."""
+        actors = {kind: partial(self._aim, self.kill_actor, kind) for kind in ("session", "store", "supervisor")}
+        programs = {name: partial(self._aim_at_program, name) for name in self.programs}
+        return {**actors, **programs, "directory": partial(self._aim, self.delete_store, "store")}
+
+    def _aim(self, fault: Callable[[str], None], kind: str, _: random.Random) -> Strike:
+        name = self.victim(kind)
+        return Strike(name, partial(fault, name))
+
+    def _aim_at_program(self, name: str, _: random.Random) -> Strike:
+        return Strike(name, partial(self.kill_program, name))
 
     def note_fault(self, what: str, bound_s: float) -> int:
         """Record that a fault starts or ends now, and return the timestamp in ns."""
@@ -145,8 +158,8 @@ class Campaign:
 
     def victim(self, kind: str) -> str:
         """Pick an active actor of this kind: a partition's owner or one of its replicas."""
-        owner = self.owner(self.random.randrange(self.system.partitions))
-        return str({"session": owner["name"], "store": self.random.choice(owner["members"])}.get(kind, kind))
+        owner = self.owner(self.dice.randrange(self.system.partitions))
+        return str({"session": owner["name"], "store": self.dice.choice(owner["members"])}.get(kind, kind))
 
     def owner(self, partition: int) -> dict[str, Any]:
         """Return the status of the partition's current owner."""
@@ -166,7 +179,12 @@ class Campaign:
         """Wait until every partition's log is fully replicated again."""
         eventually(lambda: not self.system.lacks(), deadline_s, lambda: f"all copies are complete: {self.system.lacks()}")
 
-    def may_lose(self, store: str) -> bool:
+    def until_may_lose(self, store: str) -> None:
+        """Wait until the other stores have a whole copy of each log, and a majority of the register."""
+        self.until_whole()
+        eventually(lambda: self._may_lose(store), ACTOR_BOUND_S, f"the register has a majority without {store}")
+
+    def _may_lose(self, store: str) -> bool:
         """Return whether the fault model allows this store to lose all data. The register must keep a majority."""
         register = read_register(self.system.stores)
         there = {own_id for name, own_id in self.system.acceptors().items() if name != store}
@@ -176,7 +194,7 @@ class Campaign:
     def delete_store(self, name: str) -> None:
         """Delete a running store's directory. The store must be replaced immediately and then recreated."""
         pid = self.system.pid_of(name)
-        self.until_whole()
+        self.until_may_lose(name)
         began = self.note_fault(f"the directory of {name} is gone", SPARE_BOUND_S)
         self.system.delete_directory(name)
         self.probe(began, "a store's directory deleted", SPARE_BOUND_S)
@@ -238,27 +256,29 @@ class Campaign:
 
     # ------------------------------------------------------------------ checking
 
-    def check(self) -> History:
-        """Quiesce the system, read everything back and check the history. Then resume the load."""
-        self.rest()
-        history = self.checked_history()
+    def stop_and_check(self) -> None:
+        self.stop()
+        self.check()
+
+    def check(self) -> None:
+        """Check the history of a system that is at rest. Then resume the load."""
+        self.checked_history()
         self.pour()
-        return history
 
     def shut_down(self) -> None:
         """Quiesce the system and run `trilogue down`, unless it is down already. The idle programs keep running."""
         if self.system.is_up:
             self.until_acked(200)
-            self.rest()
+            self.stop()
             self.system.down()
 
-    def resume(self) -> None:
+    def start(self) -> None:
         """Start the system if it is down, and make all programs send."""
         if not self.system.is_up:
             self.system.up()
         self.pour()
 
-    def rest(self) -> None:
+    def stop(self) -> None:
         """Pause the load, wait for all acks, read everything back, and wait for all readers to catch up."""
         programs = list(self.programs.values())
         for program in programs:

@@ -87,7 +87,7 @@ def diverge(campaign: Campaign, kill_it: bool) -> None:
     """
     system = campaign.system
     owner = campaign.owner(0)
-    behind = campaign.random.choice(owner["members"])
+    behind = campaign.dice.choice(owner["members"])
     pids = {name: system.pid_of(name) for name in (behind, *owner["spares"])}
     for pid in pids.values():
         system.signal(pid, signal.SIGSTOP)

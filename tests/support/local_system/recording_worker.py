@@ -1,5 +1,5 @@
 """A worker program for the `RecordingHandler` handler: ``python -m local_system.recording_worker ADDRESSES TOKEN_FILE
-STEPS_FILE PLACE PLACES``.
+STEPS_FILE PLACE PLACES SEED``.
 
 It runs the worker in a child process, restarts the child immediately when it is killed, and prints each child's process id.
 With PLACES 0, the worker competes with the others by claiming all partitions.
@@ -16,6 +16,7 @@ from random import Random
 
 import uvloop
 
+from campaigns.processes import respawn_when_killed
 from recording_handler import RecordingHandler
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.client import Client, Limits
@@ -26,8 +27,8 @@ GROUP = "diary"
 LONGEST_S = 5.0
 
 
-async def work(addresses: str, token_file: str, steps_file: str, place: str, places: str) -> None:
-    diary, group = RecordingHandler(Random(), LONGEST_S), Group(GROUP)
+async def work(life: int, addresses: str, token_file: str, steps_file: str, place: str, places: str, seed: str) -> None:
+    diary, group = RecordingHandler(Random(f"{seed} {place} {places} {life}"), LONGEST_S), Group(GROUP)
     steps = os.open(steps_file, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
     diary.saw = lambda *step: os.write(steps, f"\n{json.dumps(step)}".encode())
     group.add("s-*", dict, diary.handle)
@@ -39,8 +40,5 @@ async def work(addresses: str, token_file: str, steps_file: str, place: str, pla
 
 if __name__ == "__main__":
     logging.disable(logging.WARNING)
-    while child := os.fork():
-        print(child, flush=True)
-        if not os.WIFSIGNALED(os.waitpid(child, 0)[1]):
-            sys.exit("the worker exited unexpectedly")
-    uvloop.run(work(*sys.argv[1:]))
+    life = respawn_when_killed()
+    uvloop.run(work(life, *sys.argv[1:]))

@@ -1,7 +1,6 @@
-"""A campaign that trims sessions and applies retention under load while processes are killed, then checks the history.
+"""A load that trims sessions and applies retention, and the check of its history.
 
-Stores and SessionActors are plain processes (`BareSystem`) with small journal files. This process acts as the Supervisor, the
-senders and the reader. The only fixed delay is the one between trims.
+This process acts as the senders and the reader. The only fixed delay is the one between trims.
 """
 
 from __future__ import annotations
@@ -10,7 +9,6 @@ import asyncio
 import contextlib
 import json
 import random
-import shutil
 import subprocess
 import sys
 from collections.abc import Callable
@@ -19,6 +17,7 @@ from pathlib import Path
 from time import monotonic_ns
 from typing import Any
 
+from campaigns.supervised import SupervisedSystem
 from history_checker import (
     Acked,
     Anomaly,
@@ -32,7 +31,7 @@ from history_checker import (
     read_register,
     read_store,
 )
-from local_system.bare import NEW, TOKEN, BareSystem
+from local_system.bare import NEW, TOKEN
 from local_system.waiting import eventually
 from trilogue.actors.protocol.limits import KIB, Limits
 from trilogue.client import Ack, Client, HistoryTrimmed, Unavailable
@@ -55,19 +54,29 @@ TRIM_EVERY_S = 0.02
 PATIENCE_S = 600.0
 
 
+def system_with_small_files(root: Path) -> SupervisedSystem:
+    """Return a system with retention and a spare store, not yet started."""
+    record = NEW._replace(stores=4, first_stores=4, spare_sessions=1, keep_bytes=KEEP_BYTES)
+    write_record(root, record)
+    return SupervisedSystem(root, stores=4, limits=SMALL, record=record)
+
+
+def until_whole(system: SupervisedSystem) -> dict[str, Any]:
+    """Wait until the log is fully replicated, and return the writer's status."""
+    return system.until_writer(members=lambda members: len(members) == 3, ranges=lambda ranges: len(ranges) == 1)
+
+
 class TrimmedSystem:
-    """The system under test, as an async context manager. `written_bytes` counts acked body bytes, which every store
+    """A running system under load, as an async context manager. `written_bytes` counts acked body bytes, which every store
     received."""
 
-    def __init__(self, root: Path, seed: int) -> None:
-        record = NEW._replace(stores=4, first_stores=4, spare_sessions=1, keep_bytes=KEEP_BYTES)
-        self.root = root
-        self.system = BareSystem(root, stores=4, sessions=2, limits=SMALL, record=record)
+    def __init__(self, system: SupervisedSystem, seed: int) -> None:
+        self.root = system.root
+        self.system = system
         self.history = History()
         self.written_bytes = 0
         self.trims = 0
         self.random = random.Random(seed)
-        self.owner = "session-0"
         self._sizes: dict[str, int] = {}
         self._acks: dict[str, list[tuple[Ack, bytes]]] = {session: [] for session in SESSIONS}
         self._pouring = asyncio.Event()
@@ -76,16 +85,9 @@ class TrimmedSystem:
         self._count = 0
 
     async def __aenter__(self) -> TrimmedSystem:
-        write_record(self.root, self.system.record)
-        self.system.start(*self.system.stores, *self.system.sessions)
-        try:
-            await self._in_thread(partial(self.system.take, self.owner))
-            for sender in (*SENDERS, "trimmer"):
-                client = Client(sender, address=",".join(self.system.addresses), token=TOKEN, limits=SMALL)
-                self._clients.append(await client.__aenter__())
-        except BaseException:
-            self.system.end()
-            raise
+        for sender in (*SENDERS, "trimmer"):
+            client = Client(sender, address=",".join(self.system.addresses), token=TOKEN, limits=SMALL)
+            self._clients.append(await client.__aenter__())
         self._pouring.set()
         self._tasks = [
             asyncio.create_task(self._pour(client, sender)) for client, sender in zip(self._clients, SENDERS, strict=False)
@@ -97,7 +99,6 @@ class TrimmedSystem:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        self.system.end()
 
     # ------------------------------------------------------------------ load
 
@@ -126,13 +127,6 @@ class TrimmedSystem:
         self.written_bytes += len(body)
         numbers = ack.seq, ack.sender_id, ack.n, ack.copies, ack.duplicate, ack.epoch
         self.history.acked.append(Acked(mark_of(body), monotonic_ns(), *numbers, by=ack.sender))
-
-    async def until_written(self, count: int) -> None:
-        """Wait until `count` more bytes are acked."""
-        wanted = self.written_bytes + count
-        await self._in_thread(lambda: eventually(
-            lambda: self.written_bytes >= wanted, PATIENCE_S, lambda: f"{wanted} bytes are acked: {self.written_bytes}"
-        ))  # fmt: skip
 
     # ------------------------------------------------------------------ trimming and reading
 
@@ -188,55 +182,6 @@ class TrimmedSystem:
                 pass
             reading.read_upto = heads[session]
 
-    # ------------------------------------------------------------------ faults
-
-    async def kill_owner(self) -> None:
-        """`kill -9` the owner. The spare takes over the partition, and the old owner restarts as a spare."""
-        status = await self.status()
-        was, self.owner = self.owner, "session-1" if self.owner == "session-0" else "session-0"
-        self.system.kill(was)
-        await self._in_thread(partial(self.system.take, self.owner, 0, int(status["epoch"])))
-        self.system.start(was)
-        await self.until(state="open")
-
-    async def kill_store(self, store: str = "") -> str:
-        """`kill -9` and restart `store` (by default a random replica), and return its name."""
-        store = store or self.random.choice((await self.status())["members"])
-        self.system.kill(store)
-        self.system.start(store)
-        await self.until(state="open")
-        return store
-
-    async def lose_directory(self) -> None:
-        """Delete the directory of store-4, which is not a voter. The store then rejoins and is backfilled."""
-        if "store-4" not in (await self.until_whole())["members"]:
-            [down] = self.random.sample((await self.status())["members"], 1)
-            self.system.kill(down)
-            await self.until(members=lambda members: "store-4" in members)
-            self.system.start(down)
-            await self.until_whole()
-        self.system.kill("store-4")
-        shutil.rmtree(self.root / "store-4")
-        self.system.start("store-4")
-        status = await self.until(members=lambda members: len(members) == 3, spares=["store-4"])
-        down = self.random.choice(status["members"])
-        self.system.kill(down)
-        await self.until(members=lambda members: "store-4" in members)
-        await self.until_whole()
-        self.system.start(down)
-
-    async def status(self) -> dict[str, Any]:
-        """Return the owner's status."""
-        return await self.until(state="open")
-
-    async def until(self, **wanted: Any) -> dict[str, Any]:
-        """Wait until the owner's status matches `wanted`, and return the status."""
-        return dict(await self._in_thread(partial(self.system.until, self.owner, **wanted)))
-
-    async def until_whole(self) -> dict[str, Any]:
-        """Wait until the log is fully replicated."""
-        return await self.until(members=lambda members: len(members) == 3, ranges=lambda ranges: len(ranges) == 1)
-
     # ------------------------------------------------------------------ checking
 
     async def rest(self) -> None:
@@ -252,7 +197,7 @@ class TrimmedSystem:
             for session in TRIMMED:
                 await self._trim(session, LEFT)
             await self._read_all()
-        await self.until_whole()
+        await self._in_thread(partial(until_whole, self.system))
 
     def disk_bytes(self) -> dict[str, int]:
         """Return the disk usage of each store's journal in bytes."""
@@ -264,7 +209,7 @@ class TrimmedSystem:
 
         Spare stores are excluded: they receive no trims, so they keep their old data.
         """
-        members = (await self.status())["members"]
+        members = (await self._in_thread(partial(self.system.until_writer, state="open")))["members"]
 
         def small() -> dict[str, int]:
             sizes = {store: size for store, size in self.disk_bytes().items() if store in members}
@@ -285,7 +230,7 @@ class TrimmedSystem:
             gone += [(ack, body) for ack, body in self._acks[session] if ack.seq < first]
         asked = self.random.sample(gone, min(count, len(gone)))
         wanted = {(ack.session, ack.sender_id, ack.n): (ack.seq, True) for ack, _ in asked}
-        assert await self.system.retried(self.owner, asked) == wanted
+        assert await self.system.retried(self.system.writers[0], asked) == wanted
         return len(asked)
 
     async def end(self) -> None:

@@ -36,9 +36,10 @@ WITHOUT_RAY = [Path(__file__).parent / level for level in ("unit", "model", "sim
 WHERE = "Ray is not allowed on this test level: move the test to tests/integration (see tests/README.md)"
 
 SLOWEST_GROUPS = [
-    "e2e/test_cli", "fault/test_gateway_under_kills", "e2e/test_gateway", "fault/test_kills", "e2e/test_guarded_system",
-    "compat/test_golden", "e2e/test_readme", "fault/test_infrastructure_faults", "e2e/test_page", "ray",
-    "e2e/test_console", "e2e/test_tutorial", "e2e/test_handlers_cli", "integration/test_rescue", "integration/test_test_system",
+    "machines", "e2e/test_cli", "fault/test_long_campaigns", "fault/test_gateway_under_kills", "e2e/test_gateway",
+    "fault/test_kills", "fault/test_lost_node", "e2e/test_guarded_system", "compat/test_golden", "e2e/test_readme",
+    "e2e/test_page", "ray", "e2e/test_console", "e2e/test_tutorial", "e2e/test_handlers_cli", "integration/test_rescue",
+    "integration/test_test_system",
 ]  # fmt: skip
 """With `--dist loadgroup`, these start first, so that no process is left with a slow group at the end.
 
@@ -69,7 +70,12 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def group_of(item: pytest.Item) -> str:
-    """Each file's tests run in one process, and so do all tests that share the Ray instance of `integration`."""
+    """Each file's tests run in one process, and so do all tests that share the Ray instance of `integration`.
+
+    The files that use `Machines` also share a process, because two such clusters at once would overload a small host.
+    """
+    if hasattr(getattr(item, "module", None), "Machines"):
+        return "machines"
     return "ray" if "users_ray" in getattr(item, "fixturenames", ()) else f"{item.path.parent.name}/{item.path.stem}"
 
 

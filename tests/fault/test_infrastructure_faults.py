@@ -1,6 +1,6 @@
 """One short case each of a full disk, a killed Redis server, an upgrade and a lost machine, under load.
 
-`make fault` runs the long cases: ``test_full_disk``, ``test_redis_servers``, ``test_upgrades`` and ``test_machines``. In a
+The long cases are in ``test_full_disk``, ``test_redis_servers``, ``test_upgrades`` and ``test_machines``. In a
 `BareSystem`, the test restarts an actor that exits, as Ray would.
 """
 

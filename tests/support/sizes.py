@@ -1,4 +1,4 @@
-"""Run a test at two sizes: a small one in CI, and the full one in `make fault`."""
+"""Run a test at two sizes: a small one in CI, and the full one as a `long` test."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ FULL_EXAMPLES, CI_EXAMPLES = 100, 30
 
 
 def full_size(*values: object) -> object:
-    """Mark the parameters of a test's largest case, which only `make fault` runs."""
+    """Mark the parameters of a test's largest case, which is `long`."""
     return pytest.param(*values, marks=[pytest.mark.long, pytest.mark.full_size])
 
 

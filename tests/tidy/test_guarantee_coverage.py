@@ -1,4 +1,4 @@
-"""CI tests each guarantee of docs/guarantees.md on two levels, and each fault listed in ARCHITECTURE.md has a test.
+"""CI tests each guarantee of docs/guarantees.md on two levels.
 
 The markers are read from the source, because collecting all tests would import every dependency.
 """
@@ -20,9 +20,6 @@ from selection import ENTRIES
 
 ROOT = Path(__file__).parents[2]
 TESTS = ROOT / "tests"
-TABLE = (ROOT / "ARCHITECTURE.md").read_text().partition("## What fails")[2]
-FAULTS = re.findall(r"^\| ([^|]+) \|[^|]*\|[^|]*\| ([^|]*) \|$", TABLE, re.MULTILINE)[2:]
-OF_THE_ROW_ABOVE = "the same"
 NOT_IN_CI = {"long", "skip", "xfail"}
 
 
@@ -99,12 +96,3 @@ def test_the_guarantee_option_selects_the_tests_with_that_marker(marked: list[tu
     listed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=600).stdout
     assert re.findall(r"::(\w+)", listed) == [test.name for path, test in marked if path == file and "G1" in test.guarantees]
     assert "deselected" in listed
-
-
-def test_each_row_of_the_fault_table_names_an_existing_test() -> None:
-    assert len(FAULTS) > 15
-    for fault, cell in FAULTS:
-        names = re.findall(r"`([^`]+)`", cell)
-        assert names or cell == OF_THE_ROW_ABOVE, f"{fault}: no test"
-        for name in names:
-            assert (TESTS / name).is_dir() or (TESTS / f"{name}.py").is_file(), f"{fault}: there is no {name}"

@@ -1,4 +1,4 @@
-"""The selection of `make test` names existing tests, and CI's other target and its rotation reach all the others."""
+"""The selection of `make test` names existing tests, and CI's other target runs the other short tests and the fixed list."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ def test_each_entry_of_the_selection_names_an_existing_test(entry):
     assert any(re.search(definition, file.read_text(), re.MULTILINE) for file in files)
 
 
-def test_the_two_targets_of_ci_together_run_every_level_and_the_rotation():
+def test_the_two_targets_of_ci_together_run_every_level_and_the_fixed_list():
     levels = {f"tests/{path.relative_to(TESTS).parts[0]}" for path in TESTS.rglob("test_*.py")}
     assert re.findall(r"^make (\w+)$", (TESTS.parent / ".ci" / "run").read_text(), re.MULTILINE) == ["test", "moretests"]
     quick, rest = (commands_of(target) for target in ("test", "moretests"))
     assert {*re.findall(r"tests/\w+(?![\w/.])", "".join(line for line in quick if "-m quick" in line))} == levels
-    assert {*re.findall(r"tests/\w+", "".join(line for line in rest if '"not quick and not long" tests' in line))} == levels
-    assert any("tests/rotation.py" in line for line in rest)
+    marked = '-m "not quick and (not long or gate)" tests'
+    assert {*re.findall(r"tests/\w+", "".join(line for line in rest if marked in line))} == levels
     assert not any("fetch_servers" in line for line in quick)
 
 

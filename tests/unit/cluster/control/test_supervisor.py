@@ -162,8 +162,10 @@ def in_world(
 
 async def until(condition: Callable[[dict[str, Any]], bool], supervisor: Supervisor) -> dict[str, Any]:
     """Wait until the Supervisor's status satisfies `condition`, and return it."""
-    while not condition(status := await supervisor.status()):  # noqa: ASYNC110  (there is no event to wait for)
-        await asyncio.sleep(0.001)
+    pause_s = 0.001
+    while not condition(status := await supervisor.status()):
+        await asyncio.sleep(pause_s)
+        pause_s = min(1.1 * pause_s, 0.025)  # Some conditions take many virtual seconds, and each status costs real time.
     return status
 
 

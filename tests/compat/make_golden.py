@@ -8,6 +8,8 @@ import sys
 import tarfile
 from pathlib import Path
 
+from make_golden_javascript import write_storages
+
 import golden
 import releases
 from local_system.system import directory_on_disk
@@ -67,6 +69,7 @@ def main():
     finally:
         shutil.rmtree(scratch)
     print(f"Wrote {target}. Commit it: `make test` opens it from now on.")
+    write_storages(commit)
 
 
 if __name__ == "__main__":

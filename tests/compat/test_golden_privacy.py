@@ -8,6 +8,7 @@ import tarfile
 import pytest
 
 import golden
+import golden_javascript
 
 ARCHIVES = sorted(golden.FOLDER.glob("*/*.tar.xz"))
 ABSOLUTE_PATH = re.compile(rb"/(?:tmp|var|home|root|usr|opt|srv|mnt|work|Users|private)/[ -~]*")
@@ -64,3 +65,8 @@ def test_expected_json_contains_no_private_data(release):
     optional = {"backup": ["backup"], "division": ["divided", "divided-export"]}
     parts = {"data", "outbox", "export"}.union(*(optional.get(feature, ()) for feature in json.loads(record)["features"]))
     assert {path.name for path in ARCHIVES if path.parent.name == release} == {f"{part}.tar.xz" for part in parts}
+
+
+@pytest.mark.parametrize("path", golden_javascript.FILES, ids=lambda path: f"{path.parent.name}/{path.name}")
+def test_the_storages_of_the_javascript_client_contain_no_private_data(path):
+    assert private_details(path.name, path.read_bytes()) == []

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import os
 import signal
 import socket
 import subprocess
@@ -17,11 +16,13 @@ import time
 from collections import deque
 from collections.abc import Callable
 from pathlib import Path
+from random import Random
 
 import psutil
 import pytest
 
-from local_system.system import LocalSystem
+from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
+from local_system.waiting import eventually
 from trilogue.actors.net.addresses import split_address
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.framing import pack
@@ -44,7 +45,7 @@ async def intrude(token: str, tls: str, *addresses: str) -> None:
     if tls:
         Tls(tls, hello.extend, accepts=False)
     half_open: deque[socket.socket] = deque()
-    kinds = itertools.cycle(itertools.product([b"", hello, os.urandom(900), b"GET / HTTP/1.1\r\n\r\n"], addresses))
+    kinds = itertools.cycle(itertools.product([b"", hello, Random(1).randbytes(900), b"GET / HTTP/1.1\r\n\r\n"], addresses))
     for number, (data, address) in enumerate(itertools.islice(kinds, BAD)):
         while len(half_open) < HALF_OPEN:
             half_open.append(socket.create_connection(split_address(addresses[0])))
@@ -54,6 +55,10 @@ async def intrude(token: str, tls: str, *addresses: str) -> None:
         with contextlib.suppress(ConnectionError), socket.create_connection(split_address(address)) as bad:
             bad.send(data)
             bad.recv(1)
+
+
+def turned_away(system: LocalSystem) -> int:
+    return sum(one["counts"]["turned_away"] for one in system.status().get("actors", {}).values())
 
 
 @pytest.mark.long
@@ -88,8 +93,7 @@ def test_invalid_half_open_or_stalled_connections_do_not_block_a_normal_client(t
             assert await client.heads(["room"]) == {"room": len(alone) + len(beside) + len(between)}
             return {"alone": sorted(alone), "beside the intruder": sorted(beside), "while it is stopped": sorted(between)}
 
-    with LocalSystem(1, ("--tls", tls or "off")) as system:
-        owner = system.owner_of(0)
+    with LocalSystem(1, ("--tls", tls or "off")) as system, system.steady_owner(0) as owner:
         before = psutil.Process(owner["pid"]).memory_info().rss
         command = [sys.executable, __file__, tls, owner["address"], system.run_file()["actors"][owner["members"][0]]]
         with subprocess.Popen(
@@ -100,7 +104,7 @@ def test_invalid_half_open_or_stalled_connections_do_not_block_a_normal_client(t
                 p50, p99 = (1000 * found[int(share * len(found))] for share in (0.5, 0.99))
                 print(f"{name}: p50 {p50:.2f} ms, p99 {p99:.2f} ms, in {sum(found):.0f} s")
         assert intruder.returncode == 0, system.run("logs", "--last", "100").stdout
-        assert sum(one["counts"]["turned_away"] for one in system.status()["actors"].values()) >= BAD
+        eventually(lambda: turned_away(system) >= BAD, COMMAND_TIMEOUT_S, "the actors report every bad connection")
         assert psutil.Process(owner["pid"]).memory_info().rss - before < 100 * MIB
         assert len(system.run("logs", "--last", "2000").stdout.splitlines()) < 500
 

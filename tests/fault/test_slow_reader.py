@@ -31,12 +31,16 @@ COST_BYTES_MAX = 64 * 1024 * 1024
 CATCH_UP_S = 1200.0
 
 
+def addresses_of(system: LocalSystem) -> str:
+    return ",".join(system.run_file()["addresses"])
+
+
 class Reader:
     """One `slow_reader` process."""
 
     def __init__(self, system: LocalSystem) -> None:
         self.process = subprocess.Popen(
-            [sys.executable, slow_reader.__file__, system.run_file()["addresses"][0], "room", str(LAST_SEQ)],
+            [sys.executable, slow_reader.__file__, addresses_of(system), "room", str(LAST_SEQ)],
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
         )  # fmt: skip
         self.at = 0
@@ -65,7 +69,7 @@ class Reader:
 async def pour(system: LocalSystem) -> None:
     """Send at a fixed rate, without skipping any message."""
     padding = bytes(BODY_BYTES)
-    async with Client(sender="ann", address=system.run_file()["addresses"][0], token=system.token) as client:
+    async with Client(sender="ann", address=addresses_of(system), token=system.token) as client:
         began, sent = time.monotonic(), 0
         while sent < LAST_SEQ:
             due = min(int((time.monotonic() - began) * MESSAGES_PER_S), LAST_SEQ)
@@ -81,8 +85,8 @@ async def pour(system: LocalSystem) -> None:
 
 @pytest.mark.guarantee("G7")
 def test_a_stalled_reader_uses_bounded_memory_and_loses_nothing() -> None:
-    with LocalSystem(1) as system:
-        writer = psutil.Process(system.pid_of("session-0"))
+    with LocalSystem(1) as system, system.steady_owner(0) as owner:
+        writer = psutil.Process(owner["pid"])
         idle, stopped = Reader(system), Reader(system)
         load = threading.Thread(target=lambda: asyncio.run(pour(system)))
         load.start()

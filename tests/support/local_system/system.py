@@ -16,6 +16,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -208,6 +209,29 @@ class LocalSystem:
         assert os.getsid(pid) in self._sessions, f"process {pid} does not belong to this system"
         os.kill(pid, number)
         (self._stopped.add if number == signal.SIGSTOP else self._stopped.discard)(pid)
+
+    @contextlib.contextmanager
+    def steady_owner(self, partition: int) -> Iterator[dict[str, Any]]:
+        """Yield the status of the partition's owner, whose process and address then stay valid during the block.
+
+        On a busy machine, a writer can miss its heartbeats at any time. It is then replaced, and its process exits. Only the
+        Supervisor orders takeovers, so it is paused during the block.
+        """
+        supervisor = self.pid_of("supervisor")
+
+        def pause_if_settled() -> dict[str, Any] | None:
+            self.signal(supervisor, signal.SIGSTOP)
+            sessions = [one for one in self.status().get("actors", {}).values() if one["role"] == "session"]
+            claimants = [one for one in sessions if one["partition"] == partition]
+            if len(claimants) == 1 and claimants[0]["state"] == "open":
+                return claimants[0]
+            self.signal(supervisor, signal.SIGCONT)  # A takeover is under way, or needed.
+            return None
+
+        try:
+            yield eventually(pause_if_settled, COMMAND_TIMEOUT_S, f"one SessionActor claims partition {partition}")
+        finally:
+            self.signal(supervisor, signal.SIGCONT)
 
     def kill_everything(self) -> int:
         """`kill -9` all actors and Ray processes, and return how many were killed."""

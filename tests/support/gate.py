@@ -43,12 +43,8 @@ FAULTS = {
     "A caller, or any process that serves its call, is killed": in_file(
         "fault/test_bank_under_kills", "test_a_small_bank_survives_a_kill_of_each_kind_of_process[awaited credits]"
     ),
-    "A handler worker is killed or hangs": (
-        *in_file("integration/test_handlers_on_ray", "test_handler_states_survive_a_worker_kill_and_a_deployment_of_new_code"),
-        *in_file(
-            "integration/test_blocking_actor",
-            "test_a_blocking_call_runs_on_one_worker_while_the_others_serve_the_other_actors[plain]",
-        ),
+    "A handler worker is killed or hangs": in_file(
+        "fault/test_handlers_under_kills", "test_handler_effects_are_stored_exactly_once_while_processes_are_killed[100-10-2-1]"
     ),
     "A gateway is killed": in_file(
         "fault/test_gateway_under_kills", "test_unread_counts_are_exact_while_writers_stores_and_the_gateway_are_killed[300-4]"

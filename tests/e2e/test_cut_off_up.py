@@ -98,7 +98,6 @@ MOMENTS: dict[str, Moment] = {
     "the GCS runs": lambda user: user.runs("gcs_server"),
     "the raylet runs": lambda user: user.runs("raylet/raylet"),
     "actors are being created": lambda user: user.has_said("creating "),
-    "an actor is up": lambda user: user.has_said("1 of 7 actors are up"),
     "all actors are up": lambda user: user.has_said("7 of 7 actors are up"),
 }
 

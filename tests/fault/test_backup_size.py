@@ -7,7 +7,6 @@ import sys
 
 import pytest
 
-from sizes import full_size
 from trilogue.client import SyncClient
 from trilogue.cluster import launch
 
@@ -15,6 +14,7 @@ pytestmark = pytest.mark.long
 
 SESSIONS = 100
 BODY_BYTES = 2_000
+FILLER = random.Random(1)
 WITH_PEAK_MEMORY = """
 import re, sys
 from trilogue.cluster.commands import cli
@@ -35,7 +35,7 @@ def fill(client, megabytes):
     for number in range(int(megabytes * 1e6 / BODY_BYTES)):
         if number % 1000 == 0:
             client.flush()
-        client.post(f"room-{number % SESSIONS}", random.randbytes(BODY_BYTES))
+        client.post(f"room-{number % SESSIONS}", FILLER.randbytes(BODY_BYTES))
     client.flush()
 
 
@@ -43,7 +43,7 @@ def newest(client):
     return [client.history(f"room-{number}", last=3) for number in range(SESSIONS)]
 
 
-@pytest.mark.parametrize("megabytes", [400, full_size(1000)])
+@pytest.mark.parametrize("megabytes", [1000])
 def test_one_percent_more_data_costs_at_most_five_percent_in_constant_memory(tmp_path, megabytes):
     data, place = tmp_path / "data", tmp_path / "backup"
 

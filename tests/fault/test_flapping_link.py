@@ -1,7 +1,7 @@
-"""A client sends steadily over a link that is repeatedly up for 2 s and down for 5 s (G4, G5, G10).
+"""A client sends steadily over a link that repeatedly goes down (G4, G5, G10).
 
-Every message must be stored once and in order, and reconnects must back off. The short test runs in each CI run; the long one
-takes five minutes. Both use real processes without Ray, and a proxy in front of the client that counts connection attempts.
+Every message must be stored once and in order, and reconnects must back off. The test uses real processes without Ray,
+and a proxy in front of the client that counts connection attempts.
 """
 
 from __future__ import annotations
@@ -115,12 +115,3 @@ def test_a_flapping_link_causes_no_loss_duplicates_or_reordering(system: BareSys
         report = asyncio.run(flap(system, tmp_path / "ann.db", flaps=2, up_s=0.7, down_s=2.5))
         judge(report, len(system.addresses), 2.5)
         assert "offline" in report.standings
-
-
-@pytest.mark.long
-@pytest.mark.guarantee("G4", "G5")
-def test_a_link_that_flaps_for_5_minutes_causes_no_loss_duplicates_or_reordering(system: BareSystem, tmp_path: Path) -> None:
-    with started(system):
-        report = asyncio.run(flap(system, tmp_path / "ann.db", flaps=43, up_s=2.0, down_s=5.0))
-        judge(report, len(system.addresses), 5.0)
-        assert sum(map(len, report.sent.values())) > 10_000

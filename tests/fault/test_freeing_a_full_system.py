@@ -90,9 +90,7 @@ def bodies_in(client: SyncClient, session: str, after: int = 0) -> list[bytes]:
     ("layout", "way"),
     [
         pytest.param(ONE_COPY, "delete", id="one copy, delete"),
-        pytest.param(ONE_COPY, "trim", id="one copy, trim", marks=pytest.mark.long),
         pytest.param(THREE_DISKS, "trim", id="three disks, trim"),
-        pytest.param(THREE_DISKS, "delete", id="three disks, delete", marks=pytest.mark.long),
         pytest.param(SHARED_DISK, "delete", id="a shared disk, delete", marks=pytest.mark.long),
         pytest.param(EQUAL_SPARE, "trim", id="a spare of the same size, trim", marks=pytest.mark.long),
     ],

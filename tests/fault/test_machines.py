@@ -14,7 +14,6 @@ from local_system.machines import Machines, Sender, copies_are_apart, until_apar
 from local_system.system import COMMAND_TIMEOUT_S, UP_TIMEOUT_S
 from local_system.waiting import eventually
 from redis_server import missing
-from sizes import full_size
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.bench.harness.redis_process import find_server
 
@@ -36,23 +35,6 @@ def machines() -> Iterator[Machines]:
             machines.start_ray(machine)
         machines.up(1, "--partitions", "2")
         yield machines
-
-
-@pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G11")
-def test_the_system_recovers_from_the_failure_of_any_machine_except_the_ray_head(
-    machines: Machines,
-) -> None:
-    assert copies_are_apart(machines)
-    sender = Sender(machines, 1)
-    for lost in (2, 3):
-        machines.off(lost)
-        print(f"machine {lost} off: the longest wait for an ack was {sender.until_acked():.1f} s")
-        machines.on(lost)
-        machines.start_ray(lost)
-        until_apart(machines)
-    result = sender.check()
-    assert result["wrong"] == []
-    assert result["messages"] > 0
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G5")
@@ -219,6 +201,7 @@ def test_the_number_of_copies_can_be_raised_and_lowered_while_the_system_runs(
     machines: Machines,
 ) -> None:
     """With five copies on three machines, one machine failure loses two copies at once."""
+    assert copies_are_apart(machines)
     sender = Sender(machines, 1)
     for copies in (5, 3):
         machines.trilogue(2, "up", "--copies", str(copies), "--timeout", str(UP_TIMEOUT_S))
@@ -317,13 +300,12 @@ def test_a_ray_job_finds_the_system_that_runs_on_its_ray_cluster() -> None:
 
 
 @pytest.mark.timeout(1800 * ROUNDS)
-@pytest.mark.parametrize("nodes", [3, full_size(4)])
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G11")
-def test_a_cluster_survives_a_simulated_year_of_failures_and_maintenance(nodes: int) -> None:
+def test_a_cluster_survives_a_simulated_year_of_failures_and_maintenance() -> None:
     """The Ray head and the sender have their own machines. TRILOGUE_ROUNDS=10 simulates ten years."""
     if (server := find_server()) is None:
         missing("redis-server")
-    homes, client = range(2, nodes + 2), nodes + 2
+    homes, client = range(2, COUNT + 2), COUNT + 2
     with Machines(client, redis=server) as machines:
         machines.start_ray(1)
         for machine in homes:

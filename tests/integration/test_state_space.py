@@ -15,11 +15,11 @@ import pytest
 
 from local_system.bare import NEW, BareSystem
 from local_system.working import working
-from sizes import full_size
 from trilogue.client import Client
 from trilogue.cluster import App
 
 ACTORS = 100
+CALLS = 1_000_000
 STATE_BYTES = 10 * 1024
 STORE_BYTES_MAX = 500_000_000
 SETTLED_S = 10
@@ -55,16 +55,15 @@ def settled_sizes(store: Path) -> dict[str, int]:
 
 @pytest.mark.long
 @pytest.mark.timeout(7200)
-@pytest.mark.parametrize("calls", [100_000, full_size(1_000_000)])
-def test_many_calls_with_large_states_use_under_500_mb_after_compaction(tmp_path: Path, calls: int) -> None:
+def test_many_calls_with_large_states_use_under_500_mb_after_compaction(tmp_path: Path) -> None:
     async def work() -> None:
         async with system.client("caller") as client, working(system, app):
-            await asyncio.gather(*(call_repeatedly(client, f"a{number}", calls // ACTORS) for number in range(ACTORS)))
+            await asyncio.gather(*(call_repeatedly(client, f"a{number}", CALLS // ACTORS) for number in range(ACTORS)))
 
     with BareSystem(tmp_path, stores=1, record=NEW._replace(copies=1, min_copies=1)) as system:
         system.start("store-1", "session-0")
         system.take("session-0")
         asyncio.run(work())
         sizes = settled_sizes(tmp_path / "store-1")
-    print(*(f"{name}: {size / 1e6:.1f} MB, {size / calls:.0f} bytes per call" for name, size in sizes.items()), sep="\n")
+    print(*(f"{name}: {size / 1e6:.1f} MB, {size / CALLS:.0f} bytes per call" for name, size in sizes.items()), sep="\n")
     assert sizes["all"] < STORE_BYTES_MAX

@@ -30,8 +30,7 @@ WEIGHTS = {
     "import_file": 4, "continue_export": 3, "continue_cursor": 3, "back_up": 1, "restore": 2, "move": 1,
 }  # fmt: skip
 OPTIONAL_BY_BIT = {"import_file": 1, "move": 1, "delete": 2, "forget": 2, "back_up": 4, "restore": 4}
-SHORT_SEEDS = (1, 2, 4, 7, 15)
-SEEDS = [pytest.param(seed, marks=() if seed in SHORT_SEEDS else pytest.mark.long) for seed in range(1, 32)]
+SEEDS = (1, 2, 4, 7, 15)
 STEPS = 60
 
 

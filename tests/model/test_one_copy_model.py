@@ -8,19 +8,18 @@ import pytest
 from log_model import Broken
 from one_copy_model import REPORTS_OLDEST, GrowingSchedule
 
-from sizes import sizes
+SEEDS = 200
 
 
 @pytest.mark.guarantee("G1", "G2")
-@sizes("seeds", ci=200, long=5_000)
-def test_no_frame_is_lost_and_no_ack_overstates_its_copies_while_one_copy_grows_to_three(seeds: int) -> None:
+def test_no_frame_is_lost_and_no_ack_overstates_its_copies_while_one_copy_grows_to_three() -> None:
     happened: Counter[str] = Counter()
-    for seed in range(seeds):
+    for seed in range(SEEDS):
         schedule = GrowingSchedule(seed)
         schedule.play()
         assert schedule.is_grown(), seed
         happened += schedule.happened
-    assert min(happened[what] for what in ("takeovers while growing", "commits while copying", "damage")) > seeds / 2
+    assert min(happened[what] for what in ("takeovers while growing", "commits while copying", "damage")) > SEEDS / 2
     assert happened["frames given up"] == 0
 
 

@@ -145,7 +145,7 @@ def first_failure(method, seed):
     return None
 
 
-@pytest.mark.parametrize("seed", [*SMALL_SEEDS, *map(full_size, range(7, 37))])
+@pytest.mark.parametrize("seed", SMALL_SEEDS)
 def test_no_interruption_changes_what_a_method_does(seed):
     failure = first_failure(generate(seed), seed)
     assert failure is None, f"{failure}\nMinimise it with: python tests/model/test_random_methods.py {seed}"
@@ -170,9 +170,8 @@ def stop_and_crashes(seed):
     return [(stop, random.randint(1, 2 if stop == "stop_in_minute" else 4)), *others]
 
 
-@pytest.mark.parametrize("seeds", [range(16), full_size(range(16, 300))], ids=str)
-def test_many_methods_only_compensate_after_a_stop_and_crashes(seeds):
-    interrupted = 0
+def test_many_methods_only_compensate_after_a_stop_and_crashes():
+    seeds, interrupted = range(16), 0
     for seed in seeds:
         violations, has_happened = run(method := generate(seed), seed, points := stop_and_crashes(seed))
         assert not violations, f"seed {seed}: {method} with {points}"

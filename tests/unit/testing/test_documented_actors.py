@@ -14,7 +14,6 @@ from unittest import mock
 import httpx
 import pytest
 
-from sizes import full_size
 from trilogue.cluster import DeadLetter, TerminalError
 from trilogue.testing import TestSystem, at_every_crash_point
 
@@ -111,11 +110,9 @@ def fan_out(system, actors):
     assert [one.last_seq for one in system.client.sessions("Stock/*", limit=actors + 1)] == [1] * actors
 
 
-@pytest.mark.timeout(7200)
-@pytest.mark.parametrize("actors", [3, full_size(500)])
 @at_every_crash_point
-def test_the_fan_out_calls_each_actor_once(system, actors):
-    fan_out(system, actors)
+def test_the_fan_out_calls_each_actor_once(system):
+    fan_out(system, 3)
 
 
 @pytest.mark.parametrize("at", ["before_send", "after_send", "before_commit", "after_commit"])

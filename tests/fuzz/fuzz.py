@@ -2,7 +2,7 @@
 
 .venv/bin/python tests/fuzz/fuzz.py --seconds 300 --keep      fuzz each target for 300 s; keep new inputs in corpus/
 .venv/bin/python tests/fuzz/fuzz.py --runs 1000 hello         run one target's corpus and 1,000 new inputs
-A corpus has one base64 input per line. Add a failing input to the corpus, then fix the code.
+A corpus has one base64 input per line. A failing input is added to it, so CI fails until the code is fixed.
 """
 
 from __future__ import annotations
@@ -57,9 +57,10 @@ INSTRUMENTED = {
 }
 """For each target, the modules and packages whose coverage guides the fuzzer."""
 BOUNDS = ("-max_len=2048", "-timeout=300", "-rss_limit_mb=1024")
+RUNS_PER_SEED = 1000
 
 
-def fuzz(name: str, *, seconds: int = 0, runs: int = 0, keep: bool = False) -> tuple[bool, str]:
+def fuzz(name: str, *, seconds: int = 0, runs: int = 0, seed: int = 1, keep: bool = False) -> tuple[bool, str]:
     """Fuzz one target in a subprocess. Return whether it passed, and the subprocess's output."""
     kept = HERE / "corpus" / f"{name}.txt"
     lines = kept.read_bytes().split() if kept.exists() else []
@@ -67,13 +68,24 @@ def fuzz(name: str, *, seconds: int = 0, runs: int = 0, keep: bool = False) -> t
         (inputs := Path(root, "inputs")).mkdir()
         for number, line in enumerate(lines):
             (inputs / str(number)).write_bytes(base64.b64decode(line))
-        how = [f"-max_total_time={seconds}"] if seconds else [f"-runs={len(lines) + runs}", "-seed=1"]
+        how = [f"-max_total_time={seconds}"] if seconds else [f"-runs={len(lines) + runs}", f"-seed={seed}", "-reload=0"]
         command = [sys.executable, __file__, "--inside", name, str(inputs), *how, *BOUNDS, f"-artifact_prefix={root}/found-"]
         done = subprocess.run(command, env={**os.environ, "TMPDIR": root}, capture_output=True, text=True, errors="replace")
-        found = "".join(f"\nthe input: {base64.b64encode(path.read_bytes()).decode()}" for path in Path(root).glob("found-*"))
+        found = [base64.b64encode(path.read_bytes()) for path in Path(root).glob("found-*")]
         if keep:
-            kept.write_bytes(b"".join(sorted({base64.b64encode(path.read_bytes()) + b"\n" for path in inputs.iterdir()})))
-    return done.returncode == 0, done.stderr[-1500:] + done.stdout[-3000:] + found
+            lines = sorted({base64.b64encode(path.read_bytes()) for path in inputs.iterdir()})
+        new = [line for line in found if line and line not in lines]
+        if keep or new:
+            kept.write_bytes(b"".join(line + b"\n" for line in lines + new))
+    inputs_found = "".join(f"\nthe input: {line.decode()}" for line in found)
+    return done.returncode == 0, done.stderr[-1500:] + done.stdout[-3000:] + inputs_found
+
+
+def play(seed: int) -> list[str]:
+    """Fuzz the target that `seed` chooses with new inputs, and return the anomalies."""
+    name = [*INSTRUMENTED][seed % len(INSTRUMENTED)]
+    held, output = fuzz(name, runs=RUNS_PER_SEED, seed=1 + seed % (2**31 - 1))  # For libFuzzer, 0 means a random seed.
+    return [] if held else [f"fuzzing: the target {name} failed\n{output}"]
 
 
 def inside(name: str, inputs: str, *flags: str) -> None:

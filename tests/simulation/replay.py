@@ -5,38 +5,26 @@
 .venv/bin/python tests/simulation/replay.py 1234 --only 3,17,101    run only these steps
 .venv/bin/python tests/simulation/replay.py 0-5000                  print one line per failing seed
 --profile NAME selects the fault profile. --bug NAME first plants a bug from `simulated/bugs.py`.
---real simulates the real processes (``real_shells``), and takes bugs from `real_shells/bugs.py`.
---handlers simulates handlers (``handled``). These runs are short, so all stored messages are printed.
---shares is like --handlers, on workers that divide partitions.
---logs is like --handlers, with all timers and steps in record logs.
---calls simulates calls to durable actors (``called``), and prints the same.
---features is like --real, with patterns, headers and retention rules (`real_shells/features.py`).
---long-calls is like --real, with calls that stream, wait and are stopped (`real_shells/long_calls.py`).
---growth is like --real, with growing actors on more workers than partitions (`real_shells/growth.py`).
---division is like --growth, while partitions are added (`real_shells/division.py`).
---one-copy is like --real, while one copy grows to three (`real_shells/one_copy.py`).
---moves is like --real, while replicas move between stores (`real_shells/moves.py`).
+An option such as --real selects another simulation of the table in `simulations.py`.
+The simulations of the real processes take bugs from `real_shells/bugs.py`. Those of handlers print all stored messages.
 """
 
 from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parent))
-sys.path.append(str(Path(__file__).parents[1] / "support"))
 
-from called.seeded_run import CallsRun
-from handled import seeded_run as handled
-from handled.logged_run import LoggedRun
-from handled.shared_run import SharedRun
+from simulations import SIMULATIONS, Handlers, Partition, RealShells, Simulation, add_options
+
+# isort: split
+from handled.seeded_run import HandlerRun
 from planting import plant
 from real_shells.bugs import REAL_BUGS
-from real_shells.seeded_run import Outcome, Plan, SystemRun, plan_of
-from real_shells.seeded_run import play as play_real
+from real_shells.seeded_run import Outcome
 from simulated.bugs import BUGS
 from simulated.plan import PROFILES
 from simulated.seeded_run import PartitionRun
@@ -85,18 +73,12 @@ def play_many(first: int, last: int, profile: str) -> bool:
 
 
 def replay_real(
-    first: int,
-    last: int | None,
-    bug: str | None,
-    only: set[int] | None,
-    shrinks: bool,
-    kind: type[SystemRun],
-    plan_of: Callable[[int], Plan],
+    simulation: RealShells, first: int, last: int | None, bug: str | None, only: set[int] | None, shrinks: bool
 ) -> bool:
     """Replay one seed of the real processes with its trace, or run a range and print one line per failure."""
 
     def play(seed: int, **options: Any) -> Outcome:
-        return play_real(seed, plan_of(seed), kind=kind, patches=REAL_BUGS[bug].patches if bug is not None else [], **options)
+        return simulation.outcome_of(seed, patches=REAL_BUGS[bug].patches if bug is not None else [], **options)
 
     if last is not None:
         failed = [outcome for seed in range(first, last) if (outcome := play(seed)).anomalies]
@@ -110,7 +92,7 @@ def replay_real(
         def fails(only: set[int]) -> bool:
             return [kind_of(one) for one in play(first, only=only).anomalies[:1]] == kinds
 
-        only = set(shrunk([step.number for step in plan_of(first).steps], fails))
+        only = set(shrunk([step.number for step in simulation.plan_of(first).steps], fails))
         print(f"{len(only)} steps are left: --only {','.join(map(str, sorted(only)))}")
     outcome = play(first, only=only, trace=True)
     print(f"seed {first}: {outcome.took_s:.1f} s, trace {outcome.fingerprint}")
@@ -119,11 +101,23 @@ def replay_real(
     return bool(outcome.anomalies)
 
 
-def replay_handlers(run: handled.HandlerRun) -> bool:
+def replay_handlers(run: HandlerRun) -> bool:
     """Play a run of handlers or of calls, and print its trace."""
     anomalies = run.play()
     print(*run.trace(), *(f"ANOMALY {anomaly}" for anomaly in anomalies), sep="\n")
     return bool(anomalies)
+
+
+def print_anomalies(simulation: Simulation, seeds: range) -> bool:
+    """Run the seeds without a trace, and print their anomalies."""
+    failed = 0
+    for seed in seeds:
+        anomalies = simulation.play(seed).anomalies
+        failed += bool(anomalies)
+        for anomaly in anomalies:
+            print(f"seed {seed}: ANOMALY {anomaly}", flush=True)
+    print(f"{len(seeds)} runs, {failed} failed")
+    return failed > 0
 
 
 def main() -> int:
@@ -131,50 +125,24 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("seed", help="a seed, or FIRST-LAST")
     parser.add_argument("--profile", default="", choices=["", *PROFILES])
-    parser.add_argument("--real", action="store_true")
-    parser.add_argument("--handlers", action="store_true")
-    parser.add_argument("--shares", action="store_true")
-    parser.add_argument("--logs", action="store_true")
-    parser.add_argument("--calls", action="store_true")
-    parser.add_argument("--features", action="store_true")
-    parser.add_argument("--long-calls", action="store_true")
-    parser.add_argument("--growth", action="store_true")
-    parser.add_argument("--division", action="store_true")
-    parser.add_argument("--one-copy", action="store_true")
-    parser.add_argument("--moves", action="store_true")
+    add_options(parser)
     parser.add_argument("--bug", choices=sorted([*BUGS, *REAL_BUGS]))
     parser.add_argument("--shrink", action="store_true")
     parser.add_argument("--only", help="comma-separated step numbers")
     options = parser.parse_args()
     only = {int(number) for number in options.only.split(",")} if options.only is not None else None
     first, _, last = options.seed.partition("-")
-    if options.handlers or options.shares or options.logs or options.calls:
-        run = CallsRun if options.calls else SharedRun if options.shares else LoggedRun if options.logs else handled.HandlerRun
-        return int(replay_handlers(run(int(first))))
-    real = options.real, options.features, options.long_calls, options.growth, options.division, options.one_copy, options.moves
-    if any(real):
-        kind, plans = SystemRun, plan_of
-        if options.long_calls:
-            from real_shells.long_calls import LongCallsRun as kind
-        if options.growth:
-            from real_shells import growth
-
-            kind, plans = growth.GrowthRun, growth.growth_plan
-        if options.division:
-            from real_shells import division
-
-            kind, plans = division.DivisionRun, division.division_plan
-        if options.one_copy:
-            from real_shells import one_copy
-
-            kind, plans = one_copy.OneCopyRun, one_copy.one_copy_plan
-        if options.moves:
-            from real_shells import moves
-
-            kind, plans = moves.MovesRun, moves.moves_plan
-        if options.features:
-            from real_shells.features import FeaturesRun as kind  # Only these runs need Arrow and pandas.
-        return int(replay_real(int(first), int(last) if last else None, options.bug, only, options.shrink, kind, plans))
+    simulation = SIMULATIONS[options.simulation]
+    if options.profile and not isinstance(simulation, Partition):
+        parser.error(f"--{options.simulation} has no profiles")
+    if isinstance(simulation, RealShells):
+        return int(replay_real(simulation, int(first), int(last) if last else None, options.bug, only, options.shrink))
+    if not isinstance(simulation, Partition):
+        if options.bug or options.shrink or options.only:
+            parser.error(f"--{options.simulation} does not support --bug, --shrink or --only")
+        if isinstance(simulation, Handlers) and not last:
+            return int(replay_handlers(simulation.load()(int(first))))
+        return int(print_anomalies(simulation, range(int(first), int(last) if last else int(first) + 1)))
     if options.bug:
         plant(BUGS[options.bug].patches)
         options.profile = options.profile or BUGS[options.bug].profile

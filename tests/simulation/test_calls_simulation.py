@@ -6,7 +6,7 @@ import pytest
 from called.bugs import BUGS
 from called.seeded_run import FAULTS, play
 from handled.bugs import first_anomaly
-from soak import play_calls_chunk
+from soak import play_seeds
 
 MUST_OCCUR = ["ack: duplicate", "ack: repeated key", "calls skipped", "lookup: results", "lookup: trimmed"]
 
@@ -14,11 +14,12 @@ MUST_OCCUR = ["ack: duplicate", "ack: repeated key", "calls skipped", "lookup: r
 @pytest.mark.guarantee("G12", "G13")
 def test_each_call_takes_effect_once() -> None:
     """Its callers get the committed result."""
-    played = play_calls_chunk(0, 30)
+    played = play_seeds("calls", 0, 30)
     assert played.failed == []
     assert [name for name in (*(f"fault: {fault}" for fault in FAULTS), *MUST_OCCUR) if not played.covered[name]] == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", BUGS)
 def test_each_bug_planted_in_calls_is_detected(name: str) -> None:
     found = first_anomaly(BUGS[name], play=play)

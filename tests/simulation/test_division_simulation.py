@@ -6,19 +6,16 @@ from concurrent.futures import ProcessPoolExecutor
 
 import pytest
 from real_shells.division_bugs import DIVISION_BUGS, first_anomaly_with_division_bug
-from soak import REPLAY, play_division_chunk, play_until_covered
+from soak import failures_of, play_until_covered
 
-from sizes import sizes
-
-SEEDS = 200
+SEEDS, SEEDS_MAX = 10, 200
 EXPECTED_COVERAGE = ["divisions", "abandoned", "at a switch: kill parent", "at a switch: kill child", "scheduled calls"]
 
 
 @pytest.mark.guarantee("G2", "G3", "G4", "G5", "G12")
-@sizes("seeds", ci=10, long=SEEDS)
-def test_nothing_is_lost_repeated_or_reordered_while_partitions_are_added(pool: ProcessPoolExecutor, seeds: int) -> None:
-    played = play_until_covered(pool, play_division_chunk, EXPECTED_COVERAGE, seeds, SEEDS)
-    assert [f"{anomaly}\n    {REPLAY} {seed} --division" for seed, anomaly in played.failed] == []
+def test_nothing_is_lost_repeated_or_reordered_while_partitions_are_added(pool: ProcessPoolExecutor) -> None:
+    played = play_until_covered(pool, "division", EXPECTED_COVERAGE, SEEDS, SEEDS_MAX)
+    assert failures_of("division", played) == []
     assert [name for name in EXPECTED_COVERAGE if not played.covered[name]] == []
 
 

@@ -7,11 +7,9 @@ from concurrent.futures import ProcessPoolExecutor
 import pytest
 from real_shells.growth import FAULTS
 from real_shells.growth_bugs import GROWTH_BUGS, first_anomaly_with_growth_bug
-from soak import REPLAY, play_growth_chunk, play_until_covered
+from soak import failures_of, play_until_covered
 
-from sizes import sizes
-
-SEEDS = 200
+SEEDS, SEEDS_MAX = 10, 200
 EXPECTED_COVERAGE = [
     *(f"fault: {fault}" for fault in FAULTS), "failed calls", "read-only calls", "scheduled calls",
     "in a snapshot: kill worker", "in a snapshot: kill writer", "more busy workers than partitions",
@@ -19,10 +17,9 @@ EXPECTED_COVERAGE = [
 
 
 @pytest.mark.guarantee("G12", "G13", "G14")
-@sizes("seeds", ci=10, long=SEEDS)
-def test_growing_actors_equal_plain_ones_while_workers_crash_join_and_leave(pool: ProcessPoolExecutor, seeds: int) -> None:
-    played = play_until_covered(pool, play_growth_chunk, EXPECTED_COVERAGE, seeds, SEEDS)
-    assert [f"{anomaly}\n    {REPLAY} {seed} --growth" for seed, anomaly in played.failed] == []
+def test_growing_actors_equal_plain_ones_while_workers_crash_join_and_leave(pool: ProcessPoolExecutor) -> None:
+    played = play_until_covered(pool, "growth", EXPECTED_COVERAGE, SEEDS, SEEDS_MAX)
+    assert failures_of("growth", played) == []
     assert [name for name in EXPECTED_COVERAGE if not played.covered[name]] == []
 
 

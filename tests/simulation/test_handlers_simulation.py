@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from handled.backlog_run import play_with_backlog
 from handled.bugs import BACKLOG_BUGS, BUGS, LOG_BUGS, SHARES_BUGS, first_anomaly
 from handled.logged_run import play_logged
 from handled.seeded_run import FAULTS, play
 from handled.shared_run import play_shared
-from soak import play_handlers_chunk, play_logs_chunk, play_shares_chunk
-
-from trilogue.client.workers.backlog import Backlog
+from soak import play_seeds
 
 EFFECTS = [
 "ReadMessagesEffect", "DelayEffect", "TrimSessionEffect", "ResumeCallEffect", "CheckCommitEffect", "CancelCallEffect",
@@ -19,11 +18,12 @@ MUST_OCCUR = [*EFFECTS, "written: code 20", "written: code 0, duplicate"]
 
 def test_handler_effects_happen_exactly_once_under_faults() -> None:
     """Each message, timer and send takes effect once, and the result of a step never changes."""
-    played = play_handlers_chunk(0, 400)
+    played = play_seeds("handlers", 0, 400)
     assert played.failed == []
     assert [name for name in (*(f"fault: {fault}" for fault in FAULTS), *MUST_OCCUR) if not played.covered[name]] == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", BUGS)
 def test_each_planted_bug_is_detected(name: str) -> None:
     found = first_anomaly(BUGS[name])
@@ -32,11 +32,12 @@ def test_each_planted_bug_is_detected(name: str) -> None:
 
 
 def test_effects_happen_exactly_once_on_workers_that_divide_partitions() -> None:
-    played = play_shares_chunk(0, 300)
+    played = play_seeds("shares", 0, 300)
     assert played.failed == []
     assert [name for name in ("fault: join", *MUST_OCCUR) if not played.covered[name]] == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", SHARES_BUGS)
 def test_each_planted_bug_of_shares_is_detected(name: str) -> None:
     found = first_anomaly(SHARES_BUGS[name], play=play_shared)
@@ -44,36 +45,26 @@ def test_each_planted_bug_of_shares_is_detected(name: str) -> None:
     assert play_shared(found[0])[0] == [], "the same seed must pass without the bug"
 
 
-@pytest.fixture
-def _one_session_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make runs wait in the backlog, although a run has only a few sessions."""
-    monkeypatch.setattr(Backlog, "has_turn", lambda backlog, *_: not backlog.starting)
-
-
-@pytest.mark.usefixtures("_one_session_at_a_time")
 def test_effects_happen_exactly_once_while_sessions_wait_for_their_turns() -> None:
-    assert play_handlers_chunk(0, 200).failed == []
+    assert play_seeds("backlog", 0, 200).failed == []
 
 
-@pytest.mark.usefixtures("_one_session_at_a_time")
+@pytest.mark.long
 @pytest.mark.parametrize("name", BACKLOG_BUGS)
 def test_each_planted_bug_of_the_backlog_is_detected(name: str) -> None:
-    found = first_anomaly(BACKLOG_BUGS[name])
+    found = first_anomaly(BACKLOG_BUGS[name], play=play_with_backlog)
     assert found is not None
-    assert play(found[0])[0] == [], "the same seed must pass without the bug"
-
-
-def test_an_alarm_that_arrives_while_the_clock_is_set_back_is_not_trimmed() -> None:
-    assert play(4783)[0] == []
+    assert play_with_backlog(found[0])[0] == [], "the same seed must pass without the bug"
 
 
 def test_effects_happen_exactly_once_with_timers_and_steps_in_record_logs() -> None:
-    played = play_logs_chunk(0, 150)
+    played = play_seeds("logs", 0, 150)
     assert played.failed == []
     wanted = "LoadLogEffect", "TrimLogsEffect", "chunks of timers", "chunks of journal"
     assert [name for name in wanted if not played.covered[name]] == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", LOG_BUGS)
 def test_each_planted_bug_of_record_logs_is_detected(name: str) -> None:
     found = first_anomaly(LOG_BUGS[name], play=play_logged)

@@ -9,12 +9,11 @@ from handled.bugs import Bug, planted
 from planting import first_detection
 from real_shells.long_calls import LongCallsRun
 from real_shells.seeded_run import play
-from soak import REPLAY, play_long_calls_chunk, play_until_covered
+from soak import failures_of, play_until_covered
 
-from sizes import sizes
 from trilogue.client.workers import dispatcher, long_calls
 
-SEEDS = 60
+SEEDS, SEEDS_MAX = 2, 60
 EXPECTED_COVERAGE = ("approved", "timed out", "stopped", "children stopped", "signals stored", "signals too late")
 BUGS = {
     "a rewritten commit drops a new signal": Bug(
@@ -24,10 +23,9 @@ BUGS = {
 }
 
 
-@sizes("seeds", ci=2, long=SEEDS)
-def test_long_calls_lose_and_repeat_nothing(pool: ProcessPoolExecutor, seeds: int) -> None:
-    played = play_until_covered(pool, play_long_calls_chunk, EXPECTED_COVERAGE, seeds, SEEDS)
-    assert [f"{anomaly}\n    {REPLAY} {seed} --long-calls" for seed, anomaly in played.failed] == []
+def test_long_calls_lose_and_repeat_nothing(pool: ProcessPoolExecutor) -> None:
+    played = play_until_covered(pool, "long-calls", EXPECTED_COVERAGE, SEEDS, SEEDS_MAX)
+    assert failures_of("long-calls", played) == []
     assert [name for name in EXPECTED_COVERAGE if not played.covered[name]] == []
 
 
@@ -35,4 +33,4 @@ def test_long_calls_lose_and_repeat_nothing(pool: ProcessPoolExecutor, seeds: in
 @pytest.mark.parametrize("name", BUGS)
 def test_each_bug_planted_in_long_calls_is_detected(name: str) -> None:
     with planted(BUGS[name]):
-        assert first_detection(one for seed in range(SEEDS) for one in play(seed, kind=LongCallsRun).anomalies)
+        assert first_detection(one for seed in range(SEEDS_MAX) for one in play(seed, kind=LongCallsRun).anomalies)

@@ -6,19 +6,16 @@ from concurrent.futures import ProcessPoolExecutor
 
 import pytest
 from real_shells.moves import MOVE_BUGS, first_anomaly_with_move_bug
-from soak import REPLAY, play_moves_chunk, play_until_covered
+from soak import failures_of, play_until_covered
 
-from sizes import sizes
-
-SEEDS = 100
+SEEDS, SEEDS_MAX = 4, 100
 EXPECTED_COVERAGE = ["a move is completed", "a move is abandoned", "a store is released", "a released store joins again"]
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G11")
-@sizes("seeds", ci=4, long=SEEDS)
-def test_moves_lose_nothing_and_end_with_even_stores_and_freed_space(pool: ProcessPoolExecutor, seeds: int) -> None:
-    played = play_until_covered(pool, play_moves_chunk, EXPECTED_COVERAGE, seeds, SEEDS)
-    assert [f"{anomaly}\n    {REPLAY} {seed} --moves" for seed, anomaly in played.failed] == []
+def test_moves_lose_nothing_and_end_with_even_stores_and_freed_space(pool: ProcessPoolExecutor) -> None:
+    played = play_until_covered(pool, "moves", EXPECTED_COVERAGE, SEEDS, SEEDS_MAX)
+    assert failures_of("moves", played) == []
     assert [name for name in EXPECTED_COVERAGE if not played.covered[name]] == []
 
 

@@ -6,11 +6,9 @@ from concurrent.futures import ProcessPoolExecutor
 
 import pytest
 from real_shells.one_copy_bugs import ONE_COPY_BUGS, first_anomaly_with_one_copy_bug
-from soak import REPLAY, play_one_copy_chunk, play_until_covered
+from soak import failures_of, play_until_covered
 
-from sizes import sizes
-
-SEEDS = 200
+SEEDS, SEEDS_MAX = 6, 200
 EXPECTED_COVERAGE = [
     "grown while running", "grown while stopped", "faults while copies are added", "restarts with the old settings",
     "ack: 1 copies", "ack: 3 copies",
@@ -18,10 +16,9 @@ EXPECTED_COVERAGE = [
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G11")
-@sizes("seeds", ci=6, long=SEEDS)
-def test_nothing_is_lost_while_one_copy_grows_to_three_or_with_the_first_disk(pool: ProcessPoolExecutor, seeds: int) -> None:
-    played = play_until_covered(pool, play_one_copy_chunk, EXPECTED_COVERAGE, seeds, SEEDS)
-    assert [f"{anomaly}\n    {REPLAY} {seed} --one-copy" for seed, anomaly in played.failed] == []
+def test_nothing_is_lost_while_one_copy_grows_to_three_or_with_the_first_disk(pool: ProcessPoolExecutor) -> None:
+    played = play_until_covered(pool, "one-copy", EXPECTED_COVERAGE, SEEDS, SEEDS_MAX)
+    assert failures_of("one-copy", played) == []
     assert [name for name in EXPECTED_COVERAGE if not played.covered[name]] == []
 
 

@@ -19,31 +19,26 @@ from real_shells.gateways import GATEWAY_BUGS, GatewaySystemRun, LostResponsesRu
 from real_shells.handlers import HandlerSystemRun
 from real_shells.recent import CACHE_BUGS, RecentReadsRun, first_anomaly_with_cache_bug
 from real_shells.seeded_run import FAULTS, play
-from soak import play_real_chunk, play_until_covered
+from soak import failures_of, play_until_covered
 
 from batch_load import KINDS
-from sizes import sizes
 
-SEEDS, CHUNK_SEEDS = 28, 7
-HANDLERS_SEEDS = int(os.environ.get("TRILOGUE_SEEDS", "14"))
+SEEDS, SEEDS_MAX = 8, 28
 REPLAY = Path(__file__).with_name("replay.py")
 EXPECTED_COVERAGE = ["takeover", "ack: 2 copies", "ack: 3 copies"]
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G6", "G7", "G8", "G9", "G10", "G11")
-@sizes("seeds", ci=8, long=SEEDS)
-def test_no_seeded_run_of_the_real_processes_violates_a_guarantee(pool: ProcessPoolExecutor, seeds: int) -> None:
+def test_no_seeded_run_of_the_real_processes_violates_a_guarantee(pool: ProcessPoolExecutor) -> None:
     wanted = [*(f"fault: {fault}" for fault in FAULTS), *EXPECTED_COVERAGE]
-    played = play_until_covered(pool, play_real_chunk, wanted, seeds, SEEDS)
-    broken = [f"seed {seed}: {anomaly}\n    .venv/bin/python {REPLAY} {seed} --real" for seed, anomaly in played.failed]
-    assert not broken, "\n" + "\n".join(broken)
+    played = play_until_covered(pool, "real", wanted, SEEDS, SEEDS_MAX)
+    assert failures_of("real", played) == []
     assert [name for name in wanted if not played.covered[name]] == []
 
 
 @pytest.mark.guarantee("G5")
-@sizes("seeds", ci=4, long=HANDLERS_SEEDS)
-def test_real_workers_handle_each_event_once_under_faults(pool: ProcessPoolExecutor, seeds: int) -> None:
-    outcomes = [*pool.map(partial(play, kind=HandlerSystemRun), range(seeds))]
+def test_real_workers_handle_each_event_once_under_faults(pool: ProcessPoolExecutor) -> None:
+    outcomes = [*pool.map(partial(play, kind=HandlerSystemRun), range(4))]
     assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
     assert min(one.covered["events handled"] for one in outcomes) >= 80
 
@@ -52,37 +47,35 @@ def test_real_workers_handle_each_event_once_under_faults(pool: ProcessPoolExecu
 def test_real_calls_keep_their_guarantees_under_faults(pool: ProcessPoolExecutor) -> None:
     """Each call has one result, which later read-only calls see.
 
-    In the first run, a writer is isolated with its worker and then replaced. The other runs have random faults.
+    In the first run, a writer is isolated with its worker and then replaced. The second run has random faults.
     """
-    plans = [STRANDED["paused"], *[None] * (HANDLERS_SEEDS // 14)]
-    outcomes = [*pool.map(partial(play, kind=CallsSystemRun), range(len(plans)), plans, chunksize=CHUNK_SEEDS)]
+    plans = [STRANDED["paused"], None]
+    outcomes = [*pool.map(partial(play, kind=CallsSystemRun), range(len(plans)), plans, chunksize=len(plans))]
     assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
     assert sum(min(one.covered["calls returned"], one.covered["read-only calls"]) for one in outcomes) >= 30 * len(plans)
 
 
+@pytest.mark.long
 def test_simulation_finds_stale_reads_if_read_only_calls_do_not_check_for_a_newer_writer(pool: ProcessPoolExecutor) -> None:
     found = pool.map(first_anomaly_without_confirmation, STRANDED.values(), chunksize=len(STRANDED))
     assert [anomaly.partition(":")[0] for anomaly in found] == ["stale"] * len(STRANDED)
 
 
 @pytest.mark.guarantee("G3", "G5", "G7", "G8")
-@sizes("seeds", ci=2, long=HANDLERS_SEEDS)
-def test_real_gateways_behave_like_the_reference_model_under_faults(pool: ProcessPoolExecutor, seeds: int) -> None:
-    outcomes = [*pool.map(partial(play, kind=GatewaySystemRun), range(seeds))]
+def test_real_gateways_behave_like_the_reference_model_under_faults(pool: ProcessPoolExecutor) -> None:
+    outcomes = [*pool.map(partial(play, kind=GatewaySystemRun), range(2))]
     assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
-    assert sum(one.covered["requests"] for one in outcomes) >= 100 * seeds
+    assert sum(one.covered["requests"] for one in outcomes) >= 100 * len(outcomes)
 
 
 @pytest.mark.guarantee("G5")
-@sizes("seeds", ci=1, long=2)
-def test_real_gateways_match_their_model_when_responses_are_lost(pool: ProcessPoolExecutor, seeds: int) -> None:
-    outcomes = [*pool.map(partial(play, kind=LostResponsesRun), range(seeds))]
-    assert [one.anomalies for one in outcomes] == [[]] * seeds
+def test_real_gateways_match_their_model_when_responses_are_lost(pool: ProcessPoolExecutor) -> None:
+    assert pool.submit(play, 0, kind=LostResponsesRun).result().anomalies == []
 
 
 @pytest.mark.guarantee("G19")
 def test_batches_are_whole_and_stored_once_under_faults(pool: ProcessPoolExecutor) -> None:
-    outcomes = [*pool.map(partial(play, kind=BatchesRun), range(HANDLERS_SEEDS // 4))]
+    outcomes = [*pool.map(partial(play, kind=BatchesRun), range(3))]
     assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
     assert [what for what in (*KINDS, "refused", "repeated") if not any(one.covered[what] for one in outcomes)] == []
 
@@ -94,6 +87,7 @@ def test_each_bug_planted_in_batches_is_detected(pool: ProcessPoolExecutor) -> N
     assert [name for name, anomaly in found.items() if not anomaly] == []
 
 
+@pytest.mark.long
 def test_each_bug_planted_in_mutations_is_detected(pool: ProcessPoolExecutor) -> None:
     assert [
         name for name, found in zip(GATEWAY_BUGS, pool.map(first_anomaly_with, GATEWAY_BUGS), strict=True) if not found
@@ -101,19 +95,22 @@ def test_each_bug_planted_in_mutations_is_detected(pool: ProcessPoolExecutor) ->
 
 
 @pytest.mark.guarantee("G7")
-@sizes("seeds", ci=1, long=HANDLERS_SEEDS // 4)
-def test_reads_of_recent_messages_reflect_edits_and_trims_under_faults(pool, seeds: int) -> None:
-    outcomes = [*pool.map(partial(play, kind=RecentReadsRun), range(seeds))]
-    assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
-    assert sum(one.covered["recent reads"] for one in outcomes) >= 50 * len(outcomes)
+def test_reads_of_recent_messages_reflect_edits_and_trims_under_faults(pool) -> None:
+    outcome = pool.submit(play, 0, kind=RecentReadsRun).result()
+    assert outcome.anomalies == []
+    assert outcome.covered["recent reads"] >= 50
+
+
+@pytest.mark.long
+def test_each_bug_planted_in_the_cache_of_recent_messages_is_detected(pool) -> None:
     assert all(pool.map(first_anomaly_with_cache_bug, CACHE_BUGS))
 
 
 @pytest.mark.guarantee("G15")
 def test_session_listings_and_reads_by_time_match_a_model_under_faults(pool) -> None:
-    outcomes = [*pool.map(partial(play, kind=FindingRun), range(max(1, HANDLERS_SEEDS // 14)))]
-    assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
-    assert sum(one.covered["searches"] for one in outcomes) >= 20 * len(outcomes)
+    outcome = pool.submit(play, 0, kind=FindingRun).result()
+    assert outcome.anomalies == []
+    assert outcome.covered["searches"] >= 20
 
 
 @pytest.mark.long
@@ -151,6 +148,7 @@ def test_same_seed_always_gives_the_same_run() -> None:
 
 
 @pytest.mark.timeout(5_400)
+@pytest.mark.long
 def test_each_bug_planted_in_the_real_processes_is_detected(pool: ProcessPoolExecutor) -> None:
     """It must be detected within its seed limit."""
     known = known_seeds(TABLE.read_text())

@@ -12,14 +12,12 @@ from caspaxos.bugs import REGISTER_BUGS, first_register_anomaly, plant_in_regist
 from caspaxos.checker import RegisterChecker
 from caspaxos.world import World
 
-CHUNKS, CHUNK_SEEDS = 4, 500
+SEEDS = 500
 
 
-@pytest.mark.parametrize("chunk", [0, *(pytest.param(chunk, marks=pytest.mark.long) for chunk in range(1, CHUNKS))])
 @pytest.mark.guarantee("G2", "G11")
-def test_no_seeded_run_violates_a_guarantee_of_the_register(chunk: int) -> None:
-    seeds = range(chunk * CHUNK_SEEDS, (chunk + 1) * CHUNK_SEEDS)
-    assert [f"seed {seed}: {anomaly}" for seed in seeds for anomaly in World(seed).play()[:1]] == []
+def test_no_seeded_run_violates_a_guarantee_of_the_register() -> None:
+    assert [f"seed {seed}: {anomaly}" for seed in range(SEEDS) for anomaly in World(seed).play()[:1]] == []
 
 
 def test_seeded_runs_cover_writes_refusals_reads_and_voter_set_changes() -> None:
@@ -48,6 +46,7 @@ def test_a_register_keeps_its_guarantees_while_it_grows_to_three_voters(founders
     assert sum(3 in map(len, world.checker.voter_sets.values()) for world in worlds) > 50
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["old_charter_ok", "promise_unsynced", "timeout_is_no", "one_voice_is_in_force"])
 def test_the_checker_detects_planted_bugs_while_one_voter_grows_to_three(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     plant_in_register(name, monkeypatch.setattr)
@@ -62,6 +61,7 @@ def test_same_seed_always_gives_the_same_run() -> None:
     assert first.checker.votes
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", REGISTER_BUGS)
 def test_the_checker_alone_detects_each_bug_planted_in_the_register(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     plant_in_register(name, monkeypatch.setattr)

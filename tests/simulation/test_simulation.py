@@ -20,14 +20,14 @@ from simulated.checker import check_run
 from simulated.plan import FAULTS
 from simulated.seeded_run import PartitionRun, play
 from simulated.shrink import anomalies_of, shrunk
-from soak import play_chunk, play_until_covered
+from soak import failures_of, play_until_covered
 
 from sizes import sizes
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.records import pack_records
 from trilogue.actors.protocol.timing.backoff import attempts_max
 
-SEEDS = 600
+SEEDS, SEEDS_MAX = 100, 600
 REPLAY = Path(__file__).with_name("replay.py")
 
 SCENARIOS: dict[str, tuple[int, str]] = {
@@ -42,13 +42,11 @@ SCENARIOS: dict[str, tuple[int, str]] = {
 
 @pytest.mark.timeout(5_400)
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G6", "G7", "G9", "G10", "G11")
-@sizes("seeds", ci=100, long=SEEDS)
-def test_no_seeded_run_violates_a_guarantee(pool: ProcessPoolExecutor, seeds: int) -> None:
+def test_no_seeded_run_violates_a_guarantee(pool: ProcessPoolExecutor) -> None:
     """The runs must also cover every kind of fault and every branch of the state machines."""
     wanted = [*(f"fault: {fault.replace('_', ' ')}" for fault in FAULTS), *TRANSITIONS]
-    played = play_until_covered(pool, play_chunk, wanted, seeds, SEEDS)
-    broken = [f"seed {seed}: {anomaly}\n    .venv/bin/python {REPLAY} {seed} --shrink" for seed, anomaly in played.failed]
-    assert not broken, "\n" + "\n".join(broken)
+    played = play_until_covered(pool, "partition", wanted, SEEDS, SEEDS_MAX)
+    assert failures_of("partition", played) == []
     assert [name for name in wanted if not played.covered[name]] == []
 
 
@@ -133,6 +131,7 @@ def test_steady_sending_survives_a_flapping_link(minutes: int) -> None:
 
 
 @pytest.mark.timeout(5_400)
+@pytest.mark.long
 def test_each_planted_bug_is_detected_within_the_number_of_seeds_allowed_for_it(pool: ProcessPoolExecutor) -> None:
     """The seed from BUGS.md is tried first. If it misses the bug, all seeds are tried, which is slow: run `make bugs` then."""
     names, known = list(BUGS), known_seeds(TABLE.read_text())
@@ -142,6 +141,7 @@ def test_each_planted_bug_is_detected_within_the_number_of_seeds_allowed_for_it(
 
 
 @pytest.mark.timeout(5_400)
+@pytest.mark.long
 def test_the_checker_detects_planted_bugs_without_help_from_invariant_checks(pool: ProcessPoolExecutor) -> None:
     names, known = DETECTED_WITHOUT_INVARIANTS, known_seeds(TABLE.read_text(), without_invariants=True)
     seeds = [known.get(name, 0) for name in names]

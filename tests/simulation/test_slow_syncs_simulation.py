@@ -1,20 +1,21 @@
 """The real processes under faults, on disks so slow that stores sync in a thread and writers keep several frames in flight."""
 
 from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 
 import pytest
-from real_shells.slow_syncs import play_slowly
+from real_shells.seeded_run import play
+from real_shells.slow_syncs import SlowSyncsRun
 from real_shells.sync_counts import count_syncs
 
-from sizes import sizes
+SEEDS = 2
 
 
 @pytest.mark.guarantee("G1", "G2", "G3")
-@sizes("seeds", ci=2, long=14)
-def test_several_frames_in_flight_keep_the_guarantees_under_faults(pool: ProcessPoolExecutor, seeds: int) -> None:
-    outcomes = [*pool.map(play_slowly, range(seeds))]
+def test_several_frames_in_flight_keep_the_guarantees_under_faults(pool: ProcessPoolExecutor) -> None:
+    outcomes = [*pool.map(partial(play, kind=SlowSyncsRun), range(SEEDS))]
     assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
-    assert sum(one.covered["early frames"] for one in outcomes) >= 10 * seeds
+    assert sum(one.covered["early frames"] for one in outcomes) >= 10 * SEEDS
 
 
 def test_each_write_waits_for_at_most_the_running_sync_and_its_own(pool: ProcessPoolExecutor) -> None:

@@ -246,3 +246,13 @@ class World:
             if kept is not None:
                 disk.cells[number, key] = kept
         self.net.append(("answer", process, operation, ask, name, vote))
+
+
+def play(seed: int) -> list[str]:
+    """Run one seed with three founders, and return its anomalies."""
+    return World(seed).play()
+
+
+def play_growing(seed: int) -> list[str]:
+    """Run one seed with one or two founders, and return its anomalies."""
+    return World(seed, founders=1 + seed % 2).play()

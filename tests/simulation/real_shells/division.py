@@ -16,7 +16,6 @@ from typing import Any
 from planting import Patch, plant
 
 from dividing.traffic import Traffic
-from growing.actors import app
 from growing.callers import Callers
 from real_shells.growth import WORKERS, GrowthRun, GrowthSystem
 from real_shells.seeded_run import PATIENCE_S, Outcome, Plan, Step, play
@@ -194,5 +193,4 @@ def play_division(
     seed: int, *, only: Collection[int] | None = None, patches: Sequence[Patch] = (), trace: bool = False
 ) -> Outcome:
     """Like `play`, with divisions."""
-    app.group.prepare()
     return play(seed, division_plan(seed), only=only, patches=patches, trace=trace, kind=DivisionRun)

@@ -101,6 +101,10 @@ class GrowthRun(SystemRun):
     SYSTEM = GrowthSystem
     system: GrowthSystem
 
+    @classmethod
+    def prepare(cls) -> None:
+        app.group.prepare()
+
     def play(self) -> list[str]:
         world = self.world
         self._traps: list[tuple[str, str, float, Random]] = []
@@ -156,5 +160,4 @@ def play_growth(
     seed: int, *, only: Collection[int] | None = None, patches: Sequence[Patch] = (), trace: bool = False
 ) -> Outcome:
     """Like `play`, for growing actors."""
-    app.group.prepare()  # Each run's process inherits the loaded codecs.
     return play(seed, growth_plan(seed), only=only, patches=patches, trace=trace, kind=GrowthRun)

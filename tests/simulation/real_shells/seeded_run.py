@@ -107,6 +107,10 @@ class SystemRun:
 
     SYSTEM = System
 
+    @classmethod
+    def prepare(cls) -> None:
+        """Do the slow set-up in the parent process, from which the process of each run inherits it."""
+
     def __init__(self, seed: int, plan: Plan, root: Path) -> None:
         self.world, self.plan, self._root = World(seed), plan, root
         self.world.enter()
@@ -306,6 +310,7 @@ def play(
     `only` restricts the plan to these steps. `patches` are planted in the child. `trace` prints every event.
     """
     check_targets(patches)
+    kind.prepare()
     plan = plan or plan_of(seed)
     if only is not None:
         plan = plan._replace(steps=[step for step in plan.steps if step.number in only])
@@ -317,10 +322,13 @@ def play(
     if not child:
         _play_in_child(kind, seed, plan, root, patches, trace, writer)
     os.close(writer)
-    with os.fdopen(reader, "rb") as pipe:
-        result = pipe.read()
-    os.waitpid(child, 0)
-    shutil.rmtree(root, ignore_errors=True)
+    try:
+        with os.fdopen(reader, "rb") as pipe:
+            result = pipe.read()
+    finally:
+        os.kill(child, signal.SIGKILL)  # It still runs only if this process was interrupted.
+        os.waitpid(child, 0)
+        shutil.rmtree(root, ignore_errors=True)
     return Outcome(*json.loads(result)) if result else Outcome(seed, ["crash: the child process exited without a result"])
 
 

@@ -1,14 +1,21 @@
 """A seeded run in which every sync takes about 20 ms."""
 
-import pytest
+from pathlib import Path
 
-from real_shells.seeded_run import Outcome, SystemRun, play
+import pytest
+from planting import plant
+
+from real_shells.seeded_run import Plan, SystemRun
 from real_shells.system import Disk
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 
 
 class SlowSyncsRun(SystemRun):
     """Counts the small frames that join others in flight."""
+
+    def __init__(self, seed: int, plan: Plan, root: Path) -> None:
+        plant([(Disk, "SYNC_S", 0.02)])  # Each run has its own process.
+        super().__init__(seed, plan, root)
 
     def inject_faults(self) -> None:
         propose = ReplicatedLog.propose
@@ -20,7 +27,3 @@ class SlowSyncsRun(SystemRun):
         with pytest.MonkeyPatch.context() as monkeypatch:
             monkeypatch.setattr(ReplicatedLog, "propose", counted)
             super().inject_faults()
-
-
-def play_slowly(seed: int) -> Outcome:
-    return play(seed, kind=SlowSyncsRun, patches=[(Disk, "SYNC_S", 0.02)])

@@ -1,0 +1,25 @@
+"""A seeded run of handlers in which sessions wait in the backlog, although a run has only a few of them."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from handled.seeded_run import HandlerRun
+from trilogue.client.workers.backlog import Backlog
+
+
+class BacklogRun(HandlerRun):
+    """Only one session starts at a time."""
+
+    def play(self) -> list[str]:
+        with pytest.MonkeyPatch.context() as monkeypatch:
+            monkeypatch.setattr(Backlog, "has_turn", lambda backlog, *_: not backlog.starting)
+            return super().play()
+
+
+def play_with_backlog(seed: int) -> tuple[list[str], Counter[str]]:
+    """Run one seed, and return its anomalies and event counts."""
+    run = BacklogRun(seed)
+    return run.play(), run.world.covered

@@ -1,0 +1,1 @@
+"""The parts of `make explore`, whose command line is `tests/explore.py`."""

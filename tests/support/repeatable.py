@@ -1,0 +1,30 @@
+"""A pytest plugin that removes the chance from tests that draw random values. The Makefile loads it with `-p repeatable`."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+from hypothesis import settings
+from hypothesis.internal.conjecture import providers
+
+SEEDED_LEVELS = ("tests/model/", "tests/simulation/", "tests/fuzz/")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config: pytest.Config) -> None:
+    """Make the examples of a property depend only on its own code, or on `--hypothesis-seed` in the profile `explore`.
+
+    Hypothesis also draws the constants of all project modules that are imported at that moment. Its examples would then
+    depend on unrelated code, and on which tests happened to run earlier in the same process. It has no setting for this.
+    """
+    patch = pytest.MonkeyPatch()
+    patch.setattr(providers, "is_local_module_file", lambda _path: False)
+    config.add_cleanup(patch.undo)
+    settings.register_profile("explore", settings.get_profile("full"), derandomize=False)
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Seed the global generator, from which the product draws its pauses. Real systems also draw their ports from it."""
+    if item.nodeid.startswith(SEEDED_LEVELS):
+        random.seed(item.name)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from trilogue.actors.net.connection import Refused
@@ -30,25 +30,34 @@ def notice_deadline() -> float:
     return asyncio.get_running_loop().time() + DEFAULT_LIMITS.ray_notice_ms / 1000
 
 
-async def request_supervisor(system: LocatedSystem, message_type: MessageType, *items: Any) -> Any:
+async def request_supervisor(
+    system: LocatedSystem, message_type: MessageType, *items: Any, is_done: Callable[[SystemStatus], bool] | None = None
+) -> Any:
     """Send a request to the leading Supervisor, and retry if that Supervisor exits or moves.
+
+    A retry may be refused because an earlier attempt has taken effect. If `is_done` then finds that effect, the result is None.
 
     Raises `Unavailable` if the request fails or is refused.
     """
     system.trust.need_all_rights("change the system")
     wait_ms = 2 * DEFAULT_LIMITS.machine_answer_ms  # The Supervisor persists the change on every machine.
+    attempts = 0
 
     async def once() -> Any:
+        nonlocal attempts
         supervisor = leading((await gather(system))["actors"])
         if supervisor is None:
             raise Unavailable("no Supervisor responds, and only a Supervisor can make this change: try again shortly")
         async with connection_to(supervisor["address"], system.trust) as connection:
+            attempts += 1
             return await connection.request(message_type, *items, timeout_ms=wait_ms)
 
     await check_system_responds(system)
     try:
         return await retry_until(notice_deadline(), once)
     except Refused as refusal:
+        if attempts > 1 and is_done is not None and is_done(await gather(system)):
+            return None
         raise Unavailable(refusal.text) from None
 
 

@@ -14,7 +14,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.changes import notice_deadline, request_supervisor
 from trilogue.cluster.config.placement import machine_name, machine_of
 from trilogue.cluster.locate import LocatedSystem
-from trilogue.cluster.status import gather, leading, session_actors_in
+from trilogue.cluster.status import gather, leading, record_in, session_actors_in
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Progress
 
@@ -69,6 +69,11 @@ def machines_of(status: SystemStatus) -> list[MachineStatus]:
     return found
 
 
+def _is_in_service(machine: str, status: SystemStatus) -> bool:
+    record = record_in(status)
+    return record is not None and machine not in map(machine_name, record.drained)
+
+
 async def drain_machine(
     system: LocatedSystem, machine: str, *, undo: bool, timeout_s: float, progress: Progress
 ) -> MachineStatus:
@@ -79,7 +84,8 @@ async def drain_machine(
     Raises `Unavailable` if the drain is refused or times out. After a timeout the drain continues.
     """
     machine = machine_name(machine)
-    await request_supervisor(system, MessageType.DRAIN, machine, not undo)
+    is_done = partial(_is_in_service, machine) if undo else None
+    await request_supervisor(system, MessageType.DRAIN, machine, not undo, is_done=is_done)
     try:
         async with asyncio.timeout(timeout_s):
             while True:

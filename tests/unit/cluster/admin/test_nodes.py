@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 from typing import Any
 from unittest import mock
 
 import pytest
 
+from trilogue.actors.net.connection import Refused
+from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.client import Unavailable
+from trilogue.cluster import changes
 from trilogue.cluster.admin import nodes
 from trilogue.cluster.admin.nodes import machines_of
 from trilogue.cluster.config.placement import drained, undrained
-from trilogue.cluster.files import ClusterRecord
+from trilogue.cluster.files import ClusterRecord, fields_of
 
 ONE, TWO, GONE = "10.0.0.1", "10.0.0.2", "10.0.0.3"
 
@@ -54,6 +58,26 @@ def test_a_drain_waits_while_no_actor_responds_but_not_forever(monkeypatch) -> N
     assert drain([status([GONE], ["store-3"]), silence, silence, status([GONE], ["store-2"])]) == "empty"
     with pytest.raises(Unavailable, match="nothing answers"):
         drain(silence)
+
+
+def test_an_undo_succeeds_if_its_retry_is_refused_because_the_first_attempt_has_taken_effect(monkeypatch) -> None:
+    def undo(responses, still_drained) -> str:
+        found = status(still_drained, ["store-2"])
+        record = ClusterRecord("c", 7, 1, 3, 0, "now", 0, 3, 1, drained=tuple(still_drained))
+        found["actors"]["supervisor"]["record"] = json.loads(json.dumps(fields_of(record)))
+        connection = mock.Mock(request=mock.AsyncMock(side_effect=responses))
+        monkeypatch.setattr(changes, "connection_to", lambda *_: contextlib.nullcontext(connection))
+        for module in (changes, nodes):
+            monkeypatch.setattr(module, "gather", mock.AsyncMock(return_value=found))
+        return asyncio.run(nodes.drain_machine(mock.Mock(), TWO, undo=True, timeout_s=3600, progress=print))["state"]
+
+    monkeypatch.setattr(changes, "check_system_responds", mock.AsyncMock())
+    lost, refused = Unavailable("the connection is closed"), Refused(Code.INVALID_RANGE, "refused")
+    assert undo([lost, refused], still_drained=[]) == "in use"
+    with pytest.raises(Unavailable, match="refused"):
+        undo([refused], still_drained=[])
+    with pytest.raises(Unavailable, match="refused"):
+        undo([lost, refused], still_drained=[TWO])
 
 
 def test_a_drained_ipv6_machine_is_not_empty_while_it_has_actors():

@@ -23,6 +23,8 @@ from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Progress, run, shell_command_line
 
 LOOK_S: Final = 0.25
+EFFECT_S_MAX: Final = 10.0
+"""How long a refused retry waits until the status shows the effect of an earlier attempt."""
 
 
 def notice_deadline() -> float:
@@ -56,9 +58,23 @@ async def request_supervisor(
     try:
         return await retry_until(notice_deadline(), once)
     except Refused as refusal:
-        if attempts > 1 and is_done is not None and is_done(await gather(system)):
+        if attempts > 1 and is_done is not None and await _takes_effect(system, is_done):
             return None
         raise Unavailable(refusal.text) from None
+
+
+async def _takes_effect(system: LocatedSystem, is_done: Callable[[SystemStatus], bool]) -> bool:
+    """One status is not enough: a Supervisor may be moving, or may not have received the other one's record yet."""
+
+    async def check() -> bool:
+        if not is_done(await gather(system)):
+            raise Unavailable("the status does not show the change")
+        return True
+
+    try:
+        return await retry_until(asyncio.get_running_loop().time() + EFFECT_S_MAX, check)
+    except Unavailable:
+        return False
 
 
 def copies_in_words(found: SystemStatus) -> str:

@@ -105,6 +105,12 @@ class Reconfigurer:
                 self.adopt(desired)
             return changes
 
+    async def change_newest(self, change: Callable[[ClusterRecord], ClusterRecord]) -> dict[str, list[Any]]:
+        """Like `change`, for a command. It first reads the machines, because the other Supervisor's `WRITTEN` can be lost."""
+        if not await self._load_newest():
+            raise Unavailable(self._state.problem)
+        return await self.change(change)
+
     async def _end_omitted_rules(self, now_s: int) -> None:
         if self._state.desired.record.keep_grace is not None:
             try:
@@ -129,13 +135,15 @@ class Reconfigurer:
         """Drain the machine or, if `empty` is false, put it back into use. Raises the same errors as `change`."""
         state = self._state
         if empty:
-            return await self.change(lambda record: drained(record, machine, state.machines_of(state.stores), state.leaving))
-        return await self.change(lambda record: undrained(record, machine))
+            return await self.change_newest(
+                lambda record: drained(record, machine, state.machines_of(state.stores), state.leaving)
+            )
+        return await self.change_newest(lambda record: undrained(record, machine))
 
     async def note_backup(self, age_ms: int) -> None:
         """Record that a complete backup has the state of `age_ms` ago. Raises the same errors as `change`."""
         at_ms = max(1, wall_us() // 1000 - age_ms)
-        await self.change(lambda record: record._replace(backed_up_ms=at_ms))
+        await self.change_newest(lambda record: record._replace(backed_up_ms=at_ms))
 
     async def rotate_token(self, is_new: bool) -> None:
         """Add a second token or retire the older token, and wait for all actors to confirm. Raises the errors of `change`."""

@@ -78,7 +78,7 @@ class SupervisorRequests:
     async def _change(self, settings: dict[Any, Any]) -> dict[str, list[Any]]:
         """Apply the settings. A new number of partitions only begins or abandons a division."""
         partitions = settings.pop("partitions", None)
-        changes = await self.reconfigurer.change(lambda record: changed(record, settings))
+        changes = await self.reconfigurer.change_newest(lambda record: changed(record, settings))
         return changes if partitions is None else changes | await self.divider.request(partitions)
 
     async def _routing_table(self) -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import json
 from typing import Any
 from unittest import mock
@@ -61,19 +62,26 @@ def test_a_drain_waits_while_no_actor_responds_but_not_forever(monkeypatch) -> N
 
 
 def test_an_undo_succeeds_if_its_retry_is_refused_because_the_first_attempt_has_taken_effect(monkeypatch) -> None:
-    def undo(responses, still_drained) -> str:
+    def status_with(still_drained):
         found = status(still_drained, ["store-2"])
         record = ClusterRecord("c", 7, 1, 3, 0, "now", 0, 3, 1, drained=tuple(still_drained))
         found["actors"]["supervisor"]["record"] = json.loads(json.dumps(fields_of(record)))
+        return found
+
+    def undo(responses, still_drained, first_statuses=()) -> str:
+        statuses = itertools.chain(first_statuses, itertools.repeat(status_with(still_drained)))
         connection = mock.Mock(request=mock.AsyncMock(side_effect=responses))
         monkeypatch.setattr(changes, "connection_to", lambda *_: contextlib.nullcontext(connection))
         for module in (changes, nodes):
-            monkeypatch.setattr(module, "gather", mock.AsyncMock(return_value=found))
+            monkeypatch.setattr(module, "gather", mock.AsyncMock(side_effect=statuses))
         return asyncio.run(nodes.drain_machine(mock.Mock(), TWO, undo=True, timeout_s=3600, progress=print))["state"]
 
     monkeypatch.setattr(changes, "check_system_responds", mock.AsyncMock())
     lost, refused = Unavailable("the connection is closed"), Refused(Code.INVALID_RANGE, "refused")
     assert undo([lost, refused], still_drained=[]) == "in use"
+    # The Supervisor that has refused may be moving, and the other one may not have the change yet.
+    outdated, no_supervisor = status_with([TWO]), status_with([]) | {"actors": {}}
+    assert undo([lost, refused], [], [outdated, outdated, no_supervisor, Unavailable("silence"), outdated]) == "in use"
     with pytest.raises(Unavailable, match="refused"):
         undo([refused], still_drained=[])
     with pytest.raises(Unavailable, match="refused"):

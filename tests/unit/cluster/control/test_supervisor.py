@@ -478,6 +478,24 @@ def test_machine_can_be_drained_and_undrained_while_the_system_runs() -> None:
     in_world(test, wanted=wanted)
 
 
+def test_a_request_applies_to_the_newest_record_even_if_the_supervisor_has_missed_it() -> None:
+    """The other Supervisor may have led for a moment, and its `WRITTEN` may be lost."""
+    one, other, third = "127.0.0.2", "127.0.0.3", "127.0.0.4"
+    places = Places({"store-1": one, "store-2": other, "store-3": third}, {})
+    wanted = replace(desired(), record=desired().record._replace(stores=3, places=places))
+
+    async def test(world: World, supervisor: Supervisor) -> None:
+        await until(all_connected, supervisor)
+        world.change(world.written.record._replace(drained=(one,)))
+        await request_to(supervisor, MessageType.DRAIN, one, False)
+        assert world.written.record.drained == ()
+        world.change(world.written.record._replace(drained=(other,)))
+        await request_to(supervisor, MessageType.BACKED_UP, 0)
+        assert world.written.record.drained == (other,)
+
+    in_world(test, wanted=wanted)
+
+
 def test_machine_that_ray_is_draining_is_evacuated_automatically() -> None:
     one, other = "127.0.0.2", "127.0.0.3"
     record = desired().record._replace(places=Places({"store-1": one, "store-2": other}, {}), stores_asked=True)

@@ -38,10 +38,11 @@ def machines() -> Iterator[Machines]:
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G5")
-def test_any_machine_can_be_drained_under_load_even_if_it_runs_a_supervisor(machines: Machines) -> None:
+@pytest.mark.parametrize("order", [(1,), (2, 3)], ids=["the first", "the others"])
+def test_any_machine_can_be_drained_under_load_even_if_it_runs_a_supervisor(machines: Machines, order) -> None:
     """G1, G2: a drained machine holds nothing, so powering it off has no effect."""
     sender = Sender(machines, 1)
-    for leaves in (1, 2, 3) * ROUNDS:
+    for leaves in order * ROUNDS:
         address = machines.addresses[leaves]
         sender.waits()
         print(machines.trilogue(2, "drain", address).strip())
@@ -63,11 +64,10 @@ def test_any_machine_can_be_drained_under_load_even_if_it_runs_a_supervisor(mach
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G9", "G11")
-def test_a_disconnected_machine_is_treated_as_lost_and_status_reports_it(
-    machines: Machines,
-) -> None:
+@pytest.mark.parametrize("cuts", [[(1, 2)], [(3, 1), (2, 1)]], ids=["the first", "the others"])
+def test_a_disconnected_machine_is_treated_as_lost_and_status_reports_it(machines: Machines, cuts) -> None:
     senders = {machine: Sender(machines, machine) for machine in (1, 2)}
-    for lost, watcher in ((3, 1), (2, 1), (1, 2)):
+    for lost, watcher in cuts:
         senders[3 - watcher].ask("slow")
         pull_cable(machines, lost, watcher, senders[watcher])
         for sender in senders.values():

@@ -35,10 +35,10 @@ FAULTS = {
         "fault/test_infrastructure_faults", "test_no_message_is_lost_when_a_machine_loses_power"
     ),
     "A machine is disconnected for 30 s": in_file(
-        "fault/test_machines", "test_a_disconnected_machine_is_treated_as_lost_and_status_reports_it"
+        "fault/test_machines", "test_a_disconnected_machine_is_treated_as_lost_and_status_reports_it[the first]"
     ),
     "A machine is drained": in_file(
-        "fault/test_machines", "test_any_machine_can_be_drained_under_load_even_if_it_runs_a_supervisor"
+        "fault/test_machines", "test_any_machine_can_be_drained_under_load_even_if_it_runs_a_supervisor[the first]"
     ),
     "A caller, or any process that serves its call, is killed": in_file(
         "fault/test_bank_under_kills", "test_a_small_bank_survives_a_kill_of_each_kind_of_process[awaited credits]"

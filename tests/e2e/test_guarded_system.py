@@ -116,7 +116,8 @@ def test_tokens_and_certificates_are_rotated_under_load_without_an_error(system:
             left_behind.heads(["busy"])
             trilogue("tokens retire")
             eventually(lambda: "was retired" in left_behind.trouble, COMMAND_TIMEOUT_S, "the old token's connection is closed")
-        for name in ("supervisor", "store-1", system.owner_of(0)["name"]):  # Ray restarts these actors with the original token.
+        writer = eventually(lambda: system.owner_of(0), COMMAND_TIMEOUT_S, "the partition has a writer")["name"]
+        for name in ("supervisor", "store-1", writer):  # Ray restarts these actors with the original token.
             system.signal(pid := system.pid_of(name), signal.SIGKILL)
             system.until_replaced(name, pid, COMMAND_TIMEOUT_S)
 

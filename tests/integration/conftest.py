@@ -78,12 +78,7 @@ def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
 
 def pid_of(system: Any, name: str) -> int:
     """Return the process id that the actor reports."""
-    return int(system.status()["actors"][name]["pid"])
-
-
-def owner_of(system: Any, partition: int) -> str:
-    """Return the name of the SessionActor that currently serves the partition."""
-    return str(eventually(lambda: system.status()["partitions"][partition]["actor"], f"partition {partition} is served"))
+    return int(eventually(lambda: system.status()["actors"].get(name), f"{name} responds")["pid"])
 
 
 def eventually(condition: Callable[[], Any], what: str, seconds: float = COME_BACK_S) -> Any:

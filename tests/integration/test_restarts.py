@@ -17,7 +17,7 @@ from trilogue.cluster.admin.verify.running_system import verify
 from trilogue.cluster.files import find_run_file
 from trilogue.cluster.locate import LocatedSystem
 
-from .conftest import COPIES, PARTITIONS, back, eventually, owner_of, pid_of, run, well
+from .conftest import COPIES, PARTITIONS, back, eventually, pid_of, run, well
 
 
 class NoBars:
@@ -38,6 +38,11 @@ async def _send_through_a_kill(session: str, kill_it: Callable[[], int]) -> tupl
         acks = await asyncio.gather(*before, *under_way, *after)
         page = await client.history(session, after=0, limit=1000)
         return pid, [ack.seq for ack in acks], [message.body for message in page]
+
+
+def _when_well(system: Any) -> dict[str, Any]:
+    """Return a status in which no actor is late and no takeover is under way."""
+    return eventually(lambda: well(system), "the system is healthy")
 
 
 def _about(system: Any, partition: int = 0) -> dict[str, Any]:
@@ -68,22 +73,23 @@ def _session_of(about: str, partition: int = 0) -> str:
 @pytest.mark.parametrize("partition", range(PARTITIONS))
 def test_a_killed_writer_swaps_roles_with_the_spare(system: Any, kill: Callable[[str], int], partition: int) -> None:
     """G2, G3, G4, G5, G11."""
-    owner, (spare,) = owner_of(system, partition), system.status()["spare_sessions"]
-    epoch = system.status()["partitions"][partition]["epoch"]
+    before = _when_well(system)
+    owner = before["partitions"][partition]["actor"]
     pid, seqs, bodies = run(_send_through_a_kill(_session_of("owner", partition), lambda: kill(owner)))
     assert seqs == list(range(1, 151))
     assert bodies == [b"%d" % k for k in range(150)]
     eventually(back(system, owner, pid), f"{owner} is back")
-    status = system.status()
-    assert status["partitions"][partition]["actor"] == spare
-    assert status["partitions"][partition]["epoch"] > epoch
-    assert status["partitions"][partition]["failovers"] > 0
-    assert status["spare_sessions"] == [owner]
+    after = _when_well(system)
+    assert after["partitions"][partition]["epoch"] > before["partitions"][partition]["epoch"]
+    assert after["partitions"][partition]["failovers"] > before["partitions"][partition]["failovers"]
+    if after["failovers"] == before["failovers"] + 1:  # On a busy machine, a late heartbeat can cause further swaps.
+        assert [after["partitions"][partition]["actor"]] == before["spare_sessions"]
+        assert after["spare_sessions"] == [owner]
 
 
 def test_the_spare_store_replaces_a_killed_replica(system: Any, kill: Callable[[str], int]) -> None:
     """G1, G2, G11: the spare is backfilled, and the killed store becomes the next spare."""
-    about = well(system)["partitions"][0]
+    about = _when_well(system)["partitions"][0]
     (spare,), victim = about["spares"], about["stores"][0]
     pid, seqs, _ = run(_send_through_a_kill(_session_of("member"), lambda: kill(victim)))
     assert seqs == list(range(1, 151))

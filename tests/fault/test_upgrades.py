@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import compileall
 import json
+import shutil
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,6 +15,7 @@ import loaded_code
 import next_version
 import releases
 from local_system.machines import Machines, Sender
+from local_system.steady_visitor import GATEWAY_PORT, WORKERS
 from local_system.system import COMMAND_TIMEOUT_S
 from local_system.waiting import eventually
 from trilogue.actors.net.handshake import VERSION
@@ -19,6 +23,7 @@ from trilogue.actors.net.handshake import VERSION
 pytestmark = pytest.mark.long
 
 END_ACTORS = """import os; os.system("pkill -9 -f '^ray::(StoreActor|SessionActor|Supervisor)'")"""
+DRAINED, NOT_DRAINED = "StoreActor|SessionActor|Supervisor", "Worker|Gateway"
 
 
 @pytest.fixture
@@ -101,12 +106,16 @@ def upgrade_in_place(machines: Machines, machine: int) -> None:
     actors = machines.status(1)["actors"].values()
     pids = [actor["pid"] for actor in actors if host_of(actor) == machines.addresses[machine]]
     next_version.install_today(machines.code(machine))
+    kill(machines, machine, pids)
+
+
+def kill(machines: Machines, machine: int, pids: list[int]) -> None:
     killed = machines.run(machine, "-c", f"import os\nfor pid in {pids}: os.kill(pid, 9)")
     assert killed.returncode == 0, killed.stderr
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G5")
-@pytest.mark.parametrize("release", [*dict.fromkeys([releases.PREVIOUS, releases.V0_2, releases.V0_3, releases.LATEST])])
+@pytest.mark.parametrize("release", [releases.PREVIOUS, releases.V0_2, releases.V0_3, releases.LATEST])
 def test_a_cluster_of_an_earlier_release_is_upgraded_machine_by_machine_under_load(release: str) -> None:
     """Use both upgrade procedures. The sender keeps the release's code until the end, as do the actors' caller and worker."""
     with Machines(3) as machines:
@@ -140,3 +149,61 @@ def test_a_cluster_of_an_earlier_release_is_upgraded_machine_by_machine_under_lo
             state = json.loads(machines.trilogue(1, "state", "Counter", "all"))
             assert state == {"count": calls["calls"], "total": calls["total"]}
         machines.trilogue(1, "verify")
+
+
+def pids_of(machines: Machines, machine: int, ray_classes: str) -> list[int]:
+    """Return the processes on a machine whose title names one of these Ray actor classes, such as "A|B"."""
+    found = machines.run(machine, "-S", "-c", f"import os; os.execvp('pgrep', ['pgrep', '-f', r'^ray::({ray_classes})\\b'])")
+    assert found.returncode in (0, 1), found.stderr
+    return [int(pid) for pid in found.stdout.split()]
+
+
+def until_workers_and_gateway_run_installed_code(machines: Machines) -> set[str]:
+    """Wait until the gateway and all workers of both apps run their machines' code. Return the fingerprints."""
+    installed = {machine: loaded_code.installed(machines.code(machine)) for machine in machines.addresses}
+    running: list[tuple[str, int, str]] = []
+
+    def are_as_installed() -> bool:
+        running[:] = [
+            (ray_class, machine, loaded_code.loaded_by(machines.code(machine), pid))
+            for ray_class in ("Gateway", "Worker")
+            for machine in machines.addresses
+            for pid in pids_of(machines, machine, ray_class)
+        ]
+        current = [ray_class for ray_class, machine, code in running if code == installed[machine]]
+        return len(current) == len(running) and current == ["Gateway", *["Worker"] * 2 * WORKERS]
+
+    eventually(are_as_installed, COMMAND_TIMEOUT_S, lambda: f"{installed}, not {running}")
+    return {code for _, _, code in running}
+
+
+@pytest.mark.guarantee("G1", "G2", "G3", "G5")
+def test_a_system_with_ray_workers_and_a_gateway_is_upgraded_machine_by_machine(tmp_path: Path) -> None:
+    """Ray restarts each worker from the release's pickle. One app is a module, and the other is shipped from a main program."""
+    released = releases.install(releases.LATEST, tmp_path)
+    compileall.compile_dir(released, quiet=1)  # Otherwise each of the processes that start together compiles it.
+    with Machines(3) as machines:
+        for machine in machines.addresses:
+            loaded_code.watch(shutil.copytree(released, machines.code(machine)))
+            machines.start_ray(machine)
+        app = "--app", "local_system.steady_caller:app", "--workers", str(WORKERS)
+        machines.up(1, "--partitions", "1", "--http", str(GATEWAY_PORT), *app)
+        deployed = machines.run(1, "-m", "local_system.steady_visitor", "deploy")
+        assert deployed.returncode == 0, deployed.stderr
+        visitor, old = Sender(machines, 1, "steady_visitor"), {loaded_code.installed(released)}
+        assert until_workers_and_gateway_run_installed_code(machines) == old
+
+        for machine, is_drained in ((3, True), (1, False), (2, False)):
+            if is_drained:
+                upgrade_drained(machines, machine)
+            else:
+                next_version.install_today(machines.code(machine))
+            kill(machines, machine, pids_of(machines, machine, NOT_DRAINED if is_drained else f"{NOT_DRAINED}|{DRAINED}"))
+            of_workers = until_workers_and_gateway_run_installed_code(machines)
+            print(f"machine {machine} upgraded: the longest wait for a result was {visitor.until_acked():.2f} s")
+            of_system = until_installed_code_runs(machines)
+        assert of_workers == of_system == {loaded_code.installed(machines.code(1))} != old
+
+        report = visitor.check()
+        print(f"{report['calls']} calls were checked")
+        assert report["wrong"] == []

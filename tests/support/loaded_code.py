@@ -23,12 +23,18 @@ def installed(directory):
 
 
 def loaded_by(directory, pid):
-    """Return the fingerprint of the trilogue version that the process `pid` imported, as of the import."""
-    return (directory / "loaded" / str(pid)).read_text()
+    """Return the fingerprint of the trilogue version that the process `pid` imported, as of the import.
+
+    It is empty if the process has not imported trilogue yet.
+    """
+    path = directory / "loaded" / str(pid)
+    return path.read_text() if path.exists() else ""
 
 
 def _fingerprint(package):
-    return hashlib.sha256(b"".join(path.read_bytes() for path in sorted(package.glob("*/**/*.py")))).hexdigest()[:12]
+    """Only a release has metadata, so it differs from the current code even while their sources are equal."""
+    files = [*sorted(package.glob("*/**/*.py")), *package.parent.glob("trilogue-*.dist-info/METADATA")]
+    return hashlib.sha256(b"".join(path.read_bytes() for path in files)).hexdigest()[:12]
 
 
 class _Recorder:

@@ -61,7 +61,8 @@ CHANGES = (
 def install_today(directory: Path) -> None:
     """Install the current version into `directory`, replacing its contents."""
     releases.uninstall(directory)
-    shutil.copytree(Path(trilogue.__file__).parent, directory / "trilogue", ignore=shutil.ignore_patterns("__pycache__"))
+    # The bytecode stays valid, because the copy keeps the files' times. Another process may be writing a temporary file of it.
+    shutil.copytree(Path(trilogue.__file__).parent, directory / "trilogue", ignore=shutil.ignore_patterns("*.pyc.*"))
 
 
 def install(directory: Path, *, alone: bool = False) -> Path:

@@ -52,6 +52,10 @@ PROGRAMS = {
         "golden_library_scenario",
         "golden_division_scenario",
         "golden_travel_scenario",
+        "golden_notebook",
+        "pickled_group",
+        "local_system.bare_actor",
+        "local_system.steady_visitor",
     ),
 }
 """The test programs that run on each release's code. They may import only what that release and the current code both have.

@@ -53,7 +53,6 @@ from trilogue.cluster.export.history_checks import SET_BACK, HistoryChecks
 from trilogue.cluster.export.manifest import (
     MANIFEST,
     RANGES,
-    UNFINISHED,
     DataFile,
     Exported,
     Manifest,
@@ -65,6 +64,7 @@ from trilogue.cluster.export.manifest import (
 )
 from trilogue.cluster.export.selection import ExportSelection, Selector
 from trilogue.cluster.export.target import ExportTarget
+from trilogue.cluster.file_trees import UNFINISHED
 from trilogue.cluster.locate import LocatedSystem, client_of
 from trilogue.cluster.terminal import Progress
 

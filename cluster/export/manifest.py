@@ -33,11 +33,10 @@ from trilogue.actors.protocol.format.marks import Mark
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.layout import Layout
+from trilogue.cluster.file_trees import UNFINISHED
 
 FORMAT: Final = 3
 MANIFEST: Final = "partition=00000/_trilogue.parquet"
-UNFINISHED: Final = "_writing-"
-"""The name prefix of a file that is still being written."""
 _NAMES: Final = re.compile(
     rf"partition=[0-9]{{5,}}/({UNFINISHED}[^/]*|_?part-[0-9]{{6,}}-([0-9a-f]{{8}}-)?[0-9]{{5,}}\.parquet)", re.ASCII
 )

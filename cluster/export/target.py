@@ -1,34 +1,26 @@
-"""The destination of an export: a directory or an object store prefix (`s3://…`, `gs://…`), accessed through `pyarrow.fs`.
+"""The destination of an export: a directory or an object store prefix (``file_trees``). Rules:
 
-A file gets its final name only when it is complete. Rules:
-
-1. On a local disk, a file is created without a name. It is written, synced, and then linked to its name. Other programs see
-   only complete files, and a killed process leaves nothing behind. Where that is impossible (object stores, some network file
-   systems), the file is written as `_writing-…` and then renamed.
-2. Only files whose names match the export's pattern are ever removed (`manifest.is_ours`).
-3. An export locks the directory while it writes, if the file system has locks. The lock is released when the process exits.
-4. A URL may contain credentials, so all output uses `ExportTarget.name`, which hides them.
+1. Only files whose names match the export's pattern are ever removed (`manifest.is_ours`).
+2. An export locks the directory while it writes, if the file system has locks. The lock is released when the process exits.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
-import os
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Iterator
-from typing import Any, Final
+from collections.abc import Iterator
+from typing import Final
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 from pyarrow import fs
 
-from trilogue.actors.protocol.errors import DirectoryInUse, UsageError
+from trilogue.actors.protocol.errors import DirectoryInUse
 from trilogue.actors.runtime.locks import lock_directory
 from trilogue.cluster.export.columns import FILE_SCHEMA
-from trilogue.cluster.export.manifest import UNFINISHED, is_ours, is_read
-from trilogue.cluster.files import sync
-from trilogue.cluster.urls import has_unescaped_secret, shown_url, without_secrets
+from trilogue.cluster.export.manifest import is_ours, is_read
+from trilogue.cluster.file_trees import FileTree
 
 NOTE: Final = b"trilogue"
 """The Parquet metadata key that holds the manifest or the seq ranges. The value is base64, since some readers require text."""
@@ -36,37 +28,8 @@ NO_LOCKS = (errno.ENOLCK, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.E
 """The errno values of a file system that does not support locks."""
 
 
-class ExportTarget:
+class ExportTarget(FileTree):
     """The destination of one export. All methods block, and raise `OSError` if the destination is unusable."""
-
-    def __init__(self, system: Any, root: str, name: str) -> None:
-        self.system = system
-        self.root = root.rstrip("/")
-        self.name = shown_url(name)
-        self.is_local = isinstance(system, fs.LocalFileSystem)
-
-    @classmethod
-    def open(cls, where: str) -> ExportTarget:
-        """Open the destination `where`: a URL, or a directory that need not exist yet. Raises `UsageError`."""
-        if not where:
-            raise UsageError("an export needs a destination directory or URL: give --to DIR")
-        name = shown_url(where)
-        if has_unescaped_secret(where):
-            raise UsageError(f"the secret in {name!a} has a /, ? or #: write these as %2F, %3F and %23")
-        if "://" not in where:
-            system, root = fs.LocalFileSystem(), os.path.abspath(where)
-        else:
-            try:
-                system, root = fs.FileSystem.from_uri(where)
-            except (pa.lib.ArrowException, OSError, UnicodeError) as error:
-                raise UsageError(f"{name!a} is not a writable destination: {without_secrets(str(error), where)}") from None
-        try:
-            root.encode()
-        except UnicodeError:
-            raise UsageError(f"{name!a} is not a writable destination: its name is not UTF-8") from None
-        if not root.strip("/"):
-            raise UsageError(f"{name} names neither a directory nor a bucket: give --to DIR")
-        return cls(system, root, where)
 
     @contextlib.contextmanager
     def lock(self) -> Iterator[bool]:
@@ -101,79 +64,15 @@ class ExportTarget:
         except ValueError as error:
             raise pa.ArrowInvalid(f"{path} is damaged: {error}") from None
 
-    def open_input(self, path: str) -> Any:
-        """Open a file for random-access reading. Raises `FileNotFoundError`."""
-        try:
-            return self.system.open_input_file(self._at(path))
-        except OSError:
-            # S3 reports a missing object as "access denied" if the credentials do not allow listing the whole bucket.
-            if not self.is_local and not self.has_file(path):
-                raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), self._at(path)) from None
-            raise
-
     def write(self, path: str, data: bytes) -> None:
         """Write `data` as a metadata file (a Parquet file without rows), replacing any file at `path`."""
         with self.writing(path) as stream, pq.ParquetWriter(stream, FILE_SCHEMA) as note:
             note.add_key_value_metadata({NOTE: b64encode(data)})
 
-    @contextlib.contextmanager
-    def writing(self, path: str, verify: Callable[[Any], None] | None = None) -> Iterator[Any]:
-        """Yield a stream to a new file, which appears at `path` when the `with` block ends.
-
-        `verify` is called with the finished file before it appears. If `verify` or the block raises, the new file is discarded.
-        """
-
-        def check(written: str) -> None:
-            if verify is not None:
-                with self.system.open_input_file(written) as file:
-                    verify(file)
-
-        folder, _, name = path.rpartition("/")
-        temporary = f"{folder}/{UNFINISHED}{name}"
-        self._create_folder(folder)
-        descriptor = _open_unnamed(self._at(folder)) if self.is_local else None
-        if descriptor is not None:
-            try:
-                with self.system.open_output_stream(f"/proc/self/fd/{descriptor}") as stream:
-                    yield stream
-                os.fsync(descriptor)
-                check(f"/proc/self/fd/{descriptor}")
-                _link(descriptor, self._at(temporary), self._at(path))
-            finally:
-                os.close(descriptor)
-        else:
-            try:
-                with self.system.open_output_stream(self._at(temporary)) as stream:
-                    yield stream
-                check(self._at(temporary))
-            except BaseException:
-                with contextlib.suppress(OSError):
-                    self.system.delete_file(self._at(temporary))
-                raise
-            if self.is_local:
-                sync(self._at(temporary))
-            self.system.move(self._at(temporary), self._at(path))
-        if self.is_local:
-            sync(self._at(folder))
-
     def has_folder(self, name: str) -> bool:
         if not self.is_local:
             return (name, True) in self._list("")
         return bool(self.system.get_file_info(self._at(name)).type == fs.FileType.Directory)
-
-    def has_file(self, path: str) -> bool:
-        """Return whether the file exists. This needs only permission to list the export's own files."""
-        return (path, False) in self._list(path.rpartition("/")[0])
-
-    def _create_folder(self, folder: str) -> None:
-        try:
-            self.system.create_dir(self._at(folder), recursive=True)
-        except OSError:
-            # An object store needs no folders. Creating one would access the bucket and every parent folder, which fails if the
-            # credentials are limited to one prefix. The error can be ignored, because a real problem also makes the next write
-            # fail.
-            if self.is_local:
-                raise
 
     def files(self) -> set[str]:
         """Return the paths of all export files, complete or not, and of any other Parquet files that would be read as data."""
@@ -182,44 +81,8 @@ class ExportTarget:
         inside = [one for folder in folders for one in self._list(folder, recursive=True)]
         return {name for name, is_folder in root + inside if not is_folder and (is_ours(name) or is_read(name))}
 
-    def _list(self, folder: str, *, recursive: bool = False) -> list[tuple[str, bool]]:
-        """Return the folder's entries as (name, is_folder)."""
-        at = self._at(folder) if folder else self.root
-        found = self.system.get_file_info(fs.FileSelector(at, allow_not_found=True, recursive=recursive))
-        return [(info.path.removeprefix(self.root).lstrip("/"), info.type == fs.FileType.Directory) for info in found]
-
     def remove(self, path: str) -> None:
         """Remove the file, but only if its name shows that an export wrote it."""
         if is_ours(path):
             with contextlib.suppress(FileNotFoundError):
                 self.system.delete_file(self._at(path))
-
-    def _at(self, path: str) -> str:
-        return f"{self.root}/{path}"
-
-
-def _open_unnamed(folder: str) -> int | None:
-    """Open an unnamed file that vanishes on close unless it is linked. Return None if the file system lacks O_TMPFILE."""
-    if not hasattr(os, "O_TMPFILE"):
-        return None
-    try:
-        return os.open(folder, os.O_TMPFILE | os.O_RDWR, 0o666)
-    except OSError as error:
-        if error.errno in (errno.EOPNOTSUPP, errno.EISDIR, errno.ENOENT, errno.EINVAL):
-            return None
-        raise
-
-
-def _link(descriptor: int, temporary: str, path: str) -> None:
-    """Link an unnamed file to `path`, replacing any existing file."""
-
-    def link(name: str) -> None:  # `os.link` follows the /proc link only if `src_dir_fd` is passed. Any value works.
-        os.link(f"/proc/self/fd/{descriptor}", name, src_dir_fd=descriptor, follow_symlinks=True)
-
-    try:
-        link(path)
-    except FileExistsError:
-        with contextlib.suppress(FileNotFoundError):
-            os.unlink(temporary)
-        link(temporary)
-        os.rename(temporary, path)

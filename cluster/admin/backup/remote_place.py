@@ -12,7 +12,7 @@ from pyarrow import fs
 from trilogue.actors.protocol.errors import DirectoryUnusable
 from trilogue.cluster.backups.manifest import FOLDER
 from trilogue.cluster.backups.places import BLOCK_BYTES, Directory, Place
-from trilogue.cluster.export.target import ExportTarget
+from trilogue.cluster.file_trees import FileTree
 from trilogue.cluster.urls import without_secrets
 
 _ATOMIC_WRITES = "s3", "gcs", "abfs"
@@ -21,14 +21,14 @@ _ATOMIC_WRITES = "s3", "gcs", "abfs"
 
 def place_at(url: str) -> Place:
     """Return the place that a URL names. Raises `UsageError`."""
-    target = ExportTarget.open(url)
+    target = FileTree.open(url)
     return Directory(Path(target.root)) if target.is_local else RemotePlace(target, url)
 
 
 class RemotePlace:
     """A `Place` without locks."""
 
-    def __init__(self, target: ExportTarget, url: str) -> None:
+    def __init__(self, target: FileTree, url: str) -> None:
         self.name = target.name
         self._target = target
         self._system = target.system

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 from opentelemetry import trace
 from opentelemetry.context import Context
@@ -26,12 +26,24 @@ from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE
 from trilogue.client.calls.outcomes import MESSAGE_CHARACTERS_MAX, Failure, failure_behind, failure_in
 from trilogue.client.values.exceptions import text_of
 
-if TYPE_CHECKING:
-    from trilogue.client.handlers.event import Event
-
 _W3C: Final = TraceContextTextMapPropagator()
 _OPERATIONS: Final = {CALL: "call", SEND: "send", SCHEDULE: "schedule", UNSCHEDULE: "unschedule"}
 _MESSAGE_ID: Final = "messaging.message.id"
+
+
+class _Event(Protocol):
+    """What a span says about an `Event`, whose module depends on this one."""
+
+    @property
+    def session(self) -> str: ...
+    @property
+    def seq(self) -> int: ...
+    @property
+    def body(self) -> bytes: ...
+    @property
+    def headers(self) -> Mapping[str, str]: ...
+    @property
+    def timer(self) -> str | None: ...
 
 
 class _Handler(Protocol):
@@ -109,7 +121,7 @@ class Spans:
 
     # ------------------------------------------------------------------ the worker's side
 
-    def processing(self, event: Event, handler: _Handler, group: str) -> ExitStack:
+    def processing(self, event: _Event, handler: _Handler, group: str) -> ExitStack:
         """Start the span of one attempt at an event, and make it current until the returned stack exits."""
         call = None if handler.runner is None else unpack_call(event.body)
         span = self._start_process(handler, group, event.session, call, event.headers)

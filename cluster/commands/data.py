@@ -136,7 +136,7 @@ def verify(
     accept_loss: Annotated[bool, typer.Option("--accept-loss", hidden=True)] = False,
     backup: Annotated[str | None, option("DIR_OR_URL", "Check a backup instead.", "--backup", parser=_named_place)] = None,
 ) -> None:
-    from trilogue.cluster.admin.verify.stopped_system import verify_up_or_down
+    from trilogue.cluster.admin.verifying import verify_up_or_down
 
     if accept_loss and not repair:
         raise UsageError("--accept-loss needs --repair")

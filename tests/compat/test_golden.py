@@ -50,7 +50,7 @@ from trilogue.client import (
 from trilogue.cluster import DeadLetter
 from trilogue.cluster.admin.backup.restore import restore_backup
 from trilogue.cluster.admin.backup.writing import open_place
-from trilogue.cluster.admin.verify.stopped_system import verify_down
+from trilogue.cluster.admin.verifying import verify_directory
 
 WITH_BACKUP = golden.releases_with("backup")
 DAY_S = 86_400
@@ -86,7 +86,7 @@ def assert_histories_are_whole(opened):
 @pytest.mark.parametrize("release", WITH_BACKUP)
 def test_backup_is_intact_and_has_every_session(release, tmp_path):
     files = golden.unpack(release, tmp_path, ("backup",))
-    report = verify_down(tmp_path / "backup", SimpleNamespace(advance=lambda *_: None))
+    report = verify_directory(tmp_path / "backup", SimpleNamespace(advance=lambda *_: None))
     assert report["problems"] == []
     assert report["counts"]["sessions"] >= len(files.sessions)
 
@@ -95,7 +95,7 @@ def test_backup_is_intact_and_has_every_session(release, tmp_path):
 def test_the_restore_command_takes_the_backup_unless_it_is_cut_short(release, tmp_path):
     files, bars = golden.unpack(release, tmp_path, ("backup",)), SimpleNamespace(advance=lambda *_: None)
     restore_backup(open_place(str(files.backup)), tmp_path / "restored", bars)
-    assert verify_down(tmp_path / "restored", bars)["counts"] == verify_down(files.backup, bars)["counts"]
+    assert verify_directory(tmp_path / "restored", bars)["counts"] == verify_directory(files.backup, bars)["counts"]
     journal = max([*files.backup.glob("store-1/*.trl"), *files.backup.glob("store-1/*.frames")], key=os.path.getsize)
     journal.write_bytes(journal.read_bytes().rstrip(b"\0")[:-1000])
     with pytest.raises(Corrupt, match=journal.name):

@@ -20,7 +20,7 @@ from trilogue.actors.protocol.errors import LaunchError
 from trilogue.actors.status import StoreStatus
 from trilogue.cluster.admin.verify.accept_loss import replace_lost_frames
 from trilogue.cluster.admin.verify.running_system import verify
-from trilogue.cluster.admin.verify.stopped_system import verify_down
+from trilogue.cluster.admin.verifying import verify_directory
 from trilogue.cluster.config.settings import settings_of
 from trilogue.cluster.files import read_record
 from trilogue.cluster.locate import LocatedSystem, data_unless_running, locate
@@ -52,7 +52,7 @@ def repair_stores(address: str | None, data: Path | None, bars: Bars, *, accept_
         return _verify_until_intact(system, bars) | {"mendable": False, "repairs": []}
     with start_lock(directory):
         was_migrated = migrate_data(directory)
-    before = verify_down(directory, bars)
+    before = verify_directory(directory, bars)
     if before["ok"]:
         return before
     if refusal := _refusal(directory, before, accept_loss=accept_loss, was_migrated=was_migrated):
@@ -65,7 +65,7 @@ def repair_stores(address: str | None, data: Path | None, bars: Bars, *, accept_
         assert record is not None
         replace_lost_frames(directory, record)
     stores = _backfill(directory, START_TIMEOUT_S + before["seconds"], bars)
-    after = verify_down(directory, bars)
+    after = verify_directory(directory, bars)
     for store, copies in kept.items():
         if store in stores and store not in after["damaged_files"]:
             after["repairs"].append(_summary(stores[store], copies))

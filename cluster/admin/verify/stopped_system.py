@@ -22,15 +22,11 @@ from trilogue.actors.protocol.format.compacted_frame import header_of
 from trilogue.actors.protocol.layout import generation_of, partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.store.contents import StoreContents
-from trilogue.cluster.admin.verify.backup_files import verify_backup
 from trilogue.cluster.admin.verify.log_checker import Findings, PartitionChecker
-from trilogue.cluster.admin.verify.running_system import verify
-from trilogue.cluster.backups.places import Directory, is_backup
 from trilogue.cluster.config.placement import own_directory
 from trilogue.cluster.config.settings import redis_credentials
 from trilogue.cluster.files import ClusterRecord, read_record, store_names
-from trilogue.cluster.locate import data_unless_running, locate
-from trilogue.cluster.terminal import Bars, run, shell_command_line
+from trilogue.cluster.terminal import Bars, shell_command_line
 
 ANY_STORE = "the stores"
 
@@ -56,23 +52,11 @@ class ScannedStore(NamedTuple):
         return not self.scanner.lost and all(map(self.held.is_whole, self.held.state.partitions))
 
 
-def verify_up_or_down(address: str | None, data: Path | None, bars: Bars) -> dict[str, Any]:
-    """Return the report of `trilogue verify`. Read from the running stores, or from their directories if the system is down."""
-    directory = run(data_unless_running(address, data))
-    if directory is not None and (_is_backup(directory) or read_record(directory) is not None):
-        return verify_down(directory, bars)
-    system = locate(address, data)
-    system.trust.need_all_rights("read the stores")
-    return run(verify(system, bars))
-
-
 def verify_down(data: Path, bars: Bars) -> dict[str, Any]:
     """Return the report of `trilogue verify` for a stopped system, with `offline` set to true.
 
     Raises `Unavailable` if the directory has no data, and `DirectoryInUse` if a store is in use.
     """
-    if _is_backup(data):
-        return verify_backup(Directory(data), bars)
     started = time.monotonic()
     record = read_record(data)
     if record is None:
@@ -118,11 +102,6 @@ def verify_down(data: Path, bars: Bars) -> dict[str, Any]:
         "mendable": bool(damaged_files) and not lost,
         "repairs": [],  # Set by `repair_stores`.
     }
-
-
-def _is_backup(data: Path) -> bool:
-    place = Directory(data)
-    return is_backup(place, place.files())
 
 
 def scan_store(data: Path, record: ClusterRecord, name: str, opened: ExitStack) -> ScannedStore | None:

@@ -31,7 +31,7 @@ from trilogue.client.durable.commits import pack
 from trilogue.client.durable.partition_io import PartitionAccess, access_to
 from trilogue.client.handlers.group import Group
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("trilogue.client.catalogue.publishing")  # Programs configure this logger by name.
 
 DESCRIPTIONS_BYTES_MAX: Final = 768 * KIB
 """Once the catalogue has reached this size, further classes are listed without their schemas."""

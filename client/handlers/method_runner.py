@@ -59,7 +59,7 @@ from trilogue.client.handlers.tracebacks import traceback_of
 from trilogue.client.values.collections.references import State
 from trilogue.client.values.value_format import PRIMITIVES
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("trilogue.client.handlers.method_runner")  # Programs configure this logger by name.
 
 ONE_ATTEMPT: Final = RetryPolicy(attempts=1)
 TRACEBACK_CHARACTERS_MAX: Final = 4_000

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import LaunchError, UsageError
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("trilogue.client.handlers.resources")  # Programs configure this logger by name.
 
 SetUp = Callable[[], Any]
 Resources = Mapping[SetUp, Any]

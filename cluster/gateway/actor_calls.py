@@ -71,7 +71,7 @@ from trilogue.cluster.gateway.responses import (
     query_of,
 )
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("trilogue.cluster.gateway.actor_calls")  # Programs configure this logger by name.
 T = TypeVar("T")
 
 CATALOGUE_FRESH_S: Final = 1.0

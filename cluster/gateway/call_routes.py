@@ -38,7 +38,7 @@ from trilogue.cluster.gateway.responses import (
     query_of,
 )
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("trilogue.cluster.gateway.call_routes")  # Programs configure this logger by name.
 
 _FORMS: Final = "result/CLASS/ID/SEQ/cancel or /v1/result/CLASS/ID/SEQ/signals/NAME"
 

@@ -93,7 +93,7 @@ from trilogue.cluster.gateway.sync.hub import SyncHub
 from trilogue.cluster.metrics.gateway_reports import STOPPED, Reporter
 from trilogue.cluster.status_types import GatewayReport
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("trilogue.cluster.gateway.routing")  # Programs configure this logger by name.
 
 
 NO_SNIFF: Final = b"x-content-type-options", b"nosniff"

@@ -2,8 +2,9 @@
 
     python tests/support/public_surface.py [LINE ...]
 
-The command adds the names, signatures, commands, flags, routes, metrics and environment variables that are new. JSON keys need
-a running system, so a failing test prints them as LINE arguments. The command writes nothing if the snapshot would lose a line.
+The command adds the names, signatures, commands, flags, routes, metrics, loggers and environment variables that are new. JSON
+keys need a running system, so a failing test prints them as LINE arguments. The command writes nothing if the snapshot would
+lose a line.
 
 Each line is one promise, so that parallel additions merge. `requires` lines are the reverse: a parameter may become optional,
 but an existing function or command must not get a new required one.
@@ -177,10 +178,20 @@ def _metrics() -> Iterator[str]:
             yield f"metric {PREFIX}{metric.name} has label {metric.label}"
 
 
+def _sources() -> Iterator[Path]:
+    return (path for marker in ROOT.glob("*/py.typed") for path in marker.parent.rglob("*.py"))
+
+
+def _loggers() -> Iterator[str]:
+    for path in _sources():
+        module = ".".join(("trilogue", *path.relative_to(ROOT).with_suffix("").parts))
+        for name in re.findall(r'^logger = logging\.getLogger\("?([\w.]+)', path.read_text(), re.MULTILINE):
+            yield f"logger {module if name == '__name__' else name}"
+
+
 def _environment() -> Iterator[str]:
-    for folder in ("actors", "client", "cluster", "testing", "bench"):
-        for path in (ROOT / folder).rglob("*.py"):
-            yield from (f"environment {name}" for name in re.findall(r'"(TRILOGUE_[A-Z_]+)"', path.read_text()))
+    for path in _sources():
+        yield from (f"environment {name}" for name in re.findall(r'"(TRILOGUE_[A-Z_]+)"', path.read_text()))
 
 
 def _benchmark_keys() -> Iterator[str]:
@@ -198,7 +209,7 @@ def _benchmark_keys() -> Iterator[str]:
 
 def current() -> set[str]:
     """Every line that can be found without a running system."""
-    return {*_python(), *_commands(), *_routes(), *_metrics(), *_environment(), *_benchmark_keys()}
+    return {*_python(), *_commands(), *_routes(), *_metrics(), *_environment(), *_loggers(), *_benchmark_keys()}
 
 
 # ---------------------------------------------------------------------- comparing

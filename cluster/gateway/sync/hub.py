@@ -27,7 +27,7 @@ from trilogue.cluster.gateway.sync.output import Flusher
 from trilogue.cluster.gateway.sync.rooms import Rooms
 from trilogue.cluster.gateway.sync.stream import SyncStream, Turns
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("trilogue.cluster.gateway.sync.hub")  # Programs configure this logger by name.
 
 OFFLINE_TICKS_MAX: Final = 16
 TICK_S: Final = 0.5

@@ -26,7 +26,7 @@ from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.parts import ClientParts
 from trilogue.cluster.gateway.sync.room import Room, senders_of
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("trilogue.cluster.gateway.sync.loading")  # Programs configure this logger by name.
 
 BATCH_ROOMS_MAX: Final = 64
 COUNTED_PAGES_MAX: Final = 16

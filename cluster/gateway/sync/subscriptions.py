@@ -33,7 +33,7 @@ from trilogue.client.connection.links import Delivery, Links, PartitionLink, Sig
 from trilogue.client.connection.routes import Divided
 from trilogue.client.reading.subscriptions import read_start_seqs, subscription_numbers
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("trilogue.cluster.gateway.sync.subscriptions")  # Programs configure this logger by name.
 
 GROUP_SESSIONS_MAX: Final = 1_000
 LANES_MAX: Final = 64

@@ -34,6 +34,8 @@ from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client import ownership, tracing
 from trilogue.client.calls.call_messages import ActorId
 from trilogue.client.calls.references import ActorRef
+from trilogue.client.commits.forgetting import forget
+from trilogue.client.commits.stored_calls import CommittedCalls
 from trilogue.client.connection.discovery import find
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import SEQ_MAX, START, Since, check_count
@@ -41,8 +43,6 @@ from trilogue.client.connection.restores import RESTORED
 from trilogue.client.connection.routes import Routes
 from trilogue.client.connection.state import ClientState, ClientStateTracker, States
 from trilogue.client.direct.batches import BatchHeaders, bodies_of
-from trilogue.client.durable.forgetting import forget
-from trilogue.client.durable.stored_calls import CommittedCalls
 from trilogue.client.outbox.deadlines import Deadlines, check_deadline
 from trilogue.client.outbox.outbox import Outbox, as_bytes, check_size, with_headers
 from trilogue.client.outbox.sender_queue import SenderQueue, Waiter

@@ -37,10 +37,10 @@ from trilogue.client import ownership, tracing
 from trilogue.client.calls.call_messages import ActorId
 from trilogue.client.calls.references import SyncActorRef
 from trilogue.client.client import Client
+from trilogue.client.commits.forgetting import check_not_own_session
 from trilogue.client.connection.queries import START, Since
 from trilogue.client.connection.state import ClientState
 from trilogue.client.direct.batches import BatchHeaders, bodies_of
-from trilogue.client.durable.forgetting import check_not_own_session
 from trilogue.client.outbox.deadlines import check_deadline
 from trilogue.client.outbox.outbox import with_headers
 from trilogue.client.ownership import CLOSED

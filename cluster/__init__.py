@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from trilogue.actors.protocol.errors import TerminalError
-    from trilogue.client.handlers.actor_classes import caller_may_signal, internal, read_only, retried
-    from trilogue.client.handlers.context import Context
-    from trilogue.client.handlers.event import Event
-    from trilogue.client.handlers.retries import DeadLetter, RetryPolicy
-    from trilogue.client.management.rebuilding import RebuildReport
     from trilogue.cluster.app import App, Workers
     from trilogue.cluster.export.datasets import read_sessions
     from trilogue.cluster.importing.datasets import write_sessions
     from trilogue.cluster.importing.job import ImportReport, import_messages
     from trilogue.cluster.on_ray.launcher import Cluster, launch
+    from trilogue.durable.handlers.actor_classes import caller_may_signal, internal, read_only, retried
+    from trilogue.durable.handlers.context import Context
+    from trilogue.durable.handlers.event import Event
+    from trilogue.durable.management.rebuilding import RebuildReport
+    from trilogue.durable.retries import DeadLetter, RetryPolicy
 
 __all__ = [
     "Cluster",

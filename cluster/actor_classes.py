@@ -161,7 +161,7 @@ class Worker:
         import ray
 
         from trilogue.client import Client
-        from trilogue.client.workers.worker_thread import WorkerThread
+        from trilogue.durable.workers.worker_thread import WorkerThread
 
         # Make any client that a handler opens connect to the worker's own system.
         os.environ["TRILOGUE_NAME"] = name_of_system(namespace)
@@ -217,7 +217,7 @@ async def _leave_draining_node(worker: Worker) -> None:
 
 async def _export_group(group: str, system: str) -> None:
     from trilogue.client import Client
-    from trilogue.client.management import group_status
+    from trilogue.durable.management import group_status
 
     async def sample() -> list[MetricSample]:
         async with Client() as client:

@@ -16,14 +16,14 @@ from trilogue.actors.protocol.limits import WORKERS_MAX
 from trilogue.actors.protocol.messages import Ack
 from trilogue.client import Client, SyncClient
 from trilogue.client.connection.queries import SEQ_MAX, check_count
-from trilogue.client.handlers.actor_classes import add_actor_class
-from trilogue.client.handlers.group import Function, Group
-from trilogue.client.handlers.retries import DEFAULT_RETRY, RetryPolicy
-from trilogue.client.management import listing, operator_commands, rebuilding
-from trilogue.client.management.rebuilding import RebuildReport
 from trilogue.client.sync import with_client
-from trilogue.client.workers.worker_thread import WorkerThread
 from trilogue.cluster.local_workers import replace_older_code
+from trilogue.durable.handlers.actor_classes import add_actor_class
+from trilogue.durable.handlers.group import Function, Group
+from trilogue.durable.management import listing, operator_commands, rebuilding
+from trilogue.durable.management.rebuilding import RebuildReport
+from trilogue.durable.retries import DEFAULT_RETRY, RetryPolicy
+from trilogue.durable.workers.worker_thread import WorkerThread
 
 if TYPE_CHECKING:
     import pyarrow
@@ -203,7 +203,7 @@ class App:
         committed state. The table is not a snapshot, because the rows are read one after another. Raises `UsageError` if a
         value does not fit its column.
         """
-        from trilogue.client.management import state_tables  # Imported lazily, because Arrow is slow to load.
+        from trilogue.durable.management import state_tables  # Imported lazily, because Arrow is slow to load.
 
         return _call_with(client, partial(state_tables.table, selection=listing.select(self.group, of)))
 
@@ -215,7 +215,7 @@ class App:
 
     def batches(self, client: Client | SyncClient, of: type | str) -> Any:
         """Iterate over the rows of `table` in unordered batches, with bounded memory. With a `Client`, use ``async for``."""
-        from trilogue.client.management import state_tables
+        from trilogue.durable.management import state_tables
 
         read = partial(state_tables.batches, selection=listing.select(self.group, of))
         return read(client) if isinstance(client, Client) else _iterate_with(client, read)

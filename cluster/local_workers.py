@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.client.handlers.group import Group, Handler
-from trilogue.client.workers.worker_thread import WorkerThread
+from trilogue.durable.handlers.group import Group, Handler
+from trilogue.durable.workers.worker_thread import WorkerThread
 
 logger = logging.getLogger(__name__)
 

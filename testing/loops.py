@@ -20,8 +20,8 @@ from trilogue.testing.completion_order import CompletionOrder
 
 T = TypeVar("T")
 TIMERS_UNPRUNED_MAX: Final = 1_024
-_RELAYING_MODULES: Final = "trilogue.client.handlers.steps.loop_hooks", "trilogue.client.handlers.steps.branches"
-_HANDLER_MODULES: Final = "trilogue.client.handlers.steps.", "trilogue.client.handlers.method_runner"
+_RELAYING_MODULES: Final = "trilogue.durable.replay.loop_hooks", "trilogue.durable.replay.branches"
+_HANDLER_MODULES: Final = "trilogue.durable.replay.", "trilogue.durable.handlers.method_runner"
 
 
 class ActorLoop(asyncio.SelectorEventLoop):

@@ -23,9 +23,9 @@ from trilogue.actors.runtime.loop_thread import LoopThread
 from trilogue.client import Client, SyncClient
 from trilogue.client.connection import discovery
 from trilogue.client.connection.queries import check_count
-from trilogue.client.handlers.context import LATER_S_MAX
-from trilogue.client.handlers.resources import name_of, test_replacements
 from trilogue.cluster.app import App
+from trilogue.durable.handlers.context import LATER_S_MAX
+from trilogue.durable.handlers.resources import name_of, test_replacements
 from trilogue.testing.crashes import CrashPlan, CrashPoint, Moment, Order
 from trilogue.testing.failures import Failure, HandlerFailed, NotSettled
 from trilogue.testing.in_process import MemoryBackend

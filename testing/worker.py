@@ -22,17 +22,17 @@ from trilogue.actors.protocol.sequencing.conditional_writes import Written
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.client import Client, parts_of
-from trilogue.client.durable.commits import SPAN_US, GroupSessionNames, HandlerCommit, Parked, commit_of, unpack
-from trilogue.client.durable.partition_io import PartitionAccess, partition_for, retry_forever
-from trilogue.client.durable.signals import Suspension
-from trilogue.client.handlers.group import Group
-from trilogue.client.handlers.resources import Resources
-from trilogue.client.handlers.tracebacks import stack_of
+from trilogue.client.commits.commits import SPAN_US, GroupSessionNames, HandlerCommit, Parked, commit_of, unpack
+from trilogue.client.commits.partition_io import PartitionAccess, partition_for, retry_forever
+from trilogue.client.commits.signals import Suspension
 from trilogue.client.parts import ClientParts
-from trilogue.client.workers.call_outcomes import CallOutcomes
-from trilogue.client.workers.call_tasks import SuspensionPolicy
-from trilogue.client.workers.dispatcher import Dispatcher
-from trilogue.client.workers.effects import (
+from trilogue.durable.handlers.group import Group
+from trilogue.durable.handlers.resources import Resources
+from trilogue.durable.handlers.tracebacks import stack_of
+from trilogue.durable.workers.call_outcomes import CallOutcomes
+from trilogue.durable.workers.call_tasks import SuspensionPolicy
+from trilogue.durable.workers.dispatcher import Dispatcher
+from trilogue.durable.workers.effects import (
     CallHandlerEffect,
     Effect,
     HandledSession,
@@ -42,8 +42,8 @@ from trilogue.client.workers.effects import (
     WriteCommitEffect,
     WriteEffect,
 )
-from trilogue.client.workers.pending_events import runs_up_to
-from trilogue.client.workers.worker import HandlerWorker, _PartitionWorker
+from trilogue.durable.workers.pending_events import runs_up_to
+from trilogue.durable.workers.worker import HandlerWorker, _PartitionWorker
 from trilogue.testing.crashes import SUSPENSION, Crashed, CrashPlan, Moment
 from trilogue.testing.loops import WorkerLoop
 

@@ -27,8 +27,8 @@ from typing import Final
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.client import Client
-from trilogue.client.handlers.group import Group
-from trilogue.client.handlers.resources import Resources
+from trilogue.durable.handlers.group import Group
+from trilogue.durable.handlers.resources import Resources
 from trilogue.testing.completion_order import CompletionOrder
 from trilogue.testing.crashes import Crashed
 from trilogue.testing.failures import Failure, HandlerFailed, NotSettled

@@ -15,22 +15,22 @@ from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client import Client
 from trilogue.client.calls.call_messages import CALL, SEND, pack_call, session_of
 from trilogue.client.calls.outcomes import failure_in
-from trilogue.client.catalogue.entries import CATALOGUE, Catalogue, ClassDescription, NotInCatalogue, read_catalogue
-from trilogue.client.catalogue.readable import readable, result_json
 from trilogue.client.client import parts_of
+from trilogue.client.commits.commits import HandlerCommit, check_group, commit_of
+from trilogue.client.commits.partition_io import PartitionAccess, access_to
+from trilogue.client.commits.state_io import current_state
+from trilogue.client.commits.state_log import is_manifest
 from trilogue.client.connection.queries import SEQ_MAX, check_count
-from trilogue.client.durable.commits import HandlerCommit, check_group, commit_of
-from trilogue.client.durable.partition_io import PartitionAccess, access_to
-from trilogue.client.durable.state_io import current_state
-from trilogue.client.durable.state_log import is_manifest
-from trilogue.client.durable.states import MISSING_CHUNKS
-from trilogue.client.management import operator_commands
-from trilogue.client.management.sleeping_calls import Wait, sleeps_of
-from trilogue.client.management.timeline.building import Timeline, timeline_of
-from trilogue.client.management.timeline.reading import read_past
 from trilogue.client.values.collections.references import State
 from trilogue.cluster.admin.messages import default_sender
 from trilogue.cluster.locate import LocatedSystem, check_system_responds, client_of
+from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue, ClassDescription, NotInCatalogue, read_catalogue
+from trilogue.durable.catalogue.readable import readable, result_json
+from trilogue.durable.management import operator_commands
+from trilogue.durable.management.sleeping_calls import Wait, sleeps_of
+from trilogue.durable.management.timeline.building import Timeline, timeline_of
+from trilogue.durable.management.timeline.reading import read_past
+from trilogue.durable.states import MISSING_CHUNKS
 
 Mode = Literal["wait", "start", "one-way"]
 
@@ -176,7 +176,7 @@ def _naming_classes(catalogue: Catalogue) -> Iterator[None]:
 
 
 def _arguments(described: ClassDescription, wanted: CommandLineCall) -> dict[str, str]:
-    from trilogue.client.catalogue.arguments import encode_json, encode_texts  # jsonschema is slow to import.
+    from trilogue.durable.catalogue.arguments import encode_json, encode_texts  # jsonschema is slow to import.
 
     words = wanted.words
     if len(words) == 1 and (isinstance(words[0], bytes) or words[0].lstrip().startswith("{")):

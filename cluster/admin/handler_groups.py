@@ -15,14 +15,14 @@ from importlib.util import find_spec
 from trilogue.actors.protocol.errors import LaunchError, Unavailable, UsageError
 from trilogue.client import Client
 from trilogue.client.connection.discovery import own_namespace
-from trilogue.client.handlers.group import Group
-from trilogue.client.management import group_status, listing, operator_commands, rebuilding
-from trilogue.client.management.rebuilding import RebuildReport
 from trilogue.cluster.admin.user_code import describe_failure, importing_from_source, print_traceback
 from trilogue.cluster.app import App
 from trilogue.cluster.locate import LocatedSystem, client_of, stop_workers
 from trilogue.cluster.on_ray.worker_homes import join_system
 from trilogue.cluster.terminal import run
+from trilogue.durable.handlers.group import Group
+from trilogue.durable.management import group_status, listing, operator_commands, rebuilding
+from trilogue.durable.management.rebuilding import RebuildReport
 
 
 def check_module(target: str) -> None:

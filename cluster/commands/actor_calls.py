@@ -16,7 +16,7 @@ from trilogue.cluster.locate import locate
 from trilogue.cluster.terminal import json_text, reporting_interruption, run, shell_command_line, write_lines
 
 if TYPE_CHECKING:
-    from trilogue.client.catalogue.entries import ClassDescription, Schema
+    from trilogue.durable.catalogue.entries import ClassDescription, Schema
 
 app = Commands()
 

@@ -11,8 +11,6 @@ from typing import Annotated, Final
 import typer
 
 from trilogue.actors.protocol.errors import UsageError, counted
-from trilogue.client.management import operator_commands
-from trilogue.client.management.group_status import Backlog, GroupStatus, HungSession, ParkedSession
 from trilogue.cluster.admin import handler_groups
 from trilogue.cluster.app import start_workers
 from trilogue.cluster.commands.declaring import Commands
@@ -22,6 +20,8 @@ from trilogue.cluster.console import OutputConsole
 from trilogue.cluster.locate import check_system_responds, locate
 from trilogue.cluster.on_ray.worker_homes import join_system
 from trilogue.cluster.terminal import duration, reporting_interruption, run, shell_command_line, write_lines
+from trilogue.durable.management import operator_commands
+from trilogue.durable.management.group_status import Backlog, GroupStatus, HungSession, ParkedSession
 
 app = Commands(help="Run a group of handlers, show its status, and manage its sessions.", no_args_is_help=True)
 

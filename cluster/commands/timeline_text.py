@@ -6,12 +6,12 @@ import json
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from trilogue.client.catalogue.readable import duration_text
-from trilogue.client.management.sleeping_calls import Wait
-from trilogue.client.management.timeline.building import Entry, ScheduleEntry, Timeline
-from trilogue.client.management.timeline.values import Value
 from trilogue.cluster.commands.sessions import local_time
 from trilogue.cluster.terminal import shell_command_line
+from trilogue.durable.catalogue.readable import duration_text
+from trilogue.durable.management.sleeping_calls import Wait
+from trilogue.durable.management.timeline.building import Entry, ScheduleEntry, Timeline
+from trilogue.durable.management.timeline.values import Value
 
 VALUE_CHARACTERS_MAX: Final = 200
 _INDENT: Final = " " * 8

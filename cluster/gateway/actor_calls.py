@@ -45,10 +45,6 @@ from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.calls.call_messages import CALL, SEND, pack_call, session_of
 from trilogue.client.calls.outcomes import failure_in
-from trilogue.client.catalogue.arguments import encode_json, encode_texts
-from trilogue.client.catalogue.entries import Catalogue, ClassDescription, NotInCatalogue, read_catalogue
-from trilogue.client.catalogue.readable import result_json
-from trilogue.client.catalogue.schema_check import MayBeSlow
 from trilogue.client.client import parts_of
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.client.values.classes import name_of
@@ -70,6 +66,10 @@ from trilogue.cluster.gateway.responses import (
     problem,
     query_of,
 )
+from trilogue.durable.catalogue.arguments import encode_json, encode_texts
+from trilogue.durable.catalogue.entries import Catalogue, ClassDescription, NotInCatalogue, read_catalogue
+from trilogue.durable.catalogue.readable import result_json
+from trilogue.durable.catalogue.schema_check import MayBeSlow
 
 logger = logging.getLogger("trilogue.cluster.gateway.actor_calls")  # Programs configure this logger by name.
 T = TypeVar("T")

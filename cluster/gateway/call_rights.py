@@ -19,14 +19,14 @@ from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted
 from trilogue.client.calls.call_messages import unpack_call
 from trilogue.client.calls.caller import DEFAULT_SENDER
-from trilogue.client.catalogue.entries import ClassDescription
-from trilogue.client.durable.commits import GroupSessionNames
-from trilogue.client.durable.partition_io import PartitionAccess, with_partition_for
-from trilogue.client.durable.record_io import journal_of
-from trilogue.client.durable.signals import STOP
+from trilogue.client.commits.commits import GroupSessionNames
+from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
+from trilogue.client.commits.record_io import journal_of
+from trilogue.client.commits.signals import STOP
 from trilogue.client.parts import ClientParts
-from trilogue.client.workers.long_calls import kept_message
 from trilogue.cluster.gateway.responses import BadRequest
+from trilogue.durable.catalogue.entries import ClassDescription
+from trilogue.durable.workers.long_calls import kept_message
 
 
 class CallOrigin(NamedTuple):

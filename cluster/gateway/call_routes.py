@@ -15,12 +15,10 @@ from urllib.parse import unquote_to_bytes
 from trilogue.actors.protocol.errors import ClientClosed, InvalidArguments, Overloaded, Unavailable, UsageError
 from trilogue.actors.protocol.replication.disk_space import full_disk_in
 from trilogue.client.calls.call_messages import check_name
-from trilogue.client.catalogue import exact_json
-from trilogue.client.catalogue.entries import Catalogue
-from trilogue.client.durable.cancelling import cancel_call, check_call_exists
-from trilogue.client.durable.event_reader import EventReader
-from trilogue.client.durable.signalling import signal_call
-from trilogue.client.durable.signals import SIGNALS_BYTES_MAX, STOP, Signal, token_of
+from trilogue.client.commits.cancelling import cancel_call, check_call_exists
+from trilogue.client.commits.event_reader import EventReader
+from trilogue.client.commits.signalling import signal_call
+from trilogue.client.commits.signals import SIGNALS_BYTES_MAX, STOP, Signal, token_of
 from trilogue.client.parts import ClientParts
 from trilogue.cluster.gateway import call_events
 from trilogue.cluster.gateway.actor_calls import CHECK_PARSINGS, ActorRoutes, seq_of, target_of
@@ -37,6 +35,8 @@ from trilogue.cluster.gateway.responses import (
     problem,
     query_of,
 )
+from trilogue.durable.catalogue import exact_json
+from trilogue.durable.catalogue.entries import Catalogue
 
 logger = logging.getLogger("trilogue.cluster.gateway.call_routes")  # Programs configure this logger by name.
 

@@ -17,7 +17,7 @@ from itertools import count
 from typing import Any, Final
 from uuid import UUID
 
-from trilogue.client.catalogue.entries import Schema
+from trilogue.durable.catalogue.entries import Schema
 
 _IMPORTED: Final = ("Any", "HTTPStatus", "Response", "T", "Unset", "UUID")
 """Names that the generated modules use themselves."""

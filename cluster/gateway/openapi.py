@@ -8,9 +8,9 @@ from urllib.parse import quote
 
 from trilogue.actors.protocol.globs import Automaton
 from trilogue.actors.protocol.rights import Rights
-from trilogue.client.catalogue.entries import DEFINITIONS, SCALAR, Catalogue, ClassDescription, Schema
 from trilogue.cluster.gateway import client_generators
 from trilogue.cluster.gateway.responses import JSON, HttpResponse, json_response
+from trilogue.durable.catalogue.entries import DEFINITIONS, SCALAR, Catalogue, ClassDescription, Schema
 
 _SCHEMAS: Final = "#/components/schemas/"
 _DESCRIPTION_BYTE_S: Final = 30e-6  # Descriptions are compressed, and similar methods take few bytes.

@@ -9,12 +9,12 @@ from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import TrilogueError, counted
 from trilogue.client import Client
-from trilogue.client.management import group_status, operator_commands
-from trilogue.client.management.group_status import GroupStatus, HungSession, ParkedSession
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.status import session_actors_in
 from trilogue.cluster.status_types import StuckKind, StuckSessions, SystemStatus, UnservedGroup
 from trilogue.cluster.terminal import duration, shell_command_line
+from trilogue.durable.management import group_status, operator_commands
+from trilogue.durable.management.group_status import GroupStatus, HungSession, ParkedSession
 
 LOOK_S_MAX: Final = 3.0
 GROUPS_AT_ONCE: Final = 8

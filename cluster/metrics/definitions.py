@@ -20,7 +20,7 @@ from trilogue.cluster.status import backfilling_replicas
 from trilogue.cluster.status_types import AnyActorStatus, AssignmentStatus, GatewayStatus, SupervisorStatus
 
 if TYPE_CHECKING:  # Every actor imports this module, and only workers need the client.
-    from trilogue.client.management.group_status import GroupStatus, ParkedSession
+    from trilogue.durable.management.group_status import GroupStatus, ParkedSession
 
 PREFIX: Final = "ray_trilogue_"
 PARKED_COUNTED_MAX: Final = 2_000

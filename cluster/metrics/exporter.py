@@ -15,10 +15,10 @@ from prometheus_client.registry import Collector, CollectorRegistry
 from trilogue.actors.net.addresses import join_address
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.client.management import group_status, operator_commands
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.metrics.definitions import PARKED_COUNTED_MAX, PREFIX, MetricSample, samples_of, samples_of_group
 from trilogue.cluster.status import StatusPoller
+from trilogue.durable.management import group_status, operator_commands
 
 
 class SystemCollector(Collector):

@@ -21,7 +21,6 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from trilogue.actors.protocol.errors import LaunchError, UsageError, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.client.handlers.group import Group
 from trilogue.cluster.locate import wait_for
 from trilogue.cluster.machines import draining_nodes, free_resources
 from trilogue.cluster.on_ray.autoscaling import may_add_nodes
@@ -29,6 +28,7 @@ from trilogue.cluster.on_ray.room import Resources, count_fitting, in_words, wan
 from trilogue.cluster.on_ray.shipping import pack
 from trilogue.cluster.on_ray.worker_homes import WorkerHome
 from trilogue.cluster.on_ray.workers import Blueprint, Origin, WorkerActor, actors_of, start_error, stop_all
+from trilogue.durable.handlers.group import Group
 
 logger = logging.getLogger("trilogue.cluster.on_ray.workers")  # Programs configure this logger by name.
 

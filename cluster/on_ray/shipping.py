@@ -20,8 +20,8 @@ from ray import cloudpickle
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import MIB
-from trilogue.client.handlers.group import Group
 from trilogue.client.values.hints import annotations_of
+from trilogue.durable.handlers.group import Group
 
 SHIPPED_BYTES_MAX: Final = 90 * MIB  # Ray refuses a class of over 95 MiB.
 _ADVICE: Final = "create it in an @app.resource function, or move it to a module that each node has"

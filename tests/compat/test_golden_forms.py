@@ -21,15 +21,15 @@ from trilogue.actors.protocol.format.records import Fold
 from trilogue.client.calls.call_messages import pack_call, unpack_call
 from trilogue.client.calls.outcomes import failure_in
 from trilogue.client.calls.schedules import schedule_of
-from trilogue.client.durable.checkpoints import checkpoint_of
-from trilogue.client.durable.commits import commit_of
-from trilogue.client.durable.event_log import record_of
-from trilogue.client.durable.kept_outcomes import KeptOutcome
-from trilogue.client.durable.signals import stop_of, token_of
-from trilogue.client.durable.state_log import manifest_of
-from trilogue.client.handlers.steps.inline_form import journal_of
-from trilogue.client.handlers.steps.journal import Kind, entry_of
+from trilogue.client.commits.commits import commit_of
+from trilogue.client.commits.event_log import record_of
+from trilogue.client.commits.signals import stop_of, token_of
+from trilogue.client.commits.state_log import manifest_of
 from trilogue.client.values.value_format import split
+from trilogue.durable.bookkeeping.checkpoints import checkpoint_of
+from trilogue.durable.bookkeeping.kept_outcomes import KeptOutcome
+from trilogue.durable.replay.inline_form import journal_of
+from trilogue.durable.replay.journal import Kind, entry_of
 
 RUN, KEYED_RUN, FOLD = 1, 6, 17
 HOUR_US = 3_600_000_000

@@ -16,7 +16,7 @@ from members import keyed_gateway, member
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client import Client, Forbidden, Rights, VersionMismatch, new_token
 from trilogue.client.client import parts_of
-from trilogue.client.durable.partition_io import partition_for
+from trilogue.client.commits.partition_io import partition_for
 
 ONE_COPY = NEW._replace(copies=1, min_copies=1)
 WORKER = """
@@ -29,7 +29,7 @@ def handle(event, ctx):
     (ctx.grant if event.body == b"grant" else ctx.revoke)("ann", "room")
 
 if "dies" in sys.argv:  # between the commit and its sends
-    from trilogue.client.workers.sends import Sends
+    from trilogue.durable.workers.sends import Sends
     post = Sends.post
     Sends.post = lambda self, send: os._exit(0) if b"revoke" in send.bodies[-1] else post(self, send)
 app.start()

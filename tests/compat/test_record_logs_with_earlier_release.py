@@ -13,8 +13,8 @@ import asyncio, json, sys
 from dataclasses import dataclass, field
 from trilogue.client import Client, SyncClient
 from trilogue.client.client import parts_of
-from trilogue.client.durable.partition_io import partition_for
-from trilogue.client.management import operator_commands
+from trilogue.client.commits.partition_io import partition_for
+from trilogue.durable.management import operator_commands
 from trilogue.cluster import App, Context
 app, runs, stops = App("jobs"), [], []
 

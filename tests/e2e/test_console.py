@@ -21,7 +21,7 @@ from local_system.browser import chromium
 from local_system.gateway import LocalGateway, token_of
 from local_system.waiting import eventually
 from trilogue.client import CallFailed, SyncClient
-from trilogue.client.workers.worker_thread import WorkerThread
+from trilogue.durable.workers.worker_thread import WorkerThread
 
 DEADLINE_S = 180
 MARKUP = "<img src=x onerror=alert(1)><b id=planted>&amp;"

@@ -26,8 +26,8 @@ from recording_handler import DOINGS, TARGETS, anomalies_of
 from seeds import seed
 from sizes import full_size
 from trilogue.client import Client, SyncClient
-from trilogue.client.management import group_status, operator_commands
 from trilogue.cluster import App
+from trilogue.durable.management import group_status, operator_commands
 
 PARTITIONS = 2
 SEATS = ((0, 2), (1, 2), (0, 0))  # The last worker competes for all partitions.

@@ -18,7 +18,7 @@ WORKER = """
 import os, pathlib, sys, time
 from dataclasses import dataclass
 from trilogue.client import Client
-from trilogue.client.workers.worker_thread import WorkerThread
+from trilogue.durable.workers.worker_thread import WorkerThread
 from trilogue.cluster import App, read_only
 
 app = App("models")

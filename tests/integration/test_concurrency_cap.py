@@ -17,7 +17,7 @@ WORKER = """
 import asyncio, sys
 from dataclasses import dataclass
 from trilogue.client import Client
-from trilogue.client.workers.worker_thread import WorkerThread
+from trilogue.durable.workers.worker_thread import WorkerThread
 from trilogue.cluster import App
 
 app = App("mail")

@@ -12,8 +12,8 @@ import pytest
 from local_system.waiting import eventually
 from trilogue import App, SyncClient
 from trilogue.client import LaunchError
-from trilogue.client.management import group_status
 from trilogue.client.sync import with_client
+from trilogue.durable.management import group_status
 
 DEADLINE_S = 600.0
 

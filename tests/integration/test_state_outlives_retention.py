@@ -13,10 +13,10 @@ from local_system.working import working
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client import Client, HistoryTrimmed
 from trilogue.client.client import parts_of
-from trilogue.client.durable.partition_io import PartitionAccess
-from trilogue.client.management import operator_commands
+from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.cluster import App, Context, Event
 from trilogue.cluster.health.problems import retention_in_words
+from trilogue.durable.management import operator_commands
 
 LOOKS_OFTEN = Limits(retention_look_ms=50, member_grace_ms=500)
 KEEPS_NOTHING = NEW._replace(keep_bytes=1, copies=1, min_copies=1)

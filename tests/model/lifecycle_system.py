@@ -21,7 +21,6 @@ from trilogue.actors.config import SessionConfig, StoreConfig
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client import Client, HistoryTrimmed
-from trilogue.client.management import operator_commands
 from trilogue.client.reading.cursors import parse_cursor
 from trilogue.cluster import App, Context, read_only
 from trilogue.cluster.export import read_tasks
@@ -29,6 +28,7 @@ from trilogue.cluster.export.datasets import plan_after
 from trilogue.cluster.export.exporting import ExportSelection, export
 from trilogue.cluster.gateway import Gateway
 from trilogue.cluster.locate import LocatedSystem, connection_to
+from trilogue.durable.management import operator_commands
 from trilogue.testing import TestSystem, in_process
 
 COLUMNS = ["session", "seq", "sender", "body"]

@@ -22,12 +22,13 @@ from trilogue.actors.runtime import process
 from trilogue.actors.session import actor as session_actor
 from trilogue.actors.store import actor as store_actor
 from trilogue.client import Client
-from trilogue.client.durable import amending, parked_list
-from trilogue.client.management import group_status, operator_commands
-from trilogue.client.management.timeline import reading as timeline_reading
-from trilogue.client.workers import group_start, worker
+from trilogue.client.commits import amending
 from trilogue.cluster import App
 from trilogue.cluster.locate import LocatedSystem, ask, connection_to
+from trilogue.durable.bookkeeping import parked_list
+from trilogue.durable.management import group_status, operator_commands
+from trilogue.durable.management.timeline import reading as timeline_reading
+from trilogue.durable.workers import group_start, worker
 from trilogue.testing.in_process import InProcessActors
 from virtual_time import monotonic_ns
 

@@ -15,7 +15,7 @@ SELECTED = {
     "retention": ("unit/actors/test_retention_rules.py",),
     "the outbox": ("unit/client/outbox/test_outbox.py", "unit/client/outbox/test_durable.py"),
     "batches and headers": ("unit/client/direct/test_batches.py", "unit/client/test_headers.py"),
-    "durable actors": ("unit/client/calls/test_actor_calls.py", "unit/client/workers/test_phases.py"),
+    "durable actors": ("unit/client/calls/test_actor_calls.py", "unit/durable/workers/test_phases.py"),
     "imports": ("unit/cluster/importing/test_loading.py",),
     "released programs and data": ("compat/test_surface.py", "compat/test_golden_forms.py"),
     "a system on Ray, and a kill": (

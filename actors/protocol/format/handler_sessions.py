@@ -1,7 +1,7 @@
 """The parts of the handlers' stored data that a SessionActor reads.
 
 A SessionActor needs the names of the reserved sessions that hold commits and results. It also extracts call results from the
-messages of those sessions. ``trilogue.client.durable.commits`` defines the rest of the format.
+messages of those sessions. ``trilogue.client.commits.commits`` defines the rest of the format.
 
 The *outcome* of a call is its encoded return value or exception. The SessionActor treats it as opaque bytes. It knows only the
 outcome of a cancelled call, so that the caller need not wait until the actor has reached that call.

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from trilogue.bench.load.counters import Counters
 from trilogue.bench.load.driver import LoadTarget
 from trilogue.bench.load.subprocesses import Parent
-from trilogue.client.handlers.actor_classes import read_only
-from trilogue.client.workers.worker_thread import WorkerThread
 from trilogue.cluster.app import App
+from trilogue.durable.handlers.actor_classes import read_only
+from trilogue.durable.workers.worker_thread import WorkerThread
 
 app = App("bench-calls")
 

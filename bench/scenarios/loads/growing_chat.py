@@ -15,9 +15,9 @@ from trilogue.bench.load.chats import PAGE_TURNS, RECENT_TURNS, Chats, Turn
 from trilogue.bench.load.driver import LoadTarget
 from trilogue.bench.load.subprocesses import BenchSubprocess, Parent
 from trilogue.client import DurableList
-from trilogue.client.handlers.actor_classes import read_only
-from trilogue.client.workers.worker_thread import WorkerThread
 from trilogue.cluster.app import App
+from trilogue.durable.handlers.actor_classes import read_only
+from trilogue.durable.workers.worker_thread import WorkerThread
 
 app = App("bench-growing-chat")
 

@@ -29,13 +29,13 @@ from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import Workload
 from trilogue.client import Client
 from trilogue.client.client import parts_of
-from trilogue.client.durable.commits import GroupSessionNames, commit_of, unpack
-from trilogue.client.durable.partition_io import PartitionAccess, workers_of
-from trilogue.client.handlers.context import Context
-from trilogue.client.handlers.event import Event
-from trilogue.client.management import operator_commands
+from trilogue.client.commits.commits import GroupSessionNames, commit_of, unpack
+from trilogue.client.commits.partition_io import PartitionAccess, workers_of
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.cluster.app import App
+from trilogue.durable.handlers.context import Context
+from trilogue.durable.handlers.event import Event
+from trilogue.durable.management import operator_commands
 
 PREFIX: Final = "handled/"
 PROBE: Final = f"{PREFIX}probe"

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from trilogue.actors.protocol.ids import HIDDEN, partition_of
 from trilogue.actors.protocol.rights import Rights
-from trilogue.client.durable.commits import GroupSessionNames
+from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.cluster.gateway.responses import BadRequest
 
 

@@ -7,11 +7,11 @@ from typing import Final, NamedTuple, cast
 from trilogue.actors.protocol.ids import check_session
 from trilogue.client import Client
 from trilogue.client.client import parts_of
+from trilogue.client.commits.cancelling import cancel_call, cancel_timer
+from trilogue.client.commits.commits import check_group
 from trilogue.client.connection.queries import SEQ_MAX
-from trilogue.client.durable.cancelling import cancel_call, cancel_timer
-from trilogue.client.durable.commits import check_group
-from trilogue.client.management import operator_commands
 from trilogue.cluster.gateway.responses import JSON, BadRequest, Request, too_large, value_of
+from trilogue.durable.management import operator_commands
 
 BODY_BYTES_MAX: Final = 8 << 10
 _RESPONSES: Final = {

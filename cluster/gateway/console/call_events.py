@@ -5,12 +5,12 @@ from __future__ import annotations
 from contextlib import aclosing
 from typing import Final, NamedTuple
 
-from trilogue.client.durable.commits import GroupSessionNames
-from trilogue.client.durable.event_log import events_of, last_before, pages, record_of
-from trilogue.client.durable.partition_io import PartitionAccess
-from trilogue.client.management.timeline.values import value_of
+from trilogue.client.commits.commits import GroupSessionNames
+from trilogue.client.commits.event_log import events_of, last_before, pages, record_of
+from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.cluster.gateway.console.views import VALUE_BYTES_MAX
 from trilogue.cluster.gateway.responses import HttpResponse, json_response
+from trilogue.durable.management.timeline.values import value_of
 
 SHOWN_EVENTS_MAX: Final = 200
 

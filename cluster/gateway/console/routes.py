@@ -12,14 +12,11 @@ from trilogue.actors.protocol.errors import Overloaded, UsageError, VersionMisma
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.calls.call_messages import session_of
-from trilogue.client.catalogue.entries import Catalogue
 from trilogue.client.client import parts_of
-from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit
-from trilogue.client.durable.parked_list import commits_of
-from trilogue.client.durable.partition_io import Partition, PartitionAccess, with_all_partitions, with_partition_for
-from trilogue.client.durable.state_io import current_state
-from trilogue.client.durable.state_log import manifest_of
-from trilogue.client.management.timeline.reading import read_page, read_past
+from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
+from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions, with_partition_for
+from trilogue.client.commits.state_io import current_state
+from trilogue.client.commits.state_log import manifest_of
 from trilogue.client.parts import ClientParts
 from trilogue.cluster.gateway.actor_calls import ActorRoutes
 from trilogue.cluster.gateway.authentication import AdmittedRequest
@@ -27,6 +24,9 @@ from trilogue.cluster.gateway.console import access, actions, call_events, views
 from trilogue.cluster.gateway.console.system_view import SystemView
 from trilogue.cluster.gateway.heavy_work import INLINE_S_MAX, HeavyWork
 from trilogue.cluster.gateway.responses import BadRequest, HttpResponse, json_response, problem, query_of
+from trilogue.durable.bookkeeping.parked_list import commits_of
+from trilogue.durable.catalogue.entries import Catalogue
+from trilogue.durable.management.timeline.reading import read_page, read_past
 
 PAGE_ENTRIES: Final = 50
 PAGE_ENTRIES_MAX: Final = 200

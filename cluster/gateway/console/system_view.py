@@ -21,9 +21,6 @@ from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.client import parts_of
-from trilogue.client.management import group_status, operator_commands
-from trilogue.client.management.group_status import GroupStatus
-from trilogue.client.management.timeline.building import error_in
 from trilogue.cluster.gateway.console.access import is_operator, may_read_commits
 from trilogue.cluster.health.doctor import Finding, examine_system
 from trilogue.cluster.health.problems import problems_in_words
@@ -31,6 +28,9 @@ from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.metrics.activity import total_activity
 from trilogue.cluster.status import gather, record_in
 from trilogue.cluster.status_types import SystemStatus
+from trilogue.durable.management import group_status, operator_commands
+from trilogue.durable.management.group_status import GroupStatus
+from trilogue.durable.management.timeline.building import error_in
 
 T = TypeVar("T")
 FRESH_S: Final = 1.0

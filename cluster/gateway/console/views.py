@@ -15,14 +15,14 @@ from trilogue.actors.protocol.globs import Automaton
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.rights import Rights
 from trilogue.client.calls.call_messages import unpack_call
-from trilogue.client.catalogue.entries import Catalogue
-from trilogue.client.durable.commits import pack
-from trilogue.client.management.timeline.building import Entry, timeline_of
-from trilogue.client.management.timeline.reading import ActorPast, Page
-from trilogue.client.management.timeline.values import summary_of, value_of
+from trilogue.client.commits.commits import pack
 from trilogue.client.values.collections.references import SplitState, State
 from trilogue.client.values.collections.stored import EMPTY_DICT, EMPTY_LIST, PUT, SPLICE, Stored, StoredList
 from trilogue.cluster.gateway.responses import HttpResponse, json_response
+from trilogue.durable.catalogue.entries import Catalogue
+from trilogue.durable.management.timeline.building import Entry, timeline_of
+from trilogue.durable.management.timeline.reading import ActorPast, Page
+from trilogue.durable.management.timeline.values import summary_of, value_of
 
 VALUE_BYTES_MAX: Final = 4 << 10
 LARGE_VALUE_BYTES_MAX: Final = 2 << 20

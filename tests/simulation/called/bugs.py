@@ -6,12 +6,12 @@ from handled.bugs import Bug
 
 from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
 from trilogue.actors.session.call_results import CallResults
-from trilogue.client.durable.commits import HandlerCommit
-from trilogue.client.handlers.method_runner import ActorRunner
-from trilogue.client.workers import dispatcher, failures
-from trilogue.client.workers.dispatcher import Dispatcher
-from trilogue.client.workers.failures import Failures
-from trilogue.client.workers.handler_call import HandlerCall
+from trilogue.client.commits.commits import HandlerCommit
+from trilogue.durable.handlers.method_runner import ActorRunner
+from trilogue.durable.workers import dispatcher, failures
+from trilogue.durable.workers.dispatcher import Dispatcher
+from trilogue.durable.workers.failures import Failures
+from trilogue.durable.workers.handler_call import HandlerCall
 
 BUGS = {
     # the worker

@@ -17,9 +17,9 @@ from called.ledger import BEATS, Ledger, app
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, pack_call
 from trilogue.client.calls.interface import interface_of
 from trilogue.client.calls.schedules import new_schedule
-from trilogue.client.durable import commits
-from trilogue.client.handlers.group import Group
-from trilogue.client.management import operator_commands
+from trilogue.client.commits import commits
+from trilogue.durable.handlers.group import Group
+from trilogue.durable.management import operator_commands
 
 CALLERS = ("caller-1", "caller-2")
 FAULTS = {

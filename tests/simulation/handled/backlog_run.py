@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from handled.seeded_run import HandlerRun
-from trilogue.client.workers.backlog import Backlog
+from trilogue.durable.workers.backlog import Backlog
 
 
 class BacklogRun(HandlerRun):

@@ -12,16 +12,16 @@ from unittest.mock import patch
 from handled.seeded_run import play
 from trilogue.actors.protocol.delivery import feeds
 from trilogue.actors.protocol.delivery.feeds import Feeds
-from trilogue.client.durable.checkpoints import Checkpoint
-from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit
-from trilogue.client.durable.partition_io import PartitionAccess
-from trilogue.client.durable.record_logs import LogsWrite
-from trilogue.client.workers import dispatcher
-from trilogue.client.workers.dispatcher import Dispatcher
-from trilogue.client.workers.failures import Failures
-from trilogue.client.workers.handler_call import HandlerCall
-from trilogue.client.workers.partition_progress import PartitionProgress
-from trilogue.client.workers.state_cache import StateCache
+from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
+from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commits.record_logs import LogsWrite
+from trilogue.durable.bookkeeping.checkpoints import Checkpoint
+from trilogue.durable.workers import dispatcher
+from trilogue.durable.workers.dispatcher import Dispatcher
+from trilogue.durable.workers.failures import Failures
+from trilogue.durable.workers.handler_call import HandlerCall
+from trilogue.durable.workers.partition_progress import PartitionProgress
+from trilogue.durable.workers.state_cache import StateCache
 
 SEEDS = 20_000
 

@@ -10,9 +10,9 @@ import msgpack
 
 from handled.seeded_run import GROUP, HandlerRun
 from trilogue.actors.protocol.format.records import TRIM
-from trilogue.client.durable import record_logs
-from trilogue.client.handlers import timer_table
-from trilogue.client.handlers.steps import recorder
+from trilogue.client.commits import record_logs
+from trilogue.durable.handlers import timer_table
+from trilogue.durable.replay import recorder
 
 STORED_LOGS = {"timers": 2, "journal": 4}
 """The field of a stored commit that has each log's manifest."""

@@ -17,12 +17,12 @@ from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, RUN, Expiry, 
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.session.retention import expiry_rules
-from trilogue.client.durable.checkpoints import Checkpoint
-from trilogue.client.durable.commits import AT_ONCE, SPAN_US, WRITER, GroupSessionNames, commit_of, pack, unpack
-from trilogue.client.durable.record_io import write_logs
-from trilogue.client.durable.record_logs import LogsWrite
-from trilogue.client.handlers.group import Group
-from trilogue.client.handlers.retries import RetryPolicy
+from trilogue.client.commits.commits import AT_ONCE, SPAN_US, WRITER, GroupSessionNames, commit_of, pack, unpack
+from trilogue.client.commits.record_io import write_logs
+from trilogue.client.commits.record_logs import LogsWrite
+from trilogue.durable.bookkeeping.checkpoints import Checkpoint
+from trilogue.durable.handlers.group import Group
+from trilogue.durable.retries import RetryPolicy
 
 GROUP = "g"
 SESSIONS = ("a-1", "a-1", "a-1", "a-2", "b-1")

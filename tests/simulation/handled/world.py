@@ -33,14 +33,14 @@ from trilogue.actors.protocol.limits import MIB, Limits
 from trilogue.actors.protocol.sequencing import sequencer_events as submissions
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite, Written
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
-from trilogue.client.durable.commits import WRITER, GroupSessionNames
-from trilogue.client.durable.partition_io import PartitionAccess
-from trilogue.client.durable.record_io import load_log, trim_spent, write_logs
-from trilogue.client.handlers.group import Group
+from trilogue.client.commits.commits import WRITER, GroupSessionNames
+from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commits.record_io import load_log, trim_spent, write_logs
 from trilogue.client.reading.bulk import SeqRange
-from trilogue.client.workers import effects as rules
-from trilogue.client.workers.dispatcher import Dispatcher
-from trilogue.client.workers.handler_call import HandlerCall
+from trilogue.durable.handlers.group import Group
+from trilogue.durable.workers import effects as rules
+from trilogue.durable.workers.dispatcher import Dispatcher
+from trilogue.durable.workers.handler_call import HandlerCall
 
 BEGIN_US = 1_766_000_000_000_000
 

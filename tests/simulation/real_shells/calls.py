@@ -24,7 +24,7 @@ from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.client import Client, Limits
-from trilogue.client.durable import commits
+from trilogue.client.commits import commits
 from trilogue.cluster import App, read_only
 from trilogue.cluster.files import SUPERVISOR
 

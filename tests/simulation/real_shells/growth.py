@@ -22,10 +22,11 @@ from real_shells.world import BEGIN_S, Process
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import Client, Limits
-from trilogue.client.durable import checkpoints, commits, state_log
+from trilogue.client.commits import commits, state_log
 from trilogue.client.values.collections import paged, stored
-from trilogue.client.workers import dispatcher, group_start, partition_progress, state_cache, worker
 from trilogue.cluster.files import SUPERVISOR
+from trilogue.durable.bookkeeping import checkpoints
+from trilogue.durable.workers import dispatcher, group_start, partition_progress, state_cache, worker
 
 WORKERS = ("worker-0", "worker-1", "worker-2")
 LATE_WORKER = "worker-3"

@@ -7,11 +7,11 @@ from typing import Any
 from planting import Patch, first_detection
 
 from real_shells.growth import play_growth
-from trilogue.client.durable import state_log
-from trilogue.client.durable.checkpoints import Checkpoint
-from trilogue.client.durable.partition_io import PartitionAccess
-from trilogue.client.workers import state_keeper
-from trilogue.client.workers.partition_progress import PartitionProgress
+from trilogue.client.commits import state_log
+from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.durable.bookkeeping.checkpoints import Checkpoint
+from trilogue.durable.workers import state_keeper
+from trilogue.durable.workers.partition_progress import PartitionProgress
 
 SEEDS_MAX = 60
 

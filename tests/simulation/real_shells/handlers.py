@@ -12,10 +12,10 @@ from real_shells.world import Process
 from recording_handler import DOINGS, TARGETS, RecordingHandler, anomalies_of
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.client import Client, Limits
-from trilogue.client.handlers.group import Group
-from trilogue.client.handlers.retries import RetryPolicy
-from trilogue.client.management import operator_commands
 from trilogue.cluster.files import SUPERVISOR
+from trilogue.durable.handlers.group import Group
+from trilogue.durable.management import operator_commands
+from trilogue.durable.retries import RetryPolicy
 
 GAP_S = 0.1
 

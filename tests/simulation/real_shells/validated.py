@@ -6,9 +6,9 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
-from trilogue.client.durable.partition_io import PartitionAccess
-from trilogue.client.workers.dispatcher import Dispatcher
-from trilogue.client.workers.worker import HandlerWorker, _PartitionWorker
+from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.durable.workers.dispatcher import Dispatcher
+from trilogue.durable.workers.worker import HandlerWorker, _PartitionWorker
 
 # An input is a public method that returns nothing.
 INPUTS = [

@@ -28,8 +28,8 @@ from bank.checker import records_in
 from campaigns.processes import respawn_when_killed
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.client import Client
-from trilogue.client.workers.worker import HandlerWorker
 from trilogue.cluster import TerminalError
+from trilogue.durable.workers.worker import HandlerWorker
 
 WORKERS_MAX = 2
 CALLS_AT_ONCE = 6

@@ -20,8 +20,8 @@ from campaigns.processes import respawn_when_killed
 from local_system.bare import PATIENCE_S, TOKEN
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.client import Client
-from trilogue.client.workers.worker import HandlerWorker
 from trilogue.cluster import App, Context, read_only
+from trilogue.durable.workers.worker import HandlerWorker
 
 NOTES = "ERRAND_NOTES"  # The environment variable with the file's path.
 WORKERS = 2

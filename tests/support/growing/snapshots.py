@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator
 from typing import Any
 from weakref import WeakSet
 
-from trilogue.client.durable import state_log
-from trilogue.client.workers import worker
+from trilogue.client.commits import state_log
+from trilogue.durable.workers import worker
 
 
 def watching_snapshots(on_chunk: Callable[[int, int], None]) -> list[tuple[Any, str, Any]]:

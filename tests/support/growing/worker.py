@@ -22,7 +22,7 @@ from growing.actors import app, worker_name
 from growing.snapshots import watching_snapshots
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.client import Client
-from trilogue.client.workers.worker import HandlerWorker
+from trilogue.durable.workers.worker import HandlerWorker
 
 TRAP = "trap"
 

@@ -20,8 +20,8 @@ from campaigns.processes import respawn_when_killed
 from recording_handler import RecordingHandler
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.client import Client, Limits
-from trilogue.client.handlers.group import Group
-from trilogue.client.workers.worker import HandlerWorker
+from trilogue.durable.handlers.group import Group
+from trilogue.durable.workers.worker import HandlerWorker
 
 GROUP = "diary"
 LONGEST_S = 5.0

@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 
 from local_system.bare import BareSystem
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
-from trilogue.client.workers.worker import HandlerWorker
 from trilogue.cluster import App
+from trilogue.durable.workers.worker import HandlerWorker
 
 
 @contextlib.asynccontextmanager

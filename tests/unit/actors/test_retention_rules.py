@@ -15,12 +15,12 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.client import Client, Forbidden, Rights, Unavailable, new_token
-from trilogue.client.workers.group_start import retention_warnings
 from trilogue.cluster import App, Context, Event
 from trilogue.cluster.health.problems import problems_in_words, warnings_in_words
 from trilogue.cluster.locate import connection_to
 from trilogue.cluster.metrics.definitions import samples_of
 from trilogue.cluster.status import gather
+from trilogue.durable.workers.group_start import retention_warnings
 
 LOOK_S = 0.02
 

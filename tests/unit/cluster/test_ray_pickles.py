@@ -13,11 +13,11 @@ import pytest
 
 from trilogue.actors.config import Credentials, SessionConfig, StoreConfig, made_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.client.handlers.group import Handler
-from trilogue.client.handlers.retries import RetryPolicy
 from trilogue.cluster.actor_classes import Place
 from trilogue.cluster.files import ClusterRecord, Desired, Places, RayRun, RunFile, fields_of, record_of
 from trilogue.cluster.machines import System
+from trilogue.durable.handlers.group import Handler
+from trilogue.durable.retries import RetryPolicy
 
 CROSSES_RAY = {
     # The actor classes and their constructors' arguments and results. Ray also names each method, even a private one.

@@ -12,8 +12,8 @@ from local_system.waiting import eventually
 from trilogue.client import CallFailed, CallTimeout, UsageError
 from trilogue.client.calls.cancellations import Cancellation
 from trilogue.client.client import parts_of
-from trilogue.client.durable.cancelling import Verdict, cancel_calls
-from trilogue.client.durable.partition_io import partition_for
+from trilogue.client.commits.cancelling import Verdict, cancel_calls
+from trilogue.client.commits.partition_io import partition_for
 from trilogue.client.sync import with_client
 from trilogue.cluster import App, Context, RetryPolicy, TerminalError, read_only, retried
 from trilogue.testing import TestSystem, at_every_crash_point

@@ -9,11 +9,11 @@ from hypothesis import strategies as st
 
 from sizes import examples
 from trilogue.client import DEFAULT_LIMITS, CallFailed, DurableDict, DurableList
-from trilogue.client.durable import state_log
-from trilogue.client.durable.byte_delta import delta_bytes, delta_of, patched
-from trilogue.client.durable.states import StateCodec
+from trilogue.client.commits import state_log
+from trilogue.client.commits.byte_delta import delta_bytes, delta_of, patched
 from trilogue.client.values.collections import paged, stored
 from trilogue.cluster import App, Context, read_only
+from trilogue.durable.states import StateCodec
 from trilogue.testing import TestSystem, at_every_crash_point
 
 

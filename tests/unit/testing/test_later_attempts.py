@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 import pytest
 
 from trilogue.client import UsageError
-from trilogue.client.handlers.steps import journal
 from trilogue.cluster import App, Context, RetryPolicy, retried
+from trilogue.durable.replay import journal
 from trilogue.testing import TestSystem
 
 app = App("attempts")

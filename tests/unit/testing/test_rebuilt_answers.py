@@ -14,11 +14,11 @@ import pytest
 
 from trilogue.client.calls.call_messages import CALL, pack_call
 from trilogue.client.client import parts_of
+from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.direct.write_requests import Writes
-from trilogue.client.durable.commits import GroupSessionNames
-from trilogue.client.management import sent_replies
 from trilogue.client.sync import with_client
 from trilogue.cluster import App, Context, TerminalError, read_only
+from trilogue.durable.management import sent_replies
 from trilogue.testing import TestSystem
 
 SESSION = "Concert/1"

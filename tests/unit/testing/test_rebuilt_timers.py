@@ -4,8 +4,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from trilogue.client.durable.commits import pack, unpack
-from trilogue.client.durable.trails import TIMERS_MAX, trail_of, with_skipped, with_timer
+from trilogue.client.commits.commits import pack, unpack
+from trilogue.client.commits.trails import TIMERS_MAX, trail_of, with_skipped, with_timer
 from trilogue.cluster import App, RetryPolicy, TerminalError
 
 TOO_MANY = "more than 16 of its timers have fired, and no record of them is kept"

@@ -26,8 +26,8 @@ from trilogue.client import (
     UsageError,
 )
 from trilogue.client.client import parts_of
-from trilogue.client.management import operator_commands
 from trilogue.cluster import App, Context, DeadLetter, RetryPolicy, TerminalError, read_only, retried
+from trilogue.durable.management import operator_commands
 
 app = App("bank")
 attempts: list[str] = []

@@ -11,8 +11,8 @@ import pytest
 
 from in_process_system import TOKEN, System, in_system
 from trilogue.client import CallFailed, Client, Forbidden, NoResult, Rights, UsageError, new_token
-from trilogue.client.management import operator_commands
 from trilogue.cluster import App, Context, TerminalError
+from trilogue.durable.management import operator_commands
 
 app = App("desk")
 FAR = datetime(2071, 6, 15, tzinfo=UTC)

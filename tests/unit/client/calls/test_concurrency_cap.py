@@ -13,9 +13,9 @@ from in_process_system import in_system
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import InvalidRange, UsageError
-from trilogue.client.durable.commits import GroupSessionNames
-from trilogue.client.workers.permits import Permits
+from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.cluster import App, RetryPolicy, read_only, retried
+from trilogue.durable.workers.permits import Permits
 
 
 class Service:

@@ -15,12 +15,12 @@ from in_process_system import TOKEN, in_system
 from trilogue.actors.protocol.retention_policy import RetentionRule
 from trilogue.client import Client, Forbidden, Rights, new_token
 from trilogue.client.client import parts_of
+from trilogue.client.commits.partition_io import all_partitions
 from trilogue.client.connection import queries
-from trilogue.client.durable.event_expiry import expire_events
-from trilogue.client.durable.partition_io import all_partitions
-from trilogue.client.management import operator_commands
-from trilogue.client.workers import worker
 from trilogue.cluster import App, Context
+from trilogue.durable.bookkeeping.event_expiry import expire_events
+from trilogue.durable.management import operator_commands
+from trilogue.durable.workers import worker
 
 app = App("talks")
 runs = itertools.count()

@@ -14,9 +14,9 @@ import pydantic
 import pytest
 
 from trilogue.client import DurableDict, DurableList, UsageError
-from trilogue.client.catalogue.readable import readable
-from trilogue.client.durable.states import StateCodec, has_changed
 from trilogue.client.values.typed_value import TypedValue
+from trilogue.durable.catalogue.readable import readable
+from trilogue.durable.states import StateCodec, has_changed
 
 T = TypeVar("T")
 NOON = datetime(2020, 1, 1, 12, tzinfo=UTC)

@@ -9,9 +9,9 @@ import pydantic
 import pytest
 
 from trilogue.client import DurableDict, DurableList
-from trilogue.client.durable import states
-from trilogue.client.durable.states import StateCodec, has_changed
 from trilogue.client.values.collections.references import data_of
+from trilogue.durable import states
+from trilogue.durable.states import StateCodec, has_changed
 
 both_forms = pytest.mark.parametrize("splits", [True, False], ids=["apart", "in place"])
 

@@ -7,8 +7,8 @@ import msgpack
 import pydantic
 import pytest
 
-from trilogue.client.durable.states import StateCodec
 from trilogue.client.values.codec import ValueCodec
+from trilogue.durable.states import StateCodec
 from value_routes import ROUTES, TYPED_ROUTES, in_state
 
 

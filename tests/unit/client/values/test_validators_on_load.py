@@ -8,7 +8,7 @@ from typing import Annotated
 import pydantic
 import pytest
 
-from trilogue.client.durable.states import StateCodec
+from trilogue.durable.states import StateCodec
 from value_routes import ROUTES, in_state, method_of
 
 

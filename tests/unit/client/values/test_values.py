@@ -26,8 +26,8 @@ from pydantic_core import to_jsonable_python
 from typing_extensions import TypedDict
 
 from trilogue.client import UsageError
-from trilogue.client.durable.states import StateCodec, check_state_class
 from trilogue.client.values.codec import ValueCodec
+from trilogue.durable.states import StateCodec, check_state_class
 
 T = TypeVar("T")
 OSLO = ZoneInfo("Europe/Oslo")

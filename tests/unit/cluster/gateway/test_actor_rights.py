@@ -32,9 +32,9 @@ from trilogue.client import (
     new_token,
 )
 from trilogue.client.client import parts_of
-from trilogue.client.management import operator_commands
 from trilogue.cluster import App, Context, DeadLetter, RetryPolicy, TerminalError, internal, read_only, retried
 from trilogue.cluster.gateway import Gateway
+from trilogue.durable.management import operator_commands
 
 app = App("club")
 attempts: list[str] = []
@@ -382,7 +382,7 @@ async def test_a_restricted_caller_cannot_cancel_a_failing_schedule_of_another_p
 
 
 @in_system
-@patch("trilogue.client.handlers.timer_table.TIMERS_BYTES_MAX", 1_000_000)
+@patch("trilogue.durable.handlers.timer_table.TIMERS_BYTES_MAX", 1_000_000)
 async def test_the_schedules_of_restricted_callers_leave_room_for_those_of_others(system):
     async with system.working(app), client_of(system) as ann:
         note = ann.actor(Wallet, "a").note

@@ -28,14 +28,14 @@ from in_process_system import System, in_system
 from local_system.gateway import SECRET, token_of
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.client import CallTimeout, ConflictingKey, TrilogueError, UsageError
-from trilogue.client.catalogue import publishing
-from trilogue.client.management import operator_commands
-from trilogue.client.workers.worker import HandlerWorker
 from trilogue.cluster import App, Context, TerminalError, read_only
 from trilogue.cluster.admin import actor_calls
 from trilogue.cluster.admin.actor_calls import CommandLineCall
 from trilogue.cluster.commands import actor_calls as commands
 from trilogue.cluster.gateway import Gateway
+from trilogue.durable.catalogue import publishing
+from trilogue.durable.management import operator_commands
+from trilogue.durable.workers.worker import HandlerWorker
 
 app = App("bank")
 CATALOGUE = "$trilogue/classes"

@@ -15,11 +15,11 @@ import pytest
 
 from trilogue.actors.protocol.rights import Rights
 from trilogue.client import Client, ImportConflict, SessionParked, UsageError
-from trilogue.client.durable import commits
-from trilogue.client.management import operator_commands
-from trilogue.client.workers import dispatcher
+from trilogue.client.commits import commits
 from trilogue.cluster import App, Context, import_messages, read_only
 from trilogue.cluster.importing import loading
+from trilogue.durable.management import operator_commands
+from trilogue.durable.workers import dispatcher
 from trilogue.testing import TestSystem
 
 EARLIER_ID = "0" * 31 + "1"

@@ -13,7 +13,7 @@ from trilogue.actors.protocol.delivery.feeds import Feeds, WorkerSlot
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, divide, share_of
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.client.durable.checkpoints import Checkpoint, checkpoint_of
+from trilogue.durable.bookkeeping.checkpoints import Checkpoint, checkpoint_of
 
 SILENT_MS = DEFAULT_LIMITS.feed_silent_ms
 SESSIONS = [f"Chat/{number}" for number in range(60)]

@@ -13,7 +13,7 @@ from trilogue.actors.protocol.format.inherited_frames import ChildFilter, counte
 from trilogue.actors.protocol.format.records import Run, unpack_records
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.layout import Layout, Layouts
-from trilogue.client.durable.commits import GroupSessionNames
+from trilogue.client.commits.commits import GroupSessionNames
 
 LONG = "long " * 50
 

@@ -1,0 +1,202 @@
+"""Cancels stored calls that have not begun, and timers that have not fired, so that they never run. No worker is needed.
+A call that has begun can get a stop instead (``signals``).
+
+The cancellation is an amendment of the actor's commit. A commit does not show that a brief call is running, so the connected
+workers are asked first (``protocol.delivery.contests``). Only what a crashed worker had begun stays unknown.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from enum import Enum, auto
+from functools import partial
+from itertools import starmap
+from typing import Final
+
+from trilogue.actors.net.request_strategies import retry_until
+from trilogue.actors.protocol.delivery.contests import Begun
+from trilogue.actors.protocol.errors import NoResult, Overloaded, Unavailable, UsageError, VersionMismatch
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.client.calls.cancellations import Cancellation, is_cancellation
+from trilogue.client.commits.amending import CommitConflict, NumberedCommit, amend_commit
+from trilogue.client.commits.commits import SIGNALLED, GroupSessionNames, HandlerCommit
+from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
+from trilogue.client.commits.record_io import with_timers
+from trilogue.client.commits.signalling import check_workers, poll_commit
+from trilogue.client.commits.signals import stop_of
+from trilogue.client.commits.timers import without
+from trilogue.client.commits.trails import with_timer
+from trilogue.client.connection.queries import History, needs
+from trilogue.client.parts import ClientParts
+
+CANCELLED_CALLS_MAX: Final = 4_096
+"""The most cancelled calls that wait in one actor's session. Further calls can be cancelled once the actor has passed these."""
+STOP_VERDICT_S_MAX: Final = 10.0
+
+
+class Verdict(Enum):
+    """The result of an attempt to cancel a call."""
+
+    CANCELLED = auto()
+    BEGUN = auto()  # A commit shows that it has begun.
+    RUNNING = auto()  # Only a worker knows that it has begun. After a crash of that worker, it can be cancelled.
+    STOPPING = auto()  # It has begun, and has a stop.
+    NO_ROOM = auto()  # The actor has `CANCELLED_CALLS_MAX` cancelled calls.
+
+
+async def cancel_calls(
+    access: PartitionAccess,
+    names: GroupSessionNames,
+    session: str,
+    seqs: Collection[int],
+    why: Cancellation,
+    *,
+    stops: bool = False,
+) -> dict[int, Verdict]:
+    """Try once to cancel these calls. The result omits those for which another commit came first. Raises `Unavailable`.
+
+    With `stops`, each call that has begun and not ended gets a stop.
+    """
+    verdicts: dict[int, Verdict] = {}
+    added: list[int] = []
+    stopped: list[int] = []
+
+    async def change(newest: NumberedCommit) -> HandlerCommit | None:
+        commit = newest.commit
+        verdicts.update({seq: Verdict.BEGUN for seq in seqs if commit.has_begun(seq)})
+        verdicts.update({seq: Verdict.CANCELLED for seq in seqs if seq in commit.cancelled})
+        waiting = sorted({*seqs} - verdicts.keys())
+        begun = await _contest(access, names, session, newest.number) if waiting else []
+        begun_upto = max((one.seq for one in begun), default=0)
+        for seq in waiting:
+            if seq <= begun_upto:
+                verdicts[seq] = Verdict.RUNNING
+            elif len(commit.cancelled) + len(added) >= CANCELLED_CALLS_MAX:
+                verdicts[seq] = Verdict.NO_ROOM
+            else:
+                added.append(seq)
+        if stops:
+            stopped.extend(seq for seq in seqs if seq > commit.cursor and verdicts.get(seq) in (Verdict.BEGUN, Verdict.RUNNING))
+        changed = _with_stops(commit, stopped)
+        if added:
+            changed = changed._replace(cancelled={**commit.cancelled, **dict.fromkeys(added, int(why))})
+        return None if changed is commit else changed
+
+    try:
+        await amend_commit(access, names, session, change, wakes=False, signals=stops)
+    except CommitConflict:
+        return {seq: verdict for seq, verdict in verdicts.items() if seq not in stopped}
+    return verdicts | dict.fromkeys(added, Verdict.CANCELLED) | dict.fromkeys(stopped, Verdict.STOPPING)
+
+
+def _with_stops(commit: HandlerCommit, seqs: Collection[int]) -> HandlerCommit:
+    """Return the commit with stops for these calls. If the first has failed, its next attempt is due at once."""
+    if not (new := [stop for stop in map(stop_of, seqs) if stop not in commit.signals]):
+        return commit
+    parked = commit.parked
+    if parked is not None and parked.attempts and not parked.timer and parked.seq in seqs and commit.claim is None:
+        parked = parked._replace(retry_us=SIGNALLED)
+    return commit._replace(signals=[*commit.signals, *new], parked=parked)
+
+
+async def _contest(access: PartitionAccess, names: GroupSessionNames, session: str, number: int) -> list[Begun]:
+    """Return what the workers have begun. They begin nothing else on commit `number` without writing its successor first."""
+    request = MessageType.CONTEST
+    try:
+        return await access.links.ask(
+            access.log,
+            lambda items: [*starmap(Begun, items)],
+            request,
+            names.group,
+            session,
+            number,
+            check=needs(request, "asking workers"),
+        )
+    except VersionMismatch:  # During an upgrade, the commit alone decides.
+        return []
+
+
+async def check_call_exists(history: History, session: str, seq: int) -> None:
+    """Raise `UsageError` if the session has no message with this seq yet."""
+    if seq > (await history.heads([session]))[session]:
+        raise UsageError(f"{session!r} has no call {seq}")
+
+
+async def cancel_call(parts: ClientParts, group: str, session: str, seq: int, *, running: bool = False) -> bool:
+    """Implement `CallHandle.cancel`."""
+
+    async def once(access: PartitionAccess, names: GroupSessionNames) -> bool:
+        await check_call_exists(access.history, session, seq)
+        has_workers = running and await check_workers(access, group)
+        if not running and await access.links.ask(
+            access.log, lambda status: group in status.get("outdated_groups", [group]), MessageType.STATUS
+        ):
+            raise VersionMismatch(f"an earlier release would still run the call: upgrade all machines and {group}'s workers")
+        verdict = (await cancel_calls(access, names, session, [seq], Cancellation.REQUESTED, stops=running)).get(seq)
+        if verdict is Verdict.CANCELLED:
+            return True
+        if verdict is not None and verdict is not Verdict.NO_ROOM:
+            return await _was_cancelled(access, names, session, seq, running, has_workers)
+        if verdict is Verdict.NO_ROOM:
+            raise Overloaded(f"{session!r} has {CANCELLED_CALLS_MAX:,} cancelled calls that it has not reached: let it run")
+        await access.wake(names, session)  # This pauses a busy worker briefly, so that the next attempt wins.
+        raise Unavailable(f"a worker kept changing {session!r} concurrently: try again")
+
+    return await retry_until(parts.links.deadline(), partial(with_partition_for, parts, group, session, once))
+
+
+async def _was_cancelled(
+    access: PartitionAccess, names: GroupSessionNames, session: str, seq: int, running: bool, has_workers: bool
+) -> bool:
+    """Return whether a call that has begun is cancelled. It may end before it gets its stop, so this waits for the worker.
+
+    After a failover, a worker that is not yet connected may be running the call. Only a suspended call is sure to get its stop.
+    """
+    stop = stop_of(seq)
+
+    def is_decided(commit: HandlerCommit) -> bool:
+        is_asleep = commit.needs_operator or (commit.suspension is not None and not has_workers)
+        return stop.token in commit.taken or stop not in commit.signals or is_asleep
+
+    _, commit = await access.newest_commit(names, session)
+    if running and not is_decided(commit):
+        commit = await poll_commit(access.parts, names.group, session, is_decided, STOP_VERDICT_S_MAX) or commit
+    if running and (stop.token in commit.taken or stop in commit.signals):
+        return True
+    return await _has_passed_cancelled(access.parts, names.group, session, seq, commit.cursor)
+
+
+async def _has_passed_cancelled(parts: ClientParts, group: str, session: str, seq: int, cursor: int) -> bool:
+    """Return whether the actor has ended the call as cancelled. An earlier attempt may have succeeded without a response."""
+    try:
+        return seq <= cursor and is_cancellation(
+            await parts.caller.untraced_outcome(group, session, seq, parts.links.limits.answer_s)
+        )
+    except NoResult:
+        return False
+
+
+async def cancel_timer(parts: ClientParts, group: str, session: str, name: str) -> bool:
+    """Remove a timer, and return whether it existed. Raises `UsageError` if its event has begun, or if any event is running."""
+
+    async def change(access: PartitionAccess, names: GroupSessionNames, newest: NumberedCommit) -> HandlerCommit | None:
+        commit = await with_timers(access, names, session, newest.commit)
+        if name not in commit.timers:
+            return None
+        # The next time of a repeating schedule has the same name, so the due time tells whether that has begun.
+        begun = {(one.timer, one.due_us) for one in await _contest(access, names, session, newest.number)}
+        if commit.unfinished_timer == name or (name, commit.timer_due_us(name)) in begun:
+            raise UsageError("this scheduled call has begun: skip it instead")
+        # A new commit would make the running event start again.
+        if commit.claim is not None or any(timer == f"!{name}" and timer in commit.timers for timer, _ in begun):
+            raise UsageError(f"{session!r} is running a call: wait for its end, or pause the actor first")
+        return commit._replace(
+            timers=without(commit.timers, name),
+            steps_timer=commit.steps_timer if commit.steps else "",
+            trail=with_timer(commit.trail, commit.cursor, name, 0),
+        )
+
+    async def once(access: PartitionAccess, names: GroupSessionNames) -> bool:
+        return (await amend_commit(access, names, session, partial(change, access, names))).has_changed
+
+    return await retry_until(parts.links.deadline(), partial(with_partition_for, parts, group, session, once))

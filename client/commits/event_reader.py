@@ -1,0 +1,179 @@
+"""Reads the events of one call (``event_log``) until that call has ended. No worker is needed. Rules:
+
+1. A reader first reads pages of what is stored, and then subscribes. A division or a trim makes it read pages again.
+2. A call's events are stored before its last commit. So the reader ends at the last record that it finds after the outcome.
+3. An event that is read together with its discard is left out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+from collections.abc import Coroutine, Iterable, Iterator
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from trilogue.actors.protocol.errors import HistoryTrimmed, NoResult
+from trilogue.actors.protocol.layout import Layout
+from trilogue.client import ownership
+from trilogue.client.calls.events import CallEvent
+from trilogue.client.commits.cancelling import check_call_exists
+from trilogue.client.commits.event_log import EventRecord, events_of, last_before, pages, record_of
+from trilogue.client.commits.partition_io import access_to, retry_forever
+from trilogue.client.parts import ClientParts
+from trilogue.client.reading.subscriptions import Subscription
+
+WINDOW_BYTES: Final = 8 << 20  # A reader that is behind takes about this much at once.
+
+
+class _Live(NamedTuple):
+    """A subscription, and a task that ends once a division has renamed its session."""
+
+    subscription: Subscription
+    layout: Layout
+    division: asyncio.Task[Layout]
+
+
+class EventReader:
+    """The `EventSource` of the call `seq`, after the position `after`. It waits while the system is unreachable.
+
+    `batch` raises `UsageError` if there is no such call, `Forbidden`, and `ClientClosed`.
+    """
+
+    def __init__(
+        self, parts: ClientParts, group: str, session: str, seq: int, after: int = 0, window_bytes: int = WINDOW_BYTES
+    ) -> None:
+        self._parts = parts
+        self._group = group
+        self._session = session
+        self._seq = seq
+        self._after = after
+        self._window_bytes = window_bytes
+        self._loop = parts.caller.loop
+        self._pid = ownership.pid
+        self._read_upto: int | None = None  # The number of the last record that was read.
+        self._is_over = False
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._ending: asyncio.Task[None] | None = None
+        self._reading: asyncio.Task[list[CallEvent]] | None = None
+        self._live: _Live | None = None
+
+    async def batch(self) -> list[CallEvent]:
+        """See `EventSource`."""
+        self._parts.owner.check_loop()
+        if self._reading is None:
+            if self._is_over:
+                return []
+            self._parts.owner.check_open()
+            self._reading = self._spawn(self._next_events())
+        await asyncio.wait([reading := self._reading])
+        self._reading = None
+        return [] if reading.cancelled() else reading.result()
+
+    def close(self) -> None:
+        """See `EventSource`."""
+        self._is_over = True
+        if self._pid == ownership.pid:
+            with contextlib.suppress(RuntimeError):  # The loop is closed.
+                self._loop.call_soon_threadsafe(self._stop)
+
+    def _stop(self) -> None:
+        self._live = None  # That closes the subscription.
+        for task in self._tasks - {asyncio.current_task()}:
+            task.cancel()
+
+    def _spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+        task = self._loop.create_task(work, name="trilogue-call-events")
+        self._tasks.add(task)
+        task.add_done_callback(self._task_ended)
+        return task
+
+    def _task_ended(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled():
+            task.exception()  # The code that awaits the task raises its error.
+
+    async def _next_events(self) -> list[CallEvent]:
+        if self._ending is None:
+            self._parts.caller._check_readable(self._session)
+            await retry_forever(partial(check_call_exists, self._parts.history, self._session, self._seq))
+            self._ending = self._spawn(self._await_end())
+        events: list[CallEvent] = []
+        while not events and not self._is_over:
+            if self._live is None:
+                bodies = await retry_forever(partial(self._parts.links.across, partial(self._read_stored, self._ending)))
+            else:
+                bodies = await self._read_live(self._live, self._ending)
+            events = self._events_in(bodies)
+        if self._is_over:
+            self._stop()
+        return events
+
+    async def _await_end(self) -> None:
+        with contextlib.suppress(NoResult):
+            await retry_forever(partial(self._parts.caller.untraced_outcome, self._group, self._session, self._seq, None))
+
+    async def _read_stored(self, ending: asyncio.Task[None], layout: Layout) -> list[bytes]:
+        """Return the next stored records. If they are the last ones so far, subscribe or end (rules 1 and 2)."""
+        if has_ended := ending.done():
+            ending.result()
+        access = access_to(self._parts, self._session)
+        name = events_of(access.names_of(self._group), self._session)
+        head = (await access.heads([name]))[name]
+        if self._read_upto is None:
+            self._read_upto, _ = await last_before(access.history, name, self._seq, head)
+        upto, found, size_bytes = self._read_upto, list[bytes](), 0
+        async with contextlib.aclosing(pages(access.history, name, upto, head)) as stored:
+            async for upto, bodies in stored:  # noqa: B007
+                found += bodies
+                size_bytes += sum(map(len, bodies))
+                if size_bytes >= self._window_bytes or (bodies and record_of(bodies[-1]).ended >= self._seq):
+                    break
+        self._read_upto = upto
+        if upto >= head and has_ended:
+            self._is_over = True
+        elif upto >= head:
+            subscription = self._parts.subscriptions.subscribe(name, upto, None, None)
+            self._live = _Live(subscription, layout, self._spawn(self._parts.links.after(layout)))
+        return found
+
+    async def _read_live(self, live: _Live, ending: asyncio.Task[None]) -> list[bytes]:
+        """Return the next delivered records. They come first, because a call that forgets its actor deletes them."""
+        delivery = self._spawn(live.subscription.batch())
+        await asyncio.wait([delivery, ending, live.division], return_when=asyncio.FIRST_COMPLETED)
+        error = delivery.exception() if delivery.done() else None
+        if delivery.done() and error is None:
+            self._read_upto = delivery.result()[-1].seq
+            return [message.body for message in delivery.result()]
+        self._live = None
+        delivery.cancel()
+        live.division.cancel()
+        await live.subscription.aclose()
+        if error is not None and not isinstance(error, HistoryTrimmed) and self._parts.links.routes.layout == live.layout:
+            raise error
+        return []
+
+    def _events_in(self, bodies: Iterable[bytes]) -> list[CallEvent]:
+        """Return the new events in these records (rule 3)."""
+        events: dict[int, CallEvent] = {}
+        for record in map(record_of, bodies):
+            if record.ended >= self._seq:
+                self._is_over = True
+                break
+            for event in _events_after(record, self._after) if record.seq == self._seq else ():
+                earlier = tuple(position for position in event.discards if events.pop(position, None) is None)
+                if earlier or not event.discards:
+                    events[event.position] = event._replace(discards=earlier) if earlier else event
+        return [*events.values()]
+
+
+def _events_after(record: EventRecord, after: int) -> Iterator[CallEvent]:
+    position = record.after
+    for group in record.groups:
+        step, seen = group.steps[-1] if group.steps else "", max(0, after - position)
+        if group.discards and not seen:
+            yield CallEvent(position + 1, None, step, tuple(group.discards))
+        for at, value in enumerate(group.values[seen:], position + seen + 1):
+            yield CallEvent(at, json.loads(value), step)
+        position += group.events

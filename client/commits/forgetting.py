@@ -1,0 +1,153 @@
+"""Forgets a session: deletes its messages, and its commits, states and results in every group. No worker is needed. Rules:
+
+1. Each group's commit is first replaced by an empty, paused one, the *hold*. After the hold, no commit can build on the old
+   state. The hold also keeps workers from reading the session while its messages are deleted.
+2. Before the hold replaces a commit, that commit's sends are stored. They are committed, so they must not be lost. If the
+   commit moves results to the results session, that message is also stored first. Otherwise a slow worker could store it after
+   the deletion.
+3. Messages, results, chunks and commits are *deleted* (``protocol.sequencing.mutations``), which makes the stores erase their
+   bodies. The next chunk's number is taken first, so that a slow worker cannot add a chunk afterwards (``state_io``).
+4. A last commit ends the hold. Its state is empty, and its cursor is the session's last deleted seq. Commit numbers do not
+   restart. The handler's sender id is derived from a commit number, so no sender id is reused.
+5. If anything else commits between the hold and the last commit, a new group appears, or the partitions are divided,
+   everything is repeated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextvars import ContextVar
+from functools import partial
+
+from trilogue.actors.net.request_strategies import retry_until
+from trilogue.actors.protocol.errors import Unavailable, UsageError
+from trilogue.actors.protocol.format.handler_sessions import LogKind
+from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, check_writable, sender_id_of
+from trilogue.actors.protocol.sequencing.mutations import ANY, MutationOutcome
+from trilogue.actors.runtime.clocks import wall_us
+from trilogue.client.commits.amending import NumberedCommit, amend_commit
+from trilogue.client.commits.commits import FORGETTING, GroupSessionNames, HandlerCommit, Parked, Send
+from trilogue.client.commits.partition_io import PartitionAccess, access_to
+from trilogue.client.commits.state_log import states_of
+from trilogue.client.parts import ClientParts
+
+running_session: ContextVar[str | None] = ContextVar("running_session", default=None)
+"""The session whose async handler runs in this context."""
+
+
+def check_not_own_session(session: str) -> None:
+    """Refuse to forget the session of the calling handler, which would cancel that handler halfway and stay paused."""
+    if running_session.get() == session:
+        raise UsageError(f"the handler of session {session!r} cannot forget it through a client: use ctx.forget()")
+
+
+async def forget(parts: ClientParts, session: str) -> int:
+    """Implement `Client.forget`."""
+    check_not_own_session(check_writable(session))
+    links = parts.links
+    await links.layout()
+    links.routes.trust.need_all_rights("forget a session")
+    try:
+        return await retry_until(links.deadline(), partial(links.across, lambda _: _Forgetting(parts, session).attempt()))
+    except Unavailable as error:
+        raise Unavailable(f"session {session!r} may be partly forgotten, and paused: repeat the call ({error})") from None
+
+
+async def delete_past(access: PartitionAccess, names: GroupSessionNames, session: str, cursor: int, number: int) -> None:
+    """Delete what precedes commit `number`, with which a handler has forgotten its own session, and that commit too.
+
+    The handler's worker then writes the next commit. If it fails to, the session starts anew, as any session without a commit.
+    """
+    result = await access.delete(session, cursor, cursor)
+    if result.outcome == MutationOutcome.OVERTAKEN:  # Later messages must stay, and an earlier release can only delete all.
+        await access.history.trim(session, cursor + 1)
+    commits = names.commits(session)
+    results = names.results(session)
+    logs = [states_of(names, session, kind) for kind in LogKind]
+    logs.append(names.kept_outcomes(session))
+    heads = await access.history.heads([results, *logs])
+    # Read the commits' head second. If it is unchanged, nothing in those sessions is newer than the forgetting.
+    if (await access.history.heads([commits]))[commits] == number:
+        await access.delete(results, heads[results])
+        for chunks in filter(heads.get, logs):
+            await access.delete(chunks, heads[chunks])
+        await access.delete(commits, number)
+
+
+class _Forgetting:
+    """The steps of forgetting one session."""
+
+    def __init__(self, parts: ClientParts, session: str) -> None:
+        self._session = session
+        self.access = access_to(parts, session)
+
+    async def attempt(self) -> int:
+        """Run all steps, and return the last forgotten seq. Raises `Unavailable` if they must be repeated."""
+        access, session = self.access, self._session
+        # Without messages, no group can have a state. The session may still have properties to delete.
+        if not (await access.heads([session]))[session]:
+            await self._delete(session, if_head=0)
+            return 0
+        groups = await access.groups()
+        names = {group: access.names_of(group) for group in groups}
+        holds = {
+            group: await retry_until(access.links.deadline(), partial(self._hold, names[group]))
+            for group, exists in groups.items()
+            if exists
+        }
+        upto = await self._delete(session)
+        for group, one in names.items():
+            await self._delete(one.results(session))
+            await self._delete(one.kept_outcomes(session))
+            for kind in LogKind:
+                await self._delete_chunks(states_of(one, session, kind), may_grow=group in holds)
+            await self._delete(one.commits(session), holds.get(group, ANY))
+        for group, number in holds.items():
+            await amend_commit(access, names[group], session, partial(_end_hold, group, number, upto))
+        if await access.groups() != groups:
+            raise Unavailable("a group of handlers was started or removed concurrently")
+        return upto
+
+    async def _hold(self, names: GroupSessionNames) -> int:
+        """Write the group's hold (rules 1 and 2), and return its number."""
+        access = self.access
+        session = self._session
+
+        async def change(newest: NumberedCommit) -> HandlerCommit:
+            commit = newest.commit.renamed(names)
+            sends = [*commit.writes(names, session), *(commit.parked.refused if commit.parked is not None else ())]
+            sends = [(*numbers, contents) for (*numbers, _), contents in zip(sends, commit.contents_of(sends), strict=True)]
+            await asyncio.gather(*(self._send(names.sender(session), send) for send in sends))
+            head = (await access.heads([session]))[session]
+            return HandlerCommit(head, parked=Parked(FORGETTING, wall_us(), head, is_paused=True))
+
+        hold = await amend_commit(access, names, session, change)  # Its wake-up cancels a running call.
+        # List the session as parked, so that the group's status shows the hold if forgetting is interrupted.
+        await access.note(names.parked, session.encode())
+        return hold.number
+
+    async def _delete_chunks(self, states: str, *, may_grow: bool) -> None:
+        access = self.access
+        while may_grow and not await access.write_next(states, (await access.heads([states]))[states] + 1, b""):
+            pass  # A worker is writing a snapshot. It stops at the snapshot's end, or when this write gets a number first.
+        await self._delete(states)
+
+    async def _send(self, sender: str, send: Send) -> None:
+        """Store a commit's send under its recorded numbers, as a worker does. A send that its target refuses is dropped."""
+        target, identity, first_n, bodies = send
+        sender_id = sender_id_of(sender, f"{identity:0{OUTBOX_ID_HEX_DIGITS}x}")
+        await self.access.write_run(target, sender_id, first_n, bodies)
+
+    async def _delete(self, session: str, if_head: int = ANY) -> int:
+        """Delete a session if its last seq is `if_head`, and return the seq up to which it is deleted."""
+        result = await self.access.delete(session, if_head)
+        if result.outcome not in (MutationOutcome.DONE, MutationOutcome.MISSING):
+            raise Unavailable(f"session {session!r} was changed concurrently")
+        return result.properties.after
+
+
+async def _end_hold(group: str, hold: int, upto: int, newest: NumberedCommit) -> HandlerCommit:
+    """Return the commit that follows the commit number `hold` (rules 4 and 5)."""
+    if newest.number != hold:
+        raise Unavailable(f"{group} changed the session concurrently")
+    return HandlerCommit(upto)

@@ -1,0 +1,272 @@
+"""Reads and writes of one partition for workers and operators, batched across sessions where possible.
+
+Every call raises `Unavailable` if the system does not respond before the request deadline. It raises `Divided` once the
+partition's log has ended, because the names of its internal sessions are then outdated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import secrets
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from contextlib import aclosing
+from typing import Any, TypeVar
+
+from trilogue.actors.net.request_strategies import retry_until
+from trilogue.actors.protocol.delivery.feeds import in_feed
+from trilogue.actors.protocol.errors import ConflictingRetry, NumberTooHigh, TrilogueError, Unavailable
+from trilogue.actors.protocol.format.compacted_frame import is_compacted, payload_of_records
+from trilogue.actors.protocol.format.records import KEYED, RUN, Run, size_of, unpack_items
+from trilogue.actors.protocol.format.spans import last_index_in
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.ids import check_session, partition_of, sender_of
+from trilogue.actors.protocol.layout import Layout
+from trilogue.actors.protocol.sequencing.conditional_writes import Written
+from trilogue.actors.protocol.sequencing.mutations import ANY, DELETE, Mutation, MutationResult
+from trilogue.actors.status import BlockingCall
+from trilogue.client.commits.commits import (
+    AT_ONCE,
+    CHECKPOINTS,
+    REMOVED,
+    SPAN_US,
+    WRITER,
+    GroupSessionNames,
+    HandlerCommit,
+    check_group,
+    commit_of,
+    pack,
+)
+from trilogue.client.connection.queries import History
+from trilogue.client.parts import ClientParts
+from trilogue.client.reading.bulk import SeqRange, SessionBounds, each
+
+logger = logging.getLogger("trilogue.client.handlers.access")  # Programs configure the handlers' loggers by name.
+T = TypeVar("T")
+
+
+async def retry_forever(once: Callable[[], Awaitable[T]]) -> T:
+    """Retry a request indefinitely until the system responds."""
+    return await retry_until(math.inf, once, lambda error: logger.info("a worker is retrying a request: %s", error))
+
+
+class PartitionAccess:
+    """Reads and writes one partition through an open client. The default `layout` is the newest."""
+
+    def __init__(self, parts: ClientParts, partition: int, layout: Layout | None = None) -> None:
+        self.parts = parts
+        self.layout = layout or parts.links.known_layout
+        self.partition = partition
+        self.log = self.layout.logs[partition]
+        self.history = History(parts.links, self.layout)
+        self.writes = parts.writes
+        self.links = parts.links
+        self.limits = parts.links.limits
+        self._bulk = parts.bulk
+
+    def names_of(self, group: str) -> GroupSessionNames:
+        """Return the group's session names in this partition."""
+        return GroupSessionNames(check_group(group), self.partition, self.layout.partitions)
+
+    async def heads(self, sessions: Iterable[str]) -> dict[str, int]:
+        """Return the last seq of each session."""
+        return await self.history.heads(sessions)
+
+    async def read(self, spans: Sequence[SeqRange]) -> list[list[Run]]:
+        """Return the untrimmed runs of each seq range. The ranges must be in distinct sessions.
+
+        Reading stops after `history_bytes_max`. The last returned range may then be incomplete, and later ranges are omitted.
+        """
+        found: dict[str, list[Run]] = {span.session: [] for span in spans}
+        room = self.limits.history_bytes_max
+        stores = self._bulk.stores_of(self.log)
+        async with aclosing(self._bulk.runs(stores, each(spans), passes_over_gone=True)) as pages:
+            async for runs in pages:
+                for run in runs:
+                    found[run.session].append(run)
+                    room -= size_of(run)
+                if room <= 0:
+                    return [*found.values()][: [*found].index(runs[-1].session) + 1]
+        return [*found.values()]
+
+    async def newest(self, sessions: Sequence[str]) -> list[tuple[int, bytes | None]]:
+        """Return (last seq, body of that message) for each session. The body is None if the message does not exist."""
+        heads, bodies = await self.heads(sessions), dict[str, bytes]()
+        wanted = [session for session, head in heads.items() if head]
+        while wanted:
+            found = await self.read([SeqRange(session, heads[session] - 1, heads[session]) for session in wanted])
+            bodies |= {runs[0].session: runs[0].bodies[0] for runs in found if runs}
+            # The message may be missing because a worker has just appended a newer one and trimmed the session.
+            now = await self.heads(session for session in wanted[: len(found)] if session not in bodies)
+            wanted = [*(session for session, head in now.items() if head != heads[session]), *wanted[len(found) :]]
+            heads |= now
+        return [(heads[session], bodies.get(session)) for session in sessions]
+
+    async def newest_commit(self, names: GroupSessionNames, session: str) -> tuple[int, HandlerCommit]:
+        """Return the number of the session's newest commit, and that commit. It is empty if none is stored."""
+        [(number, body)] = await self.newest([names.commits(session)])
+        return number, commit_of(body) if body else HandlerCommit(0)
+
+    async def whole(self, session: str, head: int) -> list[Run]:
+        """Return all untrimmed runs of a session up to seq `head`."""
+        runs, after = list[Run](), 0
+        while after < head and (more := (await self.read([SeqRange(session, after, head)]))[0]):
+            runs += more
+            after = runs[-1].first_seq + len(runs[-1].bodies) - 1
+        return runs
+
+    async def alarms(self, names: GroupSessionNames, first: int, last: int) -> tuple[int, list[Run]]:
+        """Find the first ten-minute interval in `first`..`last` that has timer wake-ups, and return (interval, wake-ups).
+
+        Return (`last`, []) if all these intervals are empty.
+        """
+        heads = await self.heads(map(names.alarms, range(first, last + 1)))
+        for span, (session, head) in enumerate(heads.items(), first):
+            if head:
+                return span, await self.whole(session, head)
+        return last, []
+
+    async def committed(self) -> int:
+        """Return the number of the last committed frame."""
+        return await self._bulk.stores_of(self.log).committed()
+
+    async def frames(self, above: int, upto: int) -> tuple[int, list[Any]]:
+        """Read the feed's runs from a store, from frame `above` + 1 to at most `upto`. Return (last frame read, runs)."""
+
+        def read(frames: list[bytes]) -> tuple[int, list[Any]]:
+            if not frames:
+                raise Unavailable(f"a store did not return frame {above + 1}")
+            items = (item for frame in frames for item in unpack_items(payload_of_records(frame)))
+            runs = in_feed(item for item in items if item[0] in (RUN, KEYED))
+            if any(map(is_compacted, frames)):
+                for run in runs:
+                    bodies = Run._make(run[: len(Run._fields)]).bodies
+                    bodies[:] = [body if type(body) is bytes else b"" for body in bodies]  # Erased bodies become empty.
+            return min(upto, last_index_in(frames, above)), runs
+
+        last = min(upto, above + self.limits.page_messages_max)
+        return await self._bulk.stores_of(self.log).ask(read, MessageType.FRAMES, above + 1, last)
+
+    async def workers(self) -> dict[str, dict[str, bool]]:
+        """Return the workers that poll this partition, as {group: {worker: whether it owns the partition}}."""
+        return await self.links.ask(self.log, lambda status: dict(status.get("workers", {})), MessageType.STATUS)
+
+    async def workers_and_blocking_calls(self, group: str) -> tuple[dict[str, bool], list[BlockingCall]]:
+        """Return the group's part of `workers`, and the calls that block them. An earlier release reports no such calls."""
+
+        def read(status: Any) -> tuple[dict[str, bool], list[BlockingCall]]:
+            return status.get("workers", {}).get(group, {}), status.get("blocking_calls", {}).get(group, [])
+
+        return await self.links.ask(self.log, read, MessageType.STATUS)
+
+    async def write_next(self, session: str, number: int, body: bytes) -> bool:
+        """Write message `number` of an internal session, unless that number is taken. Return True on success."""
+        try:
+            await self.writes.write(session, sender_of(WRITER), number, body, layout=self.layout)
+        except (ConflictingRetry, NumberTooHigh):
+            return False
+        return True
+
+    async def write_new(self, session: str, number: int, body: bytes) -> bool:
+        """Like `write_next`, but return whether this very write has certainly stored the message."""
+        done: asyncio.Future[Written | TrilogueError] = asyncio.get_running_loop().create_future()
+        self.writes.post(self.log, session, WRITER, number, [body], lambda one: None if done.done() else done.set_result(one))
+        outcome = await done
+        if isinstance(outcome, Written):
+            return not outcome.code and not outcome.duplicate
+        if isinstance(outcome, Unavailable):
+            return False
+        raise outcome
+
+    async def note(self, session: str, body: bytes) -> int:
+        """Append a message to an internal `$trilogue/` session unconditionally, and return its seq."""
+        return (await self.writes.write(session, "operator", 1, body, secrets.token_hex(16), self.layout)).seq
+
+    async def write_run(self, session: str, sender_id: str, first_n: int, bodies: list[Any]) -> Written:
+        """Write a run to a session in any partition, and return the outcome, even if it is a refusal."""
+        future: asyncio.Future[Written | TrilogueError] = asyncio.get_running_loop().create_future()
+
+        def resolve(outcome: Written | TrilogueError) -> None:
+            if not future.done():
+                future.set_result(outcome)
+
+        self.writes.post(self.layout.log_of(session), session, sender_id, first_n, bodies, resolve)
+        if isinstance(outcome := await future, TrilogueError):
+            raise outcome
+        return outcome
+
+    async def delete(self, session: str, if_head: int = ANY, seq: int = 0) -> MutationResult:
+        """Delete the session if its last seq is `if_head`. `seq` is as in a `Mutation`."""
+        return await self.parts.mutations.once(Mutation(session, DELETE, if_head=if_head, seq=seq), "operator", self.layout)
+
+    async def wake(self, names: GroupSessionNames, session: str, due_us: int = AT_ONCE) -> None:
+        """Make the partition's worker reload the session at this time."""
+        await self.note(names.alarms(due_us // SPAN_US), pack((due_us, session)))
+
+    async def groups(self) -> dict[str, bool]:
+        """Return {group: whether it still exists} for every group that was ever created in this partition."""
+        sessions = [one.session async for one in self.named(CHECKPOINTS)]
+        found = zip(sessions, await self.newest(sessions), strict=True)
+        return {session.removeprefix(CHECKPOINTS).rpartition("~")[0]: body != REMOVED for session, (_, body) in found}
+
+    async def named(self, prefix: str, above: str = "", *, reserved: bool = True) -> AsyncGenerator[SessionBounds, None]:
+        """Yield the sessions whose names are `prefix` plus a suffix, and sort after `above`.
+
+        `$trilogue/` sessions are omitted unless `reserved`.
+        """
+        stores = self._bulk.stores_of(self.log)
+        async with aclosing(self._bulk.sessions(stores, max(prefix, above), reserved=reserved)) as sessions:
+            async for bounds in sessions:
+                if not bounds.session.startswith(prefix):
+                    return
+                yield bounds
+
+
+Partition = tuple[PartitionAccess, GroupSessionNames]
+"""A partition, and one group's session names in it."""
+
+
+async def all_partitions(parts: ClientParts, group: str) -> list[Partition]:
+    """Return all partitions of the newest layout. Raises `Forbidden` for a restricted token."""
+    layout = await parts.links.layout()
+    parts.links.routes.trust.need_all_rights("run or manage handlers")
+    accesses = (PartitionAccess(parts, number, layout) for number in range(layout.partitions))
+    return [(access, access.names_of(group)) for access in accesses]
+
+
+async def with_all_partitions(parts: ClientParts, group: str, work: Callable[[list[Partition]], Awaitable[T]]) -> T:
+    """Return the result of `work` for `all_partitions`. A division makes the work start again."""
+
+    async def once(_: Layout) -> T:
+        return await work(await all_partitions(parts, group))
+
+    return await parts.links.across(once)
+
+
+def access_to(parts: ClientParts, session: str) -> PartitionAccess:
+    """Return the access to the session's partition in the newest layout, which must be known."""
+    return PartitionAccess(parts, partition_of(check_session(session), parts.links.known_layout.partitions))
+
+
+async def partition_for(parts: ClientParts, group: str, session: str) -> Partition:
+    """Return the partition of `session` in the newest layout."""
+    await parts.links.layout()
+    access = access_to(parts, session)
+    return access, access.names_of(group)
+
+
+async def with_partition_for(
+    parts: ClientParts, group: str, session: str, work: Callable[[PartitionAccess, GroupSessionNames], Awaitable[T]]
+) -> T:
+    """Return the result of `work` for `partition_for`. A division makes the work start again."""
+
+    async def once(_: Layout) -> T:
+        return await work(*await partition_for(parts, group, session))
+
+    return await parts.links.across(once)
+
+
+async def workers_of(access: PartitionAccess, names: GroupSessionNames) -> dict[str, bool]:
+    """Return {worker: whether it owns the partition} for the group's workers that poll the partition."""
+    return (await access.workers()).get(names.group, {})

@@ -1,0 +1,87 @@
+"""Reads, writes and trims the chunks of record logs (``record_logs``), under the rules of ``state_io``."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+
+from trilogue.actors.protocol.errors import Unavailable, UsageError
+from trilogue.actors.protocol.format.handler_sessions import LogKind
+from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit, commit_of
+from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commits.record_logs import MISSING_TIMERS, LogsWrite, RecordReader, unread_log, with_records
+from trilogue.client.commits.state_io import Attempts, once, read_chunks, write_chunks
+from trilogue.client.commits.state_log import states_of
+from trilogue.client.commits.timers import UnreadTimers
+
+INDEXED_IN_LOOP_RECORDS_MAX: Final = 20_000  # More are indexed in a thread, so that the event loop keeps running.
+
+
+async def write_logs(
+    access: PartitionAccess, names: GroupSessionNames, session: str, number: int, write: LogsWrite, attempts: Attempts = once
+) -> HandlerCommit | None:
+    """Write the chunks for the commit after `number`, and return that commit. Return None if there is a newer one."""
+    seqs = {}
+    for kind, append in write.appends.items():
+        if append.chunks is not None:
+            written = await write_chunks(access, names, session, number, append.last_seq, append.chunks, attempts, kind)
+            if written is None:
+                return None
+            seqs[kind] = written
+    return write.stored(seqs)
+
+
+async def read_log(
+    access: PartitionAccess, names: GroupSessionNames, session: str, kind: LogKind, packed: bytes, attempts: Attempts = once
+) -> RecordReader | None:
+    """Read the log of the manifest `packed`. Return None if chunks are missing."""
+    reader = RecordReader(packed)
+    return reader if await read_chunks(access, states_of(names, session, kind), reader, attempts) and reader.finish() else None
+
+
+async def load_log(
+    access: PartitionAccess, names: GroupSessionNames, session: str, commit: HandlerCommit, attempts: Attempts = once
+) -> HandlerCommit | None:
+    """Return the commit with the records of its `unread_log`, or None if it is outdated.
+
+    If chunks of the newest commit are missing, return `commit` itself.
+    """
+    unread = unread_log(commit)
+    assert unread is not None
+    kind, packed = unread
+    if (reader := await read_log(access, names, session, kind, packed, attempts)) is not None:
+        finish = partial(with_records, commit, kind, reader.records)
+        return await asyncio.to_thread(finish) if len(reader.records) > INDEXED_IN_LOOP_RECORDS_MAX else finish()
+    [(_, body)] = await attempts(partial(access.newest, [names.commits(session)]))
+    logs = commit_of(body).logs if body else None
+    return commit if logs is not None and packed in (logs.journal, logs.timers) else None
+
+
+async def with_timers(access: PartitionAccess, names: GroupSessionNames, session: str, commit: HandlerCommit) -> HandlerCommit:
+    """Return the commit with its timers read. Raises `Unavailable` if it is outdated, and `UsageError` if they are lost."""
+    if not isinstance(commit.timers, UnreadTimers):
+        return commit
+    if (loaded := await load_log(access, names, session, commit)) is None:
+        raise Unavailable(f"a worker kept changing the timers of {session!r} concurrently: try again")
+    if loaded is commit:
+        raise UsageError(MISSING_TIMERS)
+    return loaded
+
+
+async def journal_of(
+    access: PartitionAccess, names: GroupSessionNames, session: str, commit: HandlerCommit
+) -> Sequence[bytes] | None:
+    """Return the logged entries of a commit's unfinished event, or None if they have been trimmed."""
+    if commit.logs is None or not commit.logs.journal:
+        return ()
+    reader = await read_log(access, names, session, LogKind.JOURNAL, commit.logs.journal)
+    return None if reader is None else reader.records
+
+
+async def trim_spent(access: PartitionAccess, names: GroupSessionNames, session: str) -> None:
+    """Trim the chunks that the newest commit lists as spent. A cached commit may be newer than a backup that was restored."""
+    _, commit = await access.newest_commit(names, session)
+    for kind, before in (commit.logs or NO_LOGS).spent.items():
+        await access.history.trim(states_of(names, session, LogKind(kind)), before)

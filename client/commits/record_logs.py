@@ -1,0 +1,184 @@
+"""The *record logs* of a session, which let a commit hold only the new records of its journal and its timers. Pure. Rules:
+
+1. Like a change log (``state_log``), a record log is a stream of msgpack records in chunks and a tail, with a `Manifest`.
+   Its `cost_bytes` is the length of the stream. Each `LogKind` has a session of its own, and so is trimmed on its own.
+2. The *journal's* records are opaque entries of the unfinished event. The log ends with the first commit that has no steps.
+3. The *timers'* records are [name, `PlacedTimer` or nil]. The log begins with a snapshot in chunks, and begins anew once it is
+   twice as large as the timers. It ends with the first commit that holds the timers itself.
+4. A commit that ends a log lists its chunks as *spent*. Later commits repeat that until a worker has trimmed them.
+5. Earlier releases cannot run or skip the events of a commit that has a record log (``log_guard``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
+from typing import Any, Final
+from zlib import crc32
+
+import msgpack
+
+from trilogue.actors.protocol.format.handler_sessions import LogKind
+from trilogue.actors.protocol.limits import Limits
+from trilogue.client.commits.commits import NO_LOGS, HandlerCommit, RecordLogs, pack
+from trilogue.client.commits.state_log import (
+    CHUNK_BYTES_MAX,
+    MANIFEST,
+    NO_LOG,
+    RANGES_MAX,
+    SLACK_BYTES,
+    TAIL_BYTES_MAX,
+    TAIL_REWRITTEN_BYTES_MAX,
+    Manifest,
+    chunks_of,
+    manifest_of,
+    with_seq,
+)
+from trilogue.client.commits.timers import PlacedTimer, TimerIndex, UnreadTimers, first_due_us
+
+MISSING_TIMERS: Final = "the timers cannot be loaded: a part of their log was deleted. Restore a backup, or forget the session"
+MISSING_JOURNAL: Final = "the steps cannot be loaded: a part of their log was deleted. Restore a backup, or skip the event"
+
+
+class Append:
+    """Adds records to a log. They join the tail if that then fits `room_bytes`. Otherwise they and the tail are `chunks`."""
+
+    def __init__(self, log: Manifest, records: Iterable[Any], room_bytes: int, limits: Limits) -> None:
+        self.last_seq = log.last_seq
+        self.chunks: Iterator[bytes] | None = None
+        if len(log.tail) * log.tail_commits > TAIL_REWRITTEN_BYTES_MAX:
+            room_bytes = 0
+        chunked_bytes = log.cost_bytes - len(log.tail)
+        # A shared packer would keep the buffer of its largest record.
+        stream = chain([log.tail], map(msgpack.Packer(buf_size=1024).pack, records))
+        tail = b""
+        for part in stream:
+            tail += part
+            if len(tail) > room_bytes:
+                self._log = Manifest(log.ranges, log.crc, chunked_bytes)
+                self.chunks = self._counted(chunks_of(chain([tail], stream), min(CHUNK_BYTES_MAX, limits.commit_bytes_max)))
+                return
+        self._log = Manifest(log.ranges, log.crc, chunked_bytes + len(tail), log.tail_commits + bool(tail), tail)
+
+    def _counted(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
+        for chunk in chunks:
+            log = self._log
+            self._log = log._replace(crc=crc32(chunk, log.crc), cost_bytes=log.cost_bytes + len(chunk))
+            yield chunk
+
+    def manifest(self, seqs: Iterable[int]) -> bytes:
+        """Return the packed manifest. `seqs` are those of the written chunks."""
+        ranges = self._log.ranges
+        for seq in seqs:
+            ranges = with_seq(ranges, seq)
+        packed: bytes = MANIFEST + pack(self._log._replace(ranges=ranges))
+        return packed
+
+
+class LogsWrite:
+    """Brings a commit's record logs up to date. Write the chunks of all `appends` that have any, and then call `stored`."""
+
+    def __init__(self, commit: HandlerCommit, limits: Limits) -> None:
+        self.commit = commit
+        self.appends: dict[LogKind, Append] = {}
+        logs, timers = commit.logs or NO_LOGS, commit.timers
+        # The tails take only room that nothing else needs.
+        room_bytes = max(0, min(TAIL_BYTES_MAX, (limits.commit_bytes_max - commit.size_without_logs()) // 2))
+        if commit.steps and (logs.journal or logs.new_entries):
+            self.appends[LogKind.JOURNAL] = Append(manifest_of(logs.journal), logs.new_entries, room_bytes, limits)
+        log = manifest_of(logs.timers)
+        if type(timers) is UnreadTimers:
+            self.appends[LogKind.TIMERS] = Append(log, [(name, None) for name in timers.dropped], room_bytes, limits)
+        elif type(timers) is TimerIndex and timers:
+            if (
+                logs.logged_timers is None
+                or log.cost_bytes > 2 * timers.size_bytes + SLACK_BYTES
+                or len(log.ranges) >= RANGES_MAX
+            ):
+                self.appends[LogKind.TIMERS] = Append(NO_LOG, timers.by_name.items_from(""), 0, limits)
+            else:
+                changes = () if timers is logs.logged_timers else timers.by_name.changes_since(logs.logged_timers.by_name)
+                self.appends[LogKind.TIMERS] = Append(log, changes, room_bytes, limits)
+
+    @property
+    def has_chunks(self) -> bool:
+        """Whether anything must be stored before the commit."""
+        return any(append.chunks is not None for append in self.appends.values())
+
+    def stored(self, seqs: Mapping[LogKind, Sequence[int]]) -> HandlerCommit:
+        """Return the commit to write. `seqs` are those of the written chunks."""
+        former, timers = self.commit.logs or NO_LOGS, self.commit.timers
+        manifests = {kind: append.manifest(seqs.get(kind, ())) for kind, append in self.appends.items()}
+        spent = dict(former.spent)
+        for kind, packed in (LogKind.JOURNAL, former.journal), (LogKind.TIMERS, former.timers):
+            if packed and (kind in seqs or kind not in manifests):
+                old, new = manifest_of(packed), manifest_of(manifests.get(kind, b""))
+                if old.first_seq not in (0, new.first_seq):
+                    spent[kind] = new.first_seq or old.last_seq + 1
+        timers = UnreadTimers(timers.first_us) if type(timers) is UnreadTimers else timers or {}
+        index = timers if type(timers) is TimerIndex else None
+        logs = RecordLogs(manifests.get(LogKind.JOURNAL, b""), manifests.get(LogKind.TIMERS, b""), spent, index)
+        return self.commit._replace(timers=timers, logs=logs if manifests or spent else None)
+
+
+class RecordReader:
+    """Collects the `records` of the log whose manifest is `packed`. Pass it all chunks in order, and then call `finish`."""
+
+    def __init__(self, packed: bytes) -> None:
+        self.manifest = manifest_of(packed)
+        self.records: list[Any] = []
+        self.ends: list[int] = []  # The length of the stream up to and including each record.
+        self._crc = 0
+        self._unpacker = msgpack.Unpacker(read_size=4096, max_buffer_size=1 << 30, use_list=False)
+
+    def add(self, chunk: bytes) -> None:
+        """Collect the records that end in this chunk."""
+        self._crc = crc32(chunk, self._crc)
+        self._unpacker.feed(chunk)
+        for record in self._unpacker:
+            self.records.append(record)
+            self.ends.append(self._unpacker.tell())
+
+    def finish(self) -> bool:
+        """Return whether the chunks were those of the manifest."""
+        if self._crc != self.manifest.crc:
+            return False
+        self.add(self.manifest.tail)
+        return True
+
+
+def index_of(records: Iterable[Any], earlier: TimerIndex | None = None) -> TimerIndex:
+    """Return the timers after these records of their log. `earlier` has the timers before them."""
+    changes = {name: timer and PlacedTimer(*timer) for name, timer in dict(records).items()}
+    if earlier is None:
+        return TimerIndex.of({name: timer for name, timer in changes.items() if timer is not None})
+    for name, timer in changes.items():
+        earlier = earlier.changed(name, timer)
+    return earlier
+
+
+def unread_log(commit: HandlerCommit) -> tuple[LogKind, bytes] | None:
+    """Return the kind and the manifest of a log that must still be read before the commit's next event can run."""
+    logs = commit.logs or NO_LOGS
+    if type(commit.timers) is UnreadTimers:
+        return LogKind.TIMERS, logs.timers
+    return (LogKind.JOURNAL, logs.journal) if logs.journal and not logs.entries else None
+
+
+def with_index(commit: HandlerCommit, index: TimerIndex) -> HandlerCommit:
+    """Return a stored commit with the timers that its log has."""
+    return commit._replace(timers=index, logs=(commit.logs or NO_LOGS)._replace(logged_timers=index))
+
+
+def with_records(commit: HandlerCommit, kind: LogKind, records: Sequence[Any]) -> HandlerCommit:
+    """Return a stored commit with all records of one of its logs."""
+    if kind is LogKind.TIMERS:
+        return with_index(commit, index_of(records))
+    return commit._replace(logs=(commit.logs or NO_LOGS)._replace(entries=records))
+
+
+def without_records(commit: HandlerCommit) -> HandlerCommit:
+    """Return a stored commit as it was before its logs were read."""
+    logs = commit.logs or NO_LOGS
+    timers = UnreadTimers(first_due_us(commit.timers)) if logs.timers else commit.timers
+    return commit._replace(timers=timers, logs=logs._replace(logged_timers=None, entries=()))

@@ -1,0 +1,113 @@
+"""Reads and writes the chunks of change logs (``state_log``). Rules:
+
+1. Chunks are numbered like commits, so a writer knows the seq of each one that it has stored.
+2. If a writer does not know the session's last seq, or finds its number taken, it reads that seq. It continues only if its
+   commit is still the newest after that. So once forgetting has replaced the commit and taken a number, no chunk can follow.
+3. A reader that misses a chunk has an outdated commit, unless that commit is still the newest.
+4. After a division, a writer continues in the session's new partition, as it does after an unknown outcome.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from typing import Any, Final
+
+from trilogue.actors.protocol.format.handler_sessions import LogKind
+from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, commit_of
+from trilogue.client.commits.partition_io import PartitionAccess, partition_for
+from trilogue.client.commits.record_logs import RecordReader
+from trilogue.client.commits.state_log import LogReader, StoredState, inline, is_manifest, states_of
+from trilogue.client.connection.routes import Divided
+from trilogue.client.reading.bulk import SeqRange
+from trilogue.client.values.collections.references import State
+
+READ_CHUNKS_MAX: Final = 512
+TURN_BYTES: Final = 128 << 10  # A reader lets the event loop run after it has applied this much.
+Attempts = Callable[[Callable[[], Awaitable[Any]]], Awaitable[Any]]
+"""Runs a request. A worker passes `retry_forever`."""
+
+
+def once(request: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
+    """Run the request without retries."""
+    return request()
+
+
+async def write_chunks(
+    access: PartitionAccess,
+    names: GroupSessionNames,
+    session: str,
+    number: int,
+    last_seq: int,
+    chunks: Iterable[bytes],
+    attempts: Attempts = once,
+    kind: LogKind = LogKind.STATE,
+) -> list[int] | None:
+    """Write chunks for the commit after `number`, and return their seqs. Return None if there is a newer commit.
+
+    `last_seq` is that of the last chunk that commit `number` lists, or 0.
+    """
+    states, commits = states_of(names, session, kind), names.commits(session)
+    head: int | None = last_seq or None
+    seqs = []
+    for chunk in chunks:
+        while True:
+            try:
+                if head is not None and await access.write_new(states, head + 1, chunk):
+                    break
+                head = (await attempts(partial(access.heads, [states])))[states]
+                if (await attempts(partial(access.heads, [commits])))[commits] > number:
+                    return None
+            except Divided:
+                access, names = await partition_for(access.parts, names.group, session)
+                states, commits, head = states_of(names, session, kind), names.commits(session), None
+        head += 1
+        seqs.append(head)
+    return seqs
+
+
+async def read_state(
+    access: PartitionAccess, names: GroupSessionNames, session: str, packed: bytes, attempts: Attempts = once
+) -> StoredState | None:
+    """Load the state of a commit whose `state` field is `packed`. Return None if the commit is outdated.
+
+    If chunks of the newest commit are missing, the state is the manifest itself, which `StateCodec` refuses to load.
+    """
+    if not is_manifest(packed):
+        return inline(packed)
+    reader = LogReader(packed)
+    if await read_chunks(access, states_of(names, session), reader, attempts) and (stored := reader.finish()):
+        return stored
+    [(_, body)] = await attempts(partial(access.newest, [names.commits(session)]))
+    return inline(packed) if body and commit_of(body).state == packed else None
+
+
+async def read_chunks(access: PartitionAccess, states: str, reader: LogReader | RecordReader, attempts: Attempts) -> bool:
+    """Pass the reader its chunks, and return False if one is missing."""
+    applied_bytes = 0
+    for seq, last in reader.manifest.ranges:
+        while seq <= last:
+            [runs] = await attempts(partial(access.read, [SeqRange(states, seq - 1, min(last, seq - 1 + READ_CHUNKS_MAX))]))
+            if not runs:
+                return False
+            for run in runs:
+                if run.first_seq != seq:
+                    return False
+                seq += len(run.bodies)
+                for chunk in run.bodies:
+                    reader.add(chunk)
+                    applied_bytes += len(chunk)
+                    if applied_bytes >= TURN_BYTES:
+                        applied_bytes = 0
+                        await asyncio.sleep(0)
+    return True
+
+
+async def current_state(
+    access: PartitionAccess, names: GroupSessionNames, session: str, commit: HandlerCommit
+) -> tuple[HandlerCommit, State]:
+    """Return `commit` or a later one, and its state. Raises `Unavailable`."""
+    while (stored := await read_state(access, names, session, commit.state)) is None:
+        _, commit = await access.newest_commit(names, session)
+    return commit, stored.state

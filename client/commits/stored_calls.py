@@ -1,0 +1,91 @@
+"""Implements the calls of an actor reference that read or change the actor's newest commit. No worker is needed."""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+from functools import partial
+from itertools import starmap
+from typing import Final
+
+from trilogue.actors.net.request_strategies import retry_until
+from trilogue.actors.protocol.errors import CallTimeout, NoResult
+from trilogue.client.calls.call_messages import SCHEDULE, unpack_call
+from trilogue.client.calls.pending_schedules import PendingSchedule, by_due_time, method_of, pending_schedule
+from trilogue.client.commits.cancelling import cancel_call, check_call_exists
+from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
+from trilogue.client.commits.event_reader import EventReader
+from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
+from trilogue.client.commits.record_io import with_timers
+from trilogue.client.commits.signalling import signal_call
+from trilogue.client.commits.signals import Signal, token_of
+from trilogue.client.commits.timers import UnreadTimers
+from trilogue.client.parts import ClientParts
+
+RESTRICTED_POLL_S: Final = 1.0
+WAITING_MESSAGES_MAX: Final = 64
+"""A listing of schedules looks for changes among this many of the newest waiting messages."""
+
+
+class CommittedCalls:
+    """One client's `StoredCalls`."""
+
+    def __init__(self, parts: ClientParts) -> None:
+        self._parts = parts
+
+    async def is_done(self, group: str, session: str, seq: int) -> bool:
+        """See `StoredCalls`."""
+        await check_call_exists(self._parts.history, session, seq)
+        if self._parts.links.routes.trust.rights is None:
+            commit = await self._commit(group, session)
+            return seq <= commit.cursor or seq in commit.cancelled
+        try:  # Most tokens may not read commits, and a SessionActor responds only once the call has ended.
+            with contextlib.suppress(NoResult):
+                await self._parts.caller.untraced_outcome(group, session, seq, RESTRICTED_POLL_S)
+        except CallTimeout:
+            return False
+        return True
+
+    async def cancel(self, group: str, session: str, seq: int, running: bool) -> bool:
+        """See `StoredCalls`."""
+        self._parts.links.routes.trust.need_all_rights("cancel calls")
+        return await cancel_call(self._parts, group, session, seq, running=running)
+
+    async def signal(self, group: str, session: str, seq: int, name: str, value: bytes, key: str | None) -> bool:
+        """See `StoredCalls`."""
+        self._parts.links.routes.trust.need_all_rights("signal calls")
+        await check_call_exists(self._parts.history, session, seq)
+        token = token_of(seq, name, secrets.token_hex() if key is None else key)
+        return await signal_call(self._parts, group, session, Signal(seq, name, token, value))
+
+    def events(self, group: str, session: str, seq: int, after: int) -> EventReader:
+        """See `StoredCalls`."""
+        return EventReader(self._parts, group, session, seq, after)
+
+    async def schedules(self, group: str, session: str, method: str, timeout_s: float | None) -> list[PendingSchedule]:
+        """See `StoredCalls`."""
+        history = self._parts.history
+        head = (await history.heads([session]))[session]
+        commit = await self._commit(group, session)
+        waiting = [] if commit.parked else await history.left(session, max(commit.cursor, head - WAITING_MESSAGES_MAX), head)
+        calls = ((message.seq, unpack_call(message.body)) for message in waiting)
+        if changes := [seq for seq, call in calls if call and call.kind >= SCHEDULE and call.method == method]:
+            with contextlib.suppress(NoResult):
+                await self._parts.caller.untraced_outcome(group, session, changes[-1], timeout_s)
+            commit = await self._commit(group, session)
+        if isinstance(commit.timers, UnreadTimers):
+            read = partial(with_partition_for, self._parts, group, session, partial(_newest_with_timers, session))
+            commit = await retry_until(self._parts.links.deadline(), read)
+        timers = {name: timer for name, timer in commit.timers.items() if method_of(name) == method}
+        return [*filter(None, starmap(pending_schedule, by_due_time(timers)))]
+
+    async def _commit(self, group: str, session: str) -> HandlerCommit:
+        _, commit = await with_partition_for(
+            self._parts, group, session, lambda access, names: access.newest_commit(names, session)
+        )
+        return commit
+
+
+async def _newest_with_timers(session: str, access: PartitionAccess, names: GroupSessionNames) -> HandlerCommit:
+    _, commit = await access.newest_commit(names, session)
+    return await with_timers(access, names, session, commit)

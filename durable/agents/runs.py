@@ -1,0 +1,188 @@
+"""A durable agent run, as its model, its tools and its guardrails see it. This module does not import the SDK."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from functools import wraps
+from typing import Any, Concatenate, Final, NamedTuple, ParamSpec, TypeVar
+from weakref import WeakKeyDictionary
+
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.client.calls.call_messages import check_name
+from trilogue.client.calls.schedules import Duration
+from trilogue.durable.agents.run_ids import RunId, RunIds, digest
+from trilogue.durable.handlers.context import Context
+from trilogue.durable.replay.once import Steps, in_step
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_TAKES_CONTEXT: Final = "_trilogue_takes_context"
+_ids: Final = WeakKeyDictionary[Steps, RunIds]()
+
+
+class Mistake(BaseException):
+    """Carries a `UsageError` through the SDK, which would report an `Exception` to the model as a tool's failure."""
+
+    def __init__(self, error: UsageError) -> None:
+        super().__init__(str(error))
+        self.error = error
+
+
+class _Work:
+    """A step's work. The step's name identifies it, so `Context.once` need not copy and compare its large inputs."""
+
+    __slots__ = ("function",)
+
+    def __init__(self, function: Callable[[], Any]) -> None:
+        self.function = function
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Work)
+
+
+async def _perform(work: _Work) -> Any:
+    return await result_of(work.function())
+
+
+async def result_of(returned: Any) -> Any:
+    """Await the value if that is possible."""
+    return await returned if inspect.isawaitable(returned) else returned
+
+
+def step(ctx: Context, name: str, work: Callable[[], Any]) -> Awaitable[Any]:
+    """Run `work` as a step, in the event loop."""
+    return ctx.once(name, _perform, _Work(work))
+
+
+@dataclass(eq=False)
+class Run:
+    """One call of the SDK's `Runner`."""
+
+    ctx: Context
+    id: RunId
+    streams: bool
+    turn: int = 0  # The number of its model's responses.
+    calls: set[asyncio.Task[Any]] = field(default_factory=set)  # The tasks in its tools and guardrails, and in nested runs'.
+    _counts: Counter[str] = field(default_factory=Counter)
+
+    @classmethod
+    def begin(cls, ctx: Context, prompt: str, details: str, *, streams: bool, is_named: bool = False) -> Run:
+        """Begin a run in the running branch. A named run's `prompt` is its name, and it matches no other."""
+        if isinstance(ctx, _PartContext):
+            ctx = ctx._part.run.ctx
+        steps = ctx._call.steps()
+        if steps not in _ids:
+            _ids[steps] = RunIds(steps.names())
+        branch = prompt.encode(errors="surrogatepass") if is_named else ctx._call.drawing_branch().id
+        return cls(ctx, _ids[steps].take(branch, prompt, details), streams)
+
+    def step(self, label: str, work: Callable[[], Any]) -> Awaitable[Any]:
+        """Run `work` as a step. `label` must be unique within the run."""
+        return step(self.ctx, self.id.step_name(label), work)
+
+    def numbered(self, label: str) -> str:
+        """Return the label with the number of its use."""
+        self._counts[label] += 1
+        return f"{label} {self._counts[label]}"
+
+
+class Part(NamedTuple):
+    """The running part of a run. `label` names a tool call or a guardrail's check, and is empty for the run's own loop."""
+
+    run: Run
+    label: str = ""
+
+    @contextmanager
+    def entered(self) -> Iterator[None]:
+        """Make this the current part."""
+        token = _part.set(self)
+        try:
+            yield
+        finally:
+            if _part.get() is self:  # Garbage collection may close a coroutine in another context.
+                _part.reset(token)
+
+
+_part: Final = ContextVar[Part | None]("part", default=None)
+
+
+def current_part() -> Part | None:
+    """Return the running part, or None outside of durable runs. Within a step it is None too: the step records everything."""
+    return None if in_step.get() else _part.get()
+
+
+class _PartContext(Context):
+    """The context of a tool call. Its steps, its sleeps and its key differ from those of the tool's other calls."""
+
+    __slots__ = ("_part",)
+
+    def __init__(self, part: Part) -> None:
+        self._call = part.run.ctx._call
+        self._part = part
+
+    @property
+    def state(self) -> Any:
+        return self._part.run.ctx.state
+
+    @state.setter
+    def state(self, state: Any) -> None:
+        self._part.run.ctx.state = state
+
+    @property
+    def key(self) -> str:
+        return f"{self._part.run.ctx.key}/{digest(self._own('key'))}"
+
+    def once(self, name: str, work: Callable[..., Any], /, *arguments: Any, **options: Any) -> Awaitable[Any]:
+        return super().once(self._own(check_name("step", name)), work, *arguments, **options)
+
+    def sleep(self, name: str, duration: Duration) -> Awaitable[None]:
+        return super().sleep(self._own(check_name("sleep", name)), duration)
+
+    def _own(self, name: str) -> str:
+        return self._part.run.id.step_name(f"{name} in {self._part.label}")
+
+
+def with_context(function: Callable[Concatenate[Context, P], Awaitable[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+    """Let an async tool or guardrail take a `Context` as its first parameter. Put this below ``@function_tool``.
+
+    Under `run_agent`, the function is then not a step, but the method's own code: it can await actors, `ctx.sleep` and
+    `ctx.receive`. It runs again in each replay, so its effects belong in `ctx.once`. The names of its steps and sleeps, and
+    `ctx.key`, are separate for each tool call. The names of signals are not.
+
+    Raises `UsageError` if the function is not async, or is called outside of `run_agent`.
+    """
+    if not inspect.iscoroutinefunction(function):
+        raise UsageError(
+            "@with_context takes an `async def` function: put it below @function_tool, or the guardrail's decorator"
+        )
+    signature = inspect.signature(function)
+    first, others = next(iter(signature.parameters.values()), None), [*signature.parameters.values()][1:]
+    if first is None or not (first.annotation in (first.empty, Context) or str(first.annotation).split(".")[-1] == "Context"):
+        raise UsageError(f"the first parameter of {function.__name__} must be `ctx: Context`, because it has @with_context")
+
+    @wraps(function)
+    async def call(*arguments: P.args, **options: P.kwargs) -> T:
+        return await function(_context_of(function.__name__), *arguments, **options)
+
+    call.__annotations__ = {name: hint for name, hint in function.__annotations__.items() if name != first.name}
+    vars(call).update({"__signature__": signature.replace(parameters=others), _TAKES_CONTEXT: True})
+    return call
+
+
+def _context_of(name: str) -> Context:
+    if (part := current_part()) is None or not part.label:
+        text = "has @with_context, so it works only as a tool or a guardrail under `run_agent`, and not within a step"
+        raise UsageError(f"{name} {text}: a tool that runs its agent needs @with_context too")
+    return _PartContext(part)
+
+
+def takes_context(function: object) -> bool:
+    """Return whether the function has `with_context`."""
+    return getattr(function, _TAKES_CONTEXT, False) is True

@@ -1,0 +1,87 @@
+"""A group's checkpoint in a partition. All workers that divide the partition (``delivery.shares``) write it. Pure. Rules:
+
+1. Each *part* of a checkpoint has the progress of some shares. A checkpoint without parts counts as one part for all shares.
+2. A worker replaces the parts and the busy sessions of its own shares, and copies the others from the preceding checkpoint.
+3. It may do so only if no other worker has written a part for these shares since it resumed from them. That worker may have
+   fired alarms which are now trimmed, so only its list of busy sessions still leads to their work.
+4. The checkpoint's own fields hold for all shares, so an earlier release can resume from them.
+5. A busy session may have a *bookmark* instead of an entry: an alarm for the start of the checkpoint's span. A worker of any
+   release fires that span's alarms when it resumes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
+
+from trilogue.actors.protocol.delivery.shares import ALL_SHARES, pack_shares, share_of, unpack_shares
+from trilogue.client.commits.commits import SPAN_US, unpack
+
+CHECKPOINT_BYTES_MAX: Final = 960 << 10
+BOOKMARK_SENDER: Final = "bookmarks"
+
+
+class Part(NamedTuple):
+    """The progress of some shares, as of the checkpoint with this `number`. The other fields are as in `Checkpoint`."""
+
+    shares: bytes
+    number: int
+    frame: int
+    span: int
+    patterns: Sequence[str]
+
+
+class Checkpoint(NamedTuple):
+    """A group's progress in a partition.
+
+    In the sessions that match `patterns`, all messages up to `frame` are handled. All timer wake-ups before the ten-minute
+    interval `span` have fired.
+
+    The exceptions are the sessions in `busy`, which may have unfinished work. `busy` maps each of them to the seq just before
+    the first message that the worker saw there.
+    """
+
+    frame: int
+    span: int
+    busy: Mapping[str, int | None]
+    patterns: Sequence[str]
+    begin: int  # The group ignores all frames up to this number.
+    parts: Sequence[Part] = ()
+    bookmarked_span: int = 0  # No later span has bookmarks that this checkpoint needs.
+
+    def parts_for(self, shares: int, number: int) -> list[Part]:
+        """Return the parts that have any of these shares. `number` is this checkpoint's."""
+        parts = self.parts or [Part(pack_shares(ALL_SHARES), number, self.frame, self.span, self.patterns)]
+        return [part for part in parts if unpack_shares(part.shares) & shares]
+
+    def merged(self, own: Checkpoint, shares: int, number: int) -> Checkpoint:
+        """Return the successor of this checkpoint, which has `number`, with the progress `own` for these shares (rule 2)."""
+        others = ALL_SHARES & ~shares
+        parts = [
+            *(
+                part._replace(shares=pack_shares(unpack_shares(part.shares) & others))
+                for part in self.parts_for(others, number)
+            ),
+            Part(pack_shares(shares), number + 1, own.frame, own.span, own.patterns),
+        ]
+        busy = {session: seq for session, seq in self.busy.items() if others >> share_of(session) & 1}
+        return Checkpoint(
+            min(part.frame for part in parts),
+            min(part.span for part in parts),
+            {**busy, **own.busy},
+            [pattern for pattern in own.patterns if all(pattern in part.patterns for part in parts)],
+            own.begin,
+            parts,
+            max(self.bookmarked_span, own.bookmarked_span),
+        )
+
+
+def checkpoint_of(body: bytes | None, now_us: int) -> Checkpoint:
+    """Deserialize a checkpoint. If the body is missing, return a checkpoint at frame 0.
+
+    The body can be missing because retention in an earlier release deleted checkpoints along with the handled messages.
+    """
+    if not body:
+        return Checkpoint(0, now_us // SPAN_US, {}, (), 0)
+    checkpoint = Checkpoint(*unpack(body)[: len(Checkpoint._fields)])
+    return checkpoint._replace(parts=[Part._make(part[: len(Part._fields)]) for part in checkpoint.parts])

@@ -1,0 +1,64 @@
+"""Trims the call events (``event_log``) that have expired. A worker of the actors' group does this regularly. Rules:
+
+1. Retention itself never removes events, because it cannot know whether their call is unfinished.
+2. A call's events expire once retention has removed its message, and it has ended `key_honoured_ms` ago, like a result.
+3. That it ended so long ago shows in a later record of that age, or in the age of the actor's newest commit.
+"""
+
+from __future__ import annotations
+
+from contextlib import aclosing, suppress
+from datetime import timedelta
+
+from trilogue.actors.protocol.errors import HistoryTrimmed
+from trilogue.actors.protocol.format.handler_sessions import LogKind, described_by
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.ids import RESERVED
+from trilogue.actors.protocol.retention_policy import policy_in
+from trilogue.client.commits.commits import GroupSessionNames
+from trilogue.client.commits.event_log import last_before, record_at
+from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commits.state_log import all_states
+from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS
+
+
+async def expire_events(access: PartitionAccess, names: GroupSessionNames) -> None:
+    """Review the events of a group's actors in one partition."""
+    rules, keep_s, keep_bytes = policy_in(await access.links.ask(access.log, dict, MessageType.STATUS))
+    if not keep_s and not keep_bytes and all(rule.is_forever for rule in rules):
+        return
+    page: dict[str, str] = {}
+    async with aclosing(access.named(all_states(names, LogKind.EVENTS))) as sessions:
+        async for name, first_seq, last_seq in sessions:
+            if first_seq <= last_seq and (actor := await _actor_of(access, name, last_seq)):
+                page[name] = actor
+            if len(page) == PAGE_SESSIONS:
+                await _review(access, names, page)
+                page = {}
+    await _review(access, names, page)
+
+
+async def _actor_of(access: PartitionAccess, name: str, head: int) -> str:
+    if not (actor := described_by(name)).startswith(RESERVED):
+        return actor
+    with suppress(HistoryTrimmed):
+        return (await record_at(access.history, name, head)).session
+    return ""
+
+
+async def _review(access: PartitionAccess, names: GroupSessionNames, actors: dict[str, str]) -> None:
+    """Apply rules 2 and 3. `actors` maps sessions of events to their actors."""
+    history, age = access.history, timedelta(milliseconds=access.limits.key_honoured_ms)
+    young = await history.seek([*actors, *actors.values()], age)
+    for name, actor in actors.items():
+        last_old, first_call = young[name].seq - 1, young[actor].first_available
+        if last_old < young[name].first_available or first_call == 1:
+            continue
+        with suppress(HistoryTrimmed):  # The actor was forgotten meanwhile.
+            ended = (await record_at(history, name, last_old)).ended
+            number, commit = await access.newest_commit(names, actor)
+            if number < (await history.seek([names.commits(actor)], age))[names.commits(actor)].seq:
+                ended = max(ended, commit.cursor)
+            upto, _ = await last_before(history, name, min(first_call, ended + 1), last_old)
+            if upto >= young[name].first_available:
+                await history.trim(name, upto + 1)

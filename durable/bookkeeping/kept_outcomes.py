@@ -1,0 +1,116 @@
+"""Keeps the outcomes that actors and handlers await, however long they take to fetch them. Rules:
+
+1. Retention deletes archived results. So a commit that archives such outcomes also copies them to the actor's session of *kept
+   outcomes*, which never expires. Each message there is a list of `KeptOutcome`.
+2. A caller looks there only if the SessionActor has no result for its call.
+3. A worker of the called actor regularly *releases* the copies whose callers have finished the event that made the call. That
+   is certain once a caller has no unfinished event, or another one than at an earlier review.
+4. A review appends the remaining copies again before it trims, so that a parked caller holds only its own outcomes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Collection
+from contextlib import aclosing
+from typing import Any, NamedTuple
+
+from trilogue.actors.protocol.format.handler_sessions import COMMITS, name_in_partition
+from trilogue.actors.protocol.ids import RESERVED, partition_of
+from trilogue.client.commits.commits import GroupSessionNames, commit_of, pack, unpack
+from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commits.timers import first_due_us
+from trilogue.client.reading.bulk import SeqRange
+from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS
+
+
+class KeptOutcome(NamedTuple):
+    """The outcome of call `seq`. `event` identifies the unfinished event that its caller had at the first review."""
+
+    seq: int
+    caller: str  # The sender name, "@GROUP/SESSION".
+    outcome: bytes
+    event: Any = None
+
+
+async def find_kept(access: PartitionAccess, names: GroupSessionNames, session: str, seqs: Collection[int]) -> dict[int, bytes]:
+    """Return those outcomes of these calls that are kept (rule 2)."""
+    name, after = names.kept_outcomes(session), 0
+    found: dict[int, bytes] = {}
+    # A concurrent review may move an outcome beyond the head.
+    while len(found) < len(seqs) and (head := (await access.heads([name]))[name]) > after:
+        async with aclosing(_pages(access, name, after, head)) as pages:
+            async for _, messages in pages:
+                found |= {one.seq: one.outcome for message in messages for one in message if one.seq in seqs}
+        after = head
+    return found
+
+
+async def release_kept(access: PartitionAccess, names: GroupSessionNames) -> None:
+    """Review the kept outcomes of a group's actors in one partition (rules 3 and 4)."""
+    async with aclosing(access.named(names.all_kept_outcomes)) as sessions:
+        async for name, first_seq, last_seq in sessions:
+            async with aclosing(_pages(access, name, first_seq - 1, last_seq)) as pages:
+                await _review(access, name, pages, first_seq - 1)
+
+
+async def _review(
+    access: PartitionAccess, name: str, pages: AsyncGenerator[tuple[int, list[list[KeptOutcome]]], None], after: int
+) -> None:
+    """Release the outcomes in these pages, which follow the seq `after`. Nothing is written while nothing changes."""
+    unchanged_upto = after
+    async for upto, messages in pages:
+        events = await _unfinished_events(access, {one.caller for message in messages for one in message})
+        remaining = [[*filter(None, (_still_awaited(one, events) for one in message))] for message in messages]
+        if remaining == messages:
+            unchanged_upto = upto
+            continue
+        async with aclosing(_pages(access, name, after, unchanged_upto)) as passed:
+            async for passed_upto, unchanged in passed:
+                await _replace(access, name, passed_upto, unchanged)
+        await _replace(access, name, upto, remaining)
+        after = unchanged_upto = upto
+
+
+def _still_awaited(kept: KeptOutcome, events: dict[str, Any]) -> KeptOutcome | None:
+    event = events.get(kept.caller)
+    return kept._replace(event=event) if event is not None and kept.event in (None, event) else None
+
+
+async def _replace(access: PartitionAccess, name: str, upto: int, messages: list[list[KeptOutcome]]) -> None:
+    """Append these messages, and trim those up to the seq `upto`."""
+    seqs = [await access.note(name, pack(message)) for message in messages if message]
+    if seqs and (await access.history.extents([name]))[name].deleted_upto >= upto:  # The actor was forgotten meanwhile.
+        await access.delete(name, seqs[-1])
+    await access.history.trim(name, upto + 1)
+
+
+async def _pages(
+    access: PartitionAccess, name: str, after: int, upto: int
+) -> AsyncGenerator[tuple[int, list[list[KeptOutcome]]], None]:
+    """Yield the untrimmed messages with `after` < seq <= `upto` in pages, each after its last seq."""
+    while after < upto and (runs := (await access.read([SeqRange(name, after, upto)]))[0]):
+        after = runs[-1].first_seq + len(runs[-1].bodies) - 1
+        messages = (unpack(body) for run in runs for body in run.bodies if body)
+        yield after, [[KeptOutcome(*item[: len(KeptOutcome._fields)]) for item in message] for message in messages]
+
+
+async def _unfinished_events(access: PartitionAccess, callers: Collection[str]) -> dict[str, Any]:
+    """Identify the unfinished event of each caller that has one with a journal."""
+    partitions = access.layout.partitions
+    by_partition: dict[int, list[str]] = {}
+    for caller in callers:
+        _, _, session = caller.partition("/")
+        # A sender name has only a digest of a long session name, which does not tell the partition.
+        for partition in range(partitions) if session.startswith(RESERVED) else [partition_of(session, partitions)]:
+            by_partition.setdefault(partition, []).append(caller)
+    events = {}
+    for partition, here in by_partition.items():
+        there = PartitionAccess(access.parts, partition, access.layout)
+        for at in range(0, len(here), PAGE_SESSIONS):
+            page = here[at : at + PAGE_SESSIONS]
+            names = [name_in_partition(COMMITS + caller.removeprefix("@"), partition, partitions) for caller in page]
+            for caller, (_, body) in zip(page, await there.newest(names), strict=True):
+                if body and (commit := commit_of(body)).steps:
+                    timer = commit.steps_timer
+                    events[caller] = [timer, first_due_us(commit.timers)] if timer else [commit.cursor]
+    return events

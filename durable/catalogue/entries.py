@@ -1,0 +1,170 @@
+"""The stored form of the catalogue: the newest message of the session `$trilogue/classes`.
+
+Its body is the msgpack map ``{class name: [group, description]}``. A description is compressed JSON with the keys `doc`,
+`methods` and `definitions`. Internal methods are under the key `internal` instead, where earlier releases do not see them.
+If the group's newest code lacks the class, the description is empty, and the class name stays reserved. Later versions may
+append items and add keys.
+"""
+
+from __future__ import annotations
+
+import json
+import zlib
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.ids import RESERVED
+from trilogue.client.client import Client, parts_of
+from trilogue.client.commits.commits import unpack
+from trilogue.client.commits.partition_io import PartitionAccess, access_to
+
+CATALOGUE: Final = f"{RESERVED}classes"
+DEFINITIONS: Final = "#/$defs/"
+"""The prefix of a `$ref` that points into `ClassDescription.definitions`."""
+SCALAR: Final = "x-trilogue-scalar"
+"""A custom JSON Schema keyword that holds pydantic's own schema of a scalar.
+
+It covers the rules that JSON Schema cannot express.
+"""
+
+Schema = dict[str, Any]
+Entries = dict[str, list[Any]]
+
+
+class NotInCatalogue(UsageError):
+    """A class or a method does not exist, or cannot be called with JSON."""
+
+
+class MethodDescription(NamedTuple):
+    """A public method, with the JSON Schemas of its parameters and its result.
+
+    `problem` explains why the method cannot be called with JSON, and is "" if it can. `has_new_fields` is true if the fields
+    of its arguments may differ from those of an earlier version. `caller_signals` has the globs of `caller_may_signal`.
+    """
+
+    doc: str
+    is_read_only: bool
+    parameters: dict[str, Schema]
+    required: list[str]
+    result: Schema
+    problem: str
+    has_new_fields: bool = False
+    is_internal: bool = False
+    caller_signals: Sequence[str] = ()
+
+
+class ClassDescription(NamedTuple):
+    """An actor class. `definitions` holds the shared schemas to which its methods' schemas refer."""
+
+    name: str
+    group: str
+    doc: str
+    methods: dict[str, MethodDescription]
+    definitions: dict[str, Schema]
+
+    def method(self, name: str) -> MethodDescription:
+        """Return a method that can be called with JSON. Raises `NotInCatalogue`."""
+        if (found := self.methods.get(name)) is None:
+            names = ", ".join(key for key, one in self.methods.items() if not one.is_internal)
+            raise NotInCatalogue(f"{self.name} has no public method {name!r:.100}: its methods are {names}")
+        if found.problem:
+            raise NotInCatalogue(f"{self.name}.{name} cannot be called with JSON, only from Python: {found.problem}")
+        return found
+
+    def after(self, earlier: ClassDescription | None) -> ClassDescription:
+        """Return this description as the successor of the published one, which decides each method's `has_new_fields`."""
+        methods = {}
+        for name, method in self.methods.items():
+            has_new_fields = False
+            if earlier is not None and (before := earlier.methods.get(name)) is not None:
+                old = earlier._fields_of(name)
+                is_new = any(old.get(key, fields) != fields for key, fields in self._fields_of(name).items())
+                has_new_fields = before.has_new_fields or bool(before.problem) or is_new
+            methods[name] = method._replace(has_new_fields=has_new_fields)
+        return self._replace(methods=methods)
+
+    def _fields_of(self, method: str) -> dict[str, list[list[str]]]:
+        """Return, for each parameter of a method, the field names of each object in its schema."""
+        found: dict[str, list[list[str]]] = {}
+        for name, schema in self.methods[method].parameters.items():
+            found[name] = []
+            entered: set[str] = set()
+            waiting: list[Any] = [schema]
+            while waiting:
+                item = waiting.pop()
+                if type(item) is dict:
+                    waiting += item.values()
+                    found[name] += [sorted(item["properties"])] if type(item.get("properties")) is dict else []
+                elif type(item) is list:
+                    waiting += item
+                elif type(item) is str and item.startswith(DEFINITIONS) and item not in entered:
+                    entered.add(item)
+                    waiting.append(self.definitions.get(item.removeprefix(DEFINITIONS)))
+        return found
+
+    def compressed(self) -> bytes:
+        """Encode the description as it is stored in the catalogue."""
+        stored: dict[str, Any] = {"doc": self.doc, "methods": {}, "definitions": self.definitions}
+        for name, method in self.methods.items():
+            fields = method._asdict()
+            if not method.caller_signals:
+                del fields["caller_signals"]
+            stored.setdefault("internal" if fields.pop("is_internal") else "methods", {})[name] = fields
+        return zlib.compress(json.dumps(stored).encode())
+
+
+def owner_of(entry: list[Any]) -> str:
+    """Return the group of a catalogue entry."""
+    group, *_ = entry
+    return str(group)
+
+
+class Catalogue:
+    """One version of the catalogue. `number` is the seq of its message, or 0 if no class was ever published."""
+
+    def __init__(self, number: int, entries: Entries) -> None:
+        self.number = number
+        self.entries = entries
+        self._decoded: dict[str, ClassDescription] = {}
+
+    @property
+    def names(self) -> list[str]:
+        """The names of the deployed classes, sorted."""
+        return sorted(name for name, (_, description, *_) in self.entries.items() if description)
+
+    def group_of(self, name: str) -> str:
+        """Return the group that has or had this class. Raises `NotInCatalogue`."""
+        if name not in self.entries:
+            raise NotInCatalogue(f"there is no actor class {name!r:.100}: check the name, and start its app")
+        return owner_of(self.entries[name])
+
+    def described(self, name: str) -> ClassDescription:
+        """Return a deployed class. Raises `NotInCatalogue`."""
+        if name not in self._decoded:
+            group = self.group_of(name)
+            _, compressed, *_ = self.entries[name]
+            if not compressed:
+                raise NotInCatalogue(f"the newest code of the app {group} has no actor class {name}")
+            stored = json.loads(zlib.decompress(compressed))
+            fields = MethodDescription._fields
+            methods = {
+                key: MethodDescription(**{field: one[field] for field in fields if field in one}, is_internal=is_internal)
+                for part, is_internal in (("methods", False), ("internal", True))
+                for key, one in stored.get(part, {}).items()
+            }
+            self._decoded[name] = ClassDescription(name, group, stored["doc"], methods, stored["definitions"])
+        return self._decoded[name]
+
+
+async def read_catalogue(client: Client, known: Catalogue | None = None) -> Catalogue:
+    """Return the current catalogue, reusing `known` if it is up to date. Raises `Unavailable` or `Forbidden`."""
+    parts = parts_of(client)
+    return await parts.links.across(lambda _: _read_catalogue(access_to(parts, CATALOGUE), known))
+
+
+async def _read_catalogue(access: PartitionAccess, known: Catalogue | None) -> Catalogue:
+    if known is not None and (await access.heads([CATALOGUE]))[CATALOGUE] == known.number:
+        return known
+    [(number, body)] = await access.newest([CATALOGUE])
+    return Catalogue(number, unpack(body) if body else {})

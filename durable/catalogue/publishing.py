@@ -1,0 +1,143 @@
+"""Changes the catalogue when a worker starts, and when a group is removed. Rules:
+
+1. A class name belongs to one group until that group is removed. If two groups shared a name, both would run every call in
+   `CLASS/ID`.
+2. A group's class descriptions come from its most recently started worker. Nothing is written if they are unchanged.
+3. A new version of the catalogue is stored with a conditional write. So concurrent workers cannot overwrite each other's
+   entries, or reserve the same name. Older versions are trimmed.
+4. Each partition gets a copy of the class names, by which its SessionActor recognizes actors. Whoever has written a copy checks
+   it against the catalogue again, so an outdated copy does not stay.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Final
+
+from trilogue.actors.protocol.errors import TrilogueError, UsageError, VersionMismatch
+from trilogue.actors.protocol.format.handler_sessions import CLASS_NAMES, class_names_in, name_in_partition
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.layout import Layout
+from trilogue.actors.protocol.limits import KIB
+from trilogue.actors.protocol.sequencing.restricted_calls import CALLERS_SINCE
+from trilogue.client.calls.interface import ActorInterface
+from trilogue.client.client import Client, parts_of
+from trilogue.client.commits.commits import pack
+from trilogue.client.commits.partition_io import PartitionAccess, access_to
+from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue, Entries, owner_of, read_catalogue
+from trilogue.durable.handlers.group import Group
+
+logger = logging.getLogger("trilogue.client.catalogue.publishing")  # Programs configure this logger by name.
+
+DESCRIPTIONS_BYTES_MAX: Final = 768 * KIB
+"""Once the catalogue has reached this size, further classes are listed without their schemas."""
+CATALOGUE_BYTES_MAX: Final = 960 * KIB
+_NO_ROOM: Final = f"the schemas of this system's classes exceed {DESCRIPTIONS_BYTES_MAX // KIB} KiB after compression"
+
+
+async def check_class_names(client: Client, group: Group) -> None:
+    """Raise `UsageError` if another group owns the name of one of this group's classes. Nothing is written.
+
+    Raises `VersionMismatch` if the group has an internal method, and a SessionActor is too old to protect it.
+    """
+    interfaces = _interfaces(group)
+    if interfaces:
+        _check_names((await read_catalogue(client)).entries, group.name, [one.name for one in interfaces])
+    if label := next((method.label for one in interfaces for method in one.methods.values() if method.is_internal), ""):
+        links = parts_of(client).links
+        statuses = await links.across(
+            lambda layout: asyncio.gather(*(links.ask(log, dict, MessageType.STATUS) for log in layout.logs))
+        )
+        if any(status.get("version", 0) < CALLERS_SINCE for status in statuses):
+            raise VersionMismatch(f"{group.name} cannot start, because {label} is internal: first upgrade all machines")
+
+
+async def publish_classes(client: Client, group: Group) -> None:
+    """Reserve the names of the group's classes, and publish their descriptions. Raises `UsageError` if a name is taken."""
+    described = []
+    if interfaces := _interfaces(group):
+        from trilogue.durable.catalogue import schemas  # This module imports pydantic, which is slow to load.
+
+        described = [(one.name, schemas.describe(one), schemas.without_schemas(one, _NO_ROOM)) for one in interfaces]
+
+    def changed(entries: Entries) -> Entries:
+        _check_names(entries, group.name, (one.name for one in interfaces))
+        published = Catalogue(0, entries)
+        entries = {name: [group.name, b""] if owner_of(entry) == group.name else entry for name, entry in entries.items()}
+        for name, full, brief in described:
+            earlier = published.described(name) if name in published.names else None
+            entries[name] = [group.name, full.after(earlier).compressed()]
+            if len(pack(entries)) > DESCRIPTIONS_BYTES_MAX:
+                logger.warning("%s cannot be called with JSON: %s", name, _NO_ROOM)
+                entries[name] = [group.name, brief.compressed()]
+        if len(pack(entries)) > CATALOGUE_BYTES_MAX:
+            raise UsageError(f"{group.name} cannot start, because the system has too many actor classes: remove unused groups")
+        return entries
+
+    await _change(client, changed)
+
+
+async def free_class_names(client: Client, group: str) -> None:
+    """Remove the group's classes from the catalogue."""
+    await _change(client, lambda entries: {name: entry for name, entry in entries.items() if owner_of(entry) != group})
+
+
+def _interfaces(group: Group) -> list[ActorInterface]:
+    return [handler.runner.interface for handler in group.handlers if handler.runner is not None]
+
+
+def _check_names(entries: Entries, group: str, names: Iterable[str]) -> None:
+    for name in names:
+        if name in entries and (owner := owner_of(entries[name])) != group:
+            raise UsageError(
+                f"{group} cannot start, because the actor class {name} belongs to the app {owner}, and both would run every "
+                f"call: give this class another name with @app.actor(name=…). To move the name instead, run `trilogue handlers "
+                f"stop {owner}` and `trilogue handlers remove {owner}`, which deletes all states of {owner}"
+            )
+
+
+async def _change(client: Client, changed: Callable[[Entries], Entries]) -> None:
+    await parts_of(client).links.across(partial(_change_under, client, changed))
+
+
+async def _change_under(client: Client, changed: Callable[[Entries], Entries], layout: Layout) -> None:
+    access = access_to(parts_of(client), CATALOGUE)
+    while True:
+        current = await read_catalogue(client)
+        entries = changed(current.entries)
+        if entries == current.entries or await _replace(access, CATALOGUE, current.number, pack(entries)):
+            break
+    if entries or current.number:
+        await _copy_class_names(client, layout)
+
+
+async def _copy_class_names(client: Client, layout: Layout) -> None:
+    """Apply rule 4."""
+    parts = parts_of(client)
+    count = layout.partitions
+
+    async def was_outdated(partition: int, names: list[str]) -> bool:
+        access, session = PartitionAccess(parts, partition, layout), name_in_partition(CLASS_NAMES, partition, count)
+        [(number, body)] = await access.newest([session])
+        is_outdated = class_names_in(body or b"") != {*names}
+        if is_outdated:
+            await _replace(access, session, number, pack(names))
+        return is_outdated
+
+    while True:
+        names = sorted((await read_catalogue(client)).entries)
+        if not any(await asyncio.gather(*(was_outdated(partition, names) for partition in range(count)))):
+            return
+
+
+async def _replace(access: PartitionAccess, session: str, number: int, body: bytes) -> bool:
+    """Write the successor of message `number` and trim the older messages. Return False if another writer was faster."""
+    is_written = await access.write_next(session, number + 1, body)
+    if is_written:
+        with contextlib.suppress(TrilogueError):  # If this trim fails, the next change trims these messages too.
+            await access.history.trim(session, number + 1)
+    return is_written

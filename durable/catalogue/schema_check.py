@@ -1,0 +1,233 @@
+"""Checks parsed JSON against the catalogue's schemas, in columns (``exact_json``). Pure. Rules:
+
+1. Each keyword filters a column. All items of all arrays form the next column, and so does each field of all objects.
+2. An array or object is checked against each union only once. Without this, nested unions would take exponential time.
+3. A schema with a keyword that pydantic does not generate is left to jsonschema, one value at a time (``schema_errors``).
+"""
+
+from __future__ import annotations
+
+import json
+import operator
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from decimal import Decimal
+from functools import partial
+from itertools import chain, compress, islice, repeat
+from typing import Any, Final
+
+from trilogue.durable.catalogue.entries import DEFINITIONS, SCALAR, Schema
+from trilogue.durable.catalogue.exact_json import Column, Number, by_kind, canonical, canonical_texts, grouped, items_of
+from trilogue.durable.catalogue.scalar_checks import ScalarCheck, check_of_format, check_of_rules
+
+_RARE: Final = frozenset(
+    (
+        *("allOf", "not", "if", "contains", "dependentRequired", "dependentSchemas", "patternProperties"),
+        *("unevaluatedItems", "unevaluatedProperties", "$dynamicRef"),
+    )
+)
+_TYPE_NAMES: Final[dict[type, set[str]]] = {
+    str: {"string"},
+    int: {"integer", "number"},
+    Number: {"number"},
+    bool: {"boolean"},
+    type(None): {"null"},
+    list: {"array"},
+    dict: {"object"},
+}
+_BOUNDS: Final = {
+    "minimum": operator.ge,
+    "maximum": operator.le,
+    "exclusiveMinimum": operator.gt,
+    "exclusiveMaximum": operator.lt,
+}
+_LIMITS: Final[dict[type, dict[str, Callable[[Any, Any], Any]]]] = {
+    int: _BOUNDS,
+    Number: _BOUNDS,
+    str: {"minLength": operator.ge, "maxLength": operator.le},
+    list: {"minItems": operator.ge, "maxItems": operator.le},
+    dict: {"minProperties": operator.ge, "maxProperties": operator.le},
+}
+
+
+class MayBeSlow(Exception):
+    """A check that had to be quick needs a step whose time does not depend on the size of the value alone."""
+
+
+class SchemaCheck:
+    """Checks the parts of one parsed value, which must stay alive meanwhile, because they are known by their `id`.
+
+    `is_valid` checks a value against a rare schema (rule 3). If `must_be_quick`, the methods may raise `MayBeSlow`.
+    """
+
+    def __init__(self, definitions: dict[str, Schema], is_valid: Callable[[Any, Schema], bool], must_be_quick: bool) -> None:
+        self._definitions = definitions
+        self._is_valid = is_valid
+        self._must_be_quick = must_be_quick
+        self._branches = defaultdict[int, dict[int, int | None]](dict)  # by the ids of the union and the value
+        self._rejected = defaultdict[int, set[int]](set)  # the ids of some invalid values, by the id of the schema
+
+    def resolved(self, schema: Any) -> Schema:
+        """Return the definition that a schema refers to, or the schema itself if it is not a reference.
+
+        Other documents are never fetched.
+        """
+        while type(schema) is dict and "$ref" in schema:
+            schema = self._definitions.get(schema["$ref"].removeprefix(DEFINITIONS))
+        return schema if type(schema) is dict else {}
+
+    def valid(self, values: Column, schema: Any) -> Column:
+        """Return the valid values, in any order."""
+        if type(schema) is not dict or not schema:
+            return [] if schema is False else values
+        return items_of([self._valid(kind, column, schema) for kind, column in by_kind(values).items()])
+
+    def first_invalid(self, values: Column, schema: Any) -> int | None:
+        """Return the index of the first invalid value, or None."""
+        rejected = self._rejected[id(schema)]
+        if rejected.isdisjoint(map(id, values)):
+            self._invalid_ids(values, schema)
+        return next(compress(range(len(values)), map(rejected.__contains__, map(id, values))), None)
+
+    def branches(self, values: Column, union: list[Schema]) -> list[int | None]:
+        """Return the index of the first branch that each checked array, object or `Number` fits, or None."""
+        return [*map(self._branches[id(union)].get, map(id, values))]
+
+    def scalar_check(self, keyword: str, kind: type, schema: Schema) -> ScalarCheck | None:
+        """Return pydantic's check of this kind of value for `SCALAR`, `pattern` or `format`, if one is needed."""
+        check = None
+        if keyword == SCALAR and kind in (str, int, Number):
+            check = None if kind is Number and schema[SCALAR] == {"type": "float"} else check_of_rules(schema[SCALAR])
+        elif keyword == "pattern" and kind is str and SCALAR not in schema:
+            check = check_of_rules({"type": "str", "pattern": schema[keyword]})
+        elif keyword == "format" and kind is str:
+            check = check_of_format(schema[keyword])
+        if check is not None and check.may_backtrack and self._must_be_quick:
+            raise MayBeSlow
+        return check
+
+    def _valid(self, kind: type, column: Column, schema: Any) -> Column:
+        if type(schema) is not dict:
+            return self.valid(column, schema)
+        if not _RARE.isdisjoint(schema):
+            if self._must_be_quick:
+                raise MayBeSlow
+            return [one for one in column if self._is_valid(one, schema)]
+        if not (column := valid_alone(kind, column, schema)):
+            return column
+        for keyword in (SCALAR, "pattern", "format"):
+            check = self.scalar_check(keyword, kind, schema) if keyword in schema else None
+            if check is not None and (errors := check.errors(kind, column)):
+                column = [one for at, one in enumerate(column) if at not in errors]
+        if "$ref" in schema:
+            column = self._valid(kind, column, self.resolved(schema))
+        for keyword in ("anyOf", "oneOf"):
+            if keyword in schema:
+                column = self.valid_in_union(kind, column, schema[keyword], schema.get("discriminator"))
+        if kind is list:
+            return self._valid_arrays(column, schema)
+        return self._valid_objects(column, schema) if kind is dict else column
+
+    def valid_in_union(self, kind: type, column: Column, union: list[Schema], discriminator: Any = None) -> Column:
+        """Return the values of one kind that fit a branch of the union."""
+        known = self._branches[id(union)] if kind in (list, dict, Number) else {}
+        unknown = [one for one in column if id(one) not in known] if known else column
+        for rest, order in _attempts(kind, unknown, union, discriminator):
+            for number in order:
+                if not rest:
+                    break
+                valid = self._valid(kind, rest, union[number])
+                if len(valid) == len(column) and kind not in (list, dict, Number):
+                    return column
+                if valid:
+                    known.update(zip(map(id, valid), repeat(number)))
+                    rest = [one for one in rest if id(one) not in known] if len(valid) < len(rest) else []
+            known.update(zip(map(id, rest), repeat(None)))
+        return [*compress(column, map(operator.is_not, map(known.get, map(id, column)), repeat(None)))]
+
+    def _valid_arrays(self, arrays: Column, schema: Schema) -> Column:
+        first = schema.get("prefixItems", ())
+        for at, part in enumerate(first):
+            if invalid := self._invalid_ids([one[at] for one in arrays if at < len(one)], part):
+                arrays = [one for one in arrays if at >= len(one) or id(one[at]) not in invalid]
+        if "items" in schema:
+            rests = [one[len(first) :] for one in arrays] if first else arrays
+            arrays = self._with_valid_parts(arrays, rests, schema["items"])
+        return arrays
+
+    def _valid_objects(self, objects: Column, schema: Schema) -> Column:
+        fields, keys = schema.get("properties", {}), set[str]().union(*objects)
+        for key in schema.get("required", ()):
+            objects = [one for one in objects if key in one]
+        # Constants come first, because they tell the branches of a union apart.
+        for key in sorted(fields.keys() & keys, key=lambda key: type(fields[key]) is not dict or "const" not in fields[key]):
+            if invalid := self._invalid_ids([one[key] for one in objects if key in one], fields[key]):
+                objects = [one for one in objects if key not in one or id(one[key]) not in invalid]
+        if "propertyNames" in schema:
+            objects = self._with_valid_parts(objects, objects, schema["propertyNames"])
+        if (others := schema.get("additionalProperties", True)) is not True and not keys <= fields.keys():
+            parts = [[one[key] for key in one if key not in fields] if fields else one.values() for one in objects]
+            objects = self._with_valid_parts(objects, parts, others)
+        return objects
+
+    def _with_valid_parts(self, containers: Column, parts: Column, schema: Any) -> Column:
+        if not (invalid := self._invalid_ids(items_of(parts), schema)):
+            return containers
+        return [one for one, own in zip(containers, parts, strict=True) if invalid.isdisjoint(map(id, own))]
+
+    def _invalid_ids(self, values: Column, schema: Any) -> set[int]:
+        if not values or len(valid := self.valid(values, schema)) == len(values):
+            return set()
+        invalid = {*map(id, values)}.difference(map(id, valid))
+        self._rejected[id(schema)] |= invalid
+        return invalid
+
+
+def _attempts(kind: type, column: Column, union: list[Schema], discriminator: Any) -> Iterable[tuple[Column, Iterable[int]]]:
+    """Split a column by its discriminator. Return each part with the order in which to try the union's branches."""
+    if kind is not dict or type(discriminator) is not dict:
+        return [(column, range(len(union)))]
+    numbers = {branch.get("$ref"): number for number, branch in enumerate(union)}
+    named = {tag: numbers.get(name, 0) for tag, name in discriminator.get("mapping", {}).items() if type(name) is str}
+    tags = map(dict.get, column, repeat(discriminator.get("propertyName")))
+    parts = grouped([named.get(tag, 0) if type(tag) is str else 0 for tag in tags], column)
+    return [(part, chain([first], range(first), range(first + 1, len(union)))) for first, part in parts.items()]
+
+
+def valid_alone(kind: type, column: Column, schema: Schema) -> Column:
+    """Return the values of one kind that pass the keywords which need neither another schema nor pydantic."""
+    if (wanted := schema.get("type")) is not None:
+        names = [wanted] if type(wanted) is str else wanted
+        if _TYPE_NAMES[kind].isdisjoint(names):
+            column = [*filter(is_whole, column)] if kind is Number and "integer" in names else []
+    if not column:
+        return column
+    for keyword, passes in _LIMITS.get(kind, {}).items():
+        if keyword in schema:
+            sizes = column if kind is int else map(float if kind is Number else len, column)
+            column = [*compress(column, map(passes, sizes, repeat(schema[keyword])))]
+    if "const" in schema:
+        column = _among(kind, column, [schema["const"]])
+    if "enum" in schema:
+        column = _among(kind, column, schema["enum"])
+    # pydantic checks `multipleOf` for other numbers (`SCALAR`). Dividing floats would refuse 0.07 as a multiple of 0.01.
+    if wanted == "integer" and type(factor := schema.get("multipleOf")) is int:
+        column = [one for one in column if not (one if kind is int else int(float(one))) % factor]
+    if kind is list and schema.get("uniqueItems"):
+        take = partial(islice, iter(canonical_texts(items_of(column))))
+        column = [one for one in column if len({*take(len(one))}) == len(one)]
+    return column
+
+
+def is_whole(number: Number) -> bool:
+    """Return whether the number has no fraction."""
+    return (exact := Decimal(number)) == exact.to_integral_value()
+
+
+def _among(kind: type, column: Column, options: list[Any]) -> Column:
+    kinds = (int, float) if kind in (int, Number) else (kind,)
+    if not (options := [one for one in options if type(one) in kinds]):
+        return []
+    if kind in (list, dict):
+        return [one for one in column if json.loads(canonical(one)) in options]
+    return [*compress(column, map({*options}.__contains__, map(float, column) if kind is Number else column))]

@@ -1,0 +1,181 @@
+"""Turns a class into a handler of its group, and defines the decorators for its methods."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import re
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, Final, TypeVar
+
+from trilogue.actors.protocol.delivery.permits import CONCURRENCY_MAX
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.client.calls.call_messages import check_name
+from trilogue.client.calls.interface import INTERFACE, ActorInterface, MethodInterface
+from trilogue.client.connection.queries import check_count
+from trilogue.durable.handlers.context import Context
+from trilogue.durable.handlers.context_parameter import is_context, is_named_context
+from trilogue.durable.handlers.group import Group, Handler, is_async_function
+from trilogue.durable.handlers.method_runner import ActorRunner
+from trilogue.durable.retries import RetryPolicy
+from trilogue.durable.states import check_state_class
+
+F = TypeVar("F", bound=Callable[..., Any])
+_READ_ONLY: Final = "__trilogue_read_only__"
+_INTERNAL: Final = "__trilogue_internal__"
+_CALLER_SIGNALS: Final = "__trilogue_caller_signals__"
+_RETRY: Final = "__trilogue_retry__"
+
+
+def read_only(method: F) -> F:
+    """Mark an actor's method as read-only. Its calls write nothing to the log, and see the effects of all completed calls.
+
+    The calls run on the newest committed state, without waiting for the actor's running call. Changing the state raises
+    `UsageError`, and so does any use of `ctx` other than `id`, `session`, `sender`, `now` and `resource`.
+    """
+    setattr(_function(method, "@read_only"), _READ_ONLY, True)
+    return method
+
+
+def internal(method: F) -> F:
+    """Mark an actor's method as internal: only actors, handlers and programs with the system's token may call or schedule it.
+
+    A token with rights gets `Forbidden`, and a gateway's member gets 403. The gateway's OpenAPI document omits the method.
+    """
+    setattr(_function(method, "@internal"), _INTERNAL, True)
+    return method
+
+
+def caller_may_signal(*names: str) -> Callable[[F], F]:
+    """Let a gateway's member send these signals to its own call of the method: ``@caller_may_signal("answer", "tool:*")``.
+
+    The names are shell globs. Any other signal, and any signal to another's call, needs the right to trim the actor's session.
+    A method that overrides this one does not inherit the list.
+    """
+    if not names or any(map(callable, names)):
+        raise UsageError('@caller_may_signal needs the names of signals: write @caller_may_signal("answer")')
+    for name in names:
+        check_name("signal", name)
+
+    def mark(method: F) -> F:
+        setattr(_function(method, "@caller_may_signal"), _CALLER_SIGNALS, (*names, *getattr(method, _CALLER_SIGNALS, ())))
+        return method
+
+    return mark
+
+
+def retried(policy: RetryPolicy) -> Callable[[F], F]:
+    """Give an actor's method its own retry policy, which also applies to awaited calls: ``@retried(RetryPolicy(attempts=5))``.
+
+    An awaited call gets the error of its last attempt. The actor's later calls wait during the retries.
+    """
+    if not isinstance(policy, RetryPolicy):
+        raise UsageError("@retried needs a policy: write @retried(RetryPolicy(attempts=5))")
+
+    def mark(method: F) -> F:
+        setattr(_function(method, "@retried"), _RETRY, policy)
+        return method
+
+    return mark
+
+
+def add_actor_class(group: Group, cls: type, name: str | None, retry: RetryPolicy, concurrency: int | None) -> None:
+    """Implement `App.actor`."""
+    name = _check_class(cls, name, group)
+    if not isinstance(retry, RetryPolicy):
+        raise UsageError(f"retry={retry!r}: pass a RetryPolicy, such as RetryPolicy(attempts=5)")
+    methods = {key: _method(group, cls, key, function) for key, function in _public_functions(cls).items()}
+    if not methods:
+        raise UsageError(f"{cls.__name__} has no public method, so nothing could call it")
+    policies = {key: getattr(one.function, _RETRY) for key, one in methods.items() if hasattr(one.function, _RETRY)}
+    interface = ActorInterface(cls, name, group.name, methods)
+    runner = ActorRunner(interface, retry, policies, concurrency)
+    if concurrency is not None:
+        check_count("concurrency", concurrency, 1, CONCURRENCY_MAX)
+        if not runner.async_methods:
+            advice = "write the methods that call the service as `async def`"
+            raise UsageError(f"concurrency= caps only async methods, and {cls.__name__} has none: {advice}")
+    function = runner.handle_async if runner.async_methods else runner.handle
+    # The runner applies timeouts itself, because they differ between methods.
+    group.put(Handler(f"{name}/*", cls, function, bool(runner.async_methods), replace(retry, timeout_s=None), runner))
+    setattr(cls, INTERFACE, interface)
+
+
+def _function(method: Any, decorator: str) -> Any:
+    if not inspect.isfunction(method):
+        raise UsageError(f"{decorator} applies to an ordinary method, not to {method!r:.100}")
+    return method
+
+
+def _check_class(cls: Any, name: str | None, group: Group) -> str:
+    """Return the name that the class has in session names, or raise `UsageError`."""
+    if not isinstance(cls, type):
+        raise UsageError(f"@app.actor applies to a class, not to {cls!r:.100}; to set its name, write @app.actor(name=…)")
+    own_fields = inspect.get_annotations(cls).keys() and "__dataclass_fields__" not in vars(cls)
+    if not hasattr(cls, "model_fields") and (not dataclasses.is_dataclass(cls) or own_fields):
+        advice = "put @dataclass below @app.actor, and declare the state as fields with defaults"
+        raise UsageError(f"{cls.__name__} must be a dataclass or a pydantic model: {advice}")
+    if (known := vars(cls).get(INTERFACE)) is not None and known.group != group.name:
+        raise UsageError(f"{cls.__name__} is already an actor class of the app {known.group}: a class belongs to one app")
+    name = cls.__name__ if name is None else name
+    if not isinstance(name, str) or not re.fullmatch(r"\w[\w.-]{0,63}", name):
+        raise UsageError(f"{name!r} cannot name an actor class: use up to 64 letters, digits, '-', '_' and '.'")
+    check_state_class(cls, group.warn)
+    return name
+
+
+def _public_functions(cls: type) -> dict[str, Callable[..., Any]]:
+    """Return the class's own and inherited public methods. pydantic's methods and hooks are left out."""
+    members: dict[str, Any] = {}
+    for base in reversed(cls.__mro__):
+        if not base.__module__.startswith("pydantic."):
+            members |= vars(base)
+    hooks = getattr(cls, "__pydantic_decorators__", None)
+    excluded = (
+        {"model_post_init", *(key for kind in dataclasses.fields(hooks) for key in getattr(hooks, kind.name))} if hooks else ()
+    )
+    return {key: one for key, one in members.items() if inspect.isfunction(one) and key[0] != "_" and key not in excluded}
+
+
+def _method(group: Group, cls: type, name: str, function: Callable[..., Any]) -> MethodInterface:
+    label, parameters = f"{cls.__name__}.{name}", [*inspect.signature(function).parameters.values()]
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise UsageError(f"{label} has a `yield`, but a call has one result: stream with ctx.send")
+    if not parameters:
+        raise UsageError(f"{label} has no `self` parameter")
+    takes_context = _takes_context(group, cls, label, function, parameters)
+    is_read_only, policy = hasattr(function, _READ_ONLY), getattr(function, _RETRY, None)
+    if policy is not None and is_read_only:
+        raise UsageError(f"{label} is read-only, so it is never retried: remove @retried")
+    if policy is not None and policy.timeout_s is not None and not is_async_function(function):
+        raise UsageError(f"{label} cannot be interrupted at timeout_s: write it as `async def`")
+    method = MethodInterface(cls, name, function, takes_context, is_read_only)
+    # A subclass that overrides an internal method must not publish it by accident.
+    method.is_internal = any(hasattr(vars(base).get(name), _INTERNAL) for base in cls.__mro__)
+    method.caller_signals = getattr(function, _CALLER_SIGNALS, ())
+    if method.caller_signals and (is_read_only or method.is_internal):
+        kind = "read-only" if is_read_only else "internal"
+        raise UsageError(f"{label} is {kind}, so no member can signal its calls: remove @caller_may_signal")
+    return method
+
+
+def _takes_context(
+    group: Group, cls: type, label: str, function: Callable[..., Any], parameters: list[inspect.Parameter]
+) -> bool:
+    """Return whether a method's first parameter is its context. A context in another place is refused, or warned about.
+
+    The warning is for hints such as `Context | None`, which release 0.2.0 accepted in any place, as an ordinary argument.
+    """
+    takes_context = False
+    for at, one in enumerate(parameters):
+        if not at or not is_context(cls, function, one):
+            continue
+        text = f"the context of {label} must be its first parameter after `self`"
+        if at == 1 and one.kind is not inspect.Parameter.KEYWORD_ONLY:
+            takes_context = True
+        elif is_named_context(one) or one.annotation in (Context, inspect.Parameter.empty, Any):
+            raise UsageError(text)
+        else:
+            group.warn(f"{text}: `{one.name}` is treated as an argument")
+    return takes_context

@@ -1,0 +1,372 @@
+"""`Context`: what a handler or an actor's method can do while it handles one event."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import math
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from hashlib import sha256
+from random import Random
+from typing import Any, Final, TypeVar, overload
+from urllib.parse import quote
+from uuid import UUID
+
+from trilogue.actors.protocol.errors import InvalidRange, UsageError
+from trilogue.actors.protocol.format.grants import Level, change_bodies, check_grantable, grants_session, level_of
+from trilogue.actors.protocol.format.headers import Content, HeadedBody, Headers
+from trilogue.actors.protocol.ids import check_writable
+from trilogue.actors.protocol.messages import Message
+from trilogue.client import tracing
+from trilogue.client.calls.call_messages import SEND, ActorId, check_name
+from trilogue.client.calls.interface import ActorInterface
+from trilogue.client.calls.one_way import OutgoingCall
+from trilogue.client.calls.references import OneWayRef
+from trilogue.client.calls.schedules import Duration, microseconds_in
+from trilogue.client.calls.unfinished import Expression
+from trilogue.client.connection.queries import LIMIT_MAX, check_count
+from trilogue.client.outbox.outbox import as_bytes, with_headers
+from trilogue.durable.handlers.emitting import as_event
+from trilogue.durable.handlers.former_paths import pickled_by_former_path
+from trilogue.durable.handlers.resources import resource_in
+from trilogue.durable.handlers.running_call import RunningCall
+from trilogue.durable.replay.once import in_step
+from trilogue.durable.replay.waits import Waits, decoder_for
+from trilogue.durable.retries import RetryPolicy
+
+A = TypeVar("A")
+T = TypeVar("T")
+
+SEND_OVERHEAD_BYTES: Final = 32
+QUOTED_KEY_CHARACTERS_MAX: Final = 255  # Services such as Stripe accept no longer idempotency key.
+EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+LATER_S_MAX: Final = 100 * 365 * 86_400
+
+
+@pickled_by_former_path
+class Context:
+    """The handler API.
+
+    If the handler returns, `state`, sends and timers commit atomically. If it raises, they are discarded.
+    """
+
+    __slots__ = ("_call", "state")
+
+    def __init__(self, call: RunningCall) -> None:
+        self._call = call
+        self.state: Any = None
+
+    @property
+    def session(self) -> str:
+        """The handled session. For a durable actor, that is "CLASS/ID"."""
+        return self._call.session
+
+    @property
+    def id(self) -> str:
+        """The id of the durable actor. In a plain handler, this is the session's name."""
+        return self.session if self._own_actor() is None else self.session.partition("/")[2]
+
+    @property
+    def sender(self) -> str:
+        """The sender of the event: a client's name or a gateway's user.
+
+        If the event comes from a handler, an actor or a handler's timer, the sender is "@GROUP/SESSION". The sender of a
+        scheduled call is whoever has set the schedule.
+        """
+        return self._call.event.sender
+
+    @property
+    def key(self) -> str:
+        """A unique id of this event that is the same on every attempt. Use it as an idempotency key for other systems.
+
+        It consists of printable ASCII characters, so it is valid in an HTTP header.
+        """
+        event = self._call.event
+        position = f"{event.timer}@{event.at_us}" if event.timer else event.seq
+        key = f"{self._call.own_sender.removeprefix('@')}/{position}"
+        if key.isascii() and key.isprintable():
+            return key
+        # No other key begins with a tilde, so this cannot equal the key of an id that contains percent signs.
+        quoted = quote(key, safe="/@:!", errors="surrogatepass")
+        return "~" + (quoted if len(quoted) < QUOTED_KEY_CHARACTERS_MAX else sha256(quoted.encode()).hexdigest())
+
+    @property
+    def now(self) -> datetime:
+        """The time at which the call or message was stored, or the timer was due, in UTC.
+
+        After `sleep` or `receive`, it is the time at which that wait ended. It is equal in every attempt and in a rebuild, and
+        follows a test's virtual clock.
+        """
+        return EPOCH + timedelta(microseconds=self._call.event_us)
+
+    @property
+    def random(self) -> Random:
+        """A random generator that yields the same numbers in every attempt at this event, and in a rebuild.
+
+        Each task has its own generator, so do not pass it to other tasks. Whoever knows `key` and `now` can compute the
+        numbers, so make secrets with the module `secrets`, in a step.
+        """
+        return self._series("random", "numbers")
+
+    def uuid(self) -> UUID:
+        """Return a new version 4 UUID. Every attempt at this event gets the same series of them, as with `random`."""
+        return UUID(int=self._series("uuid", "uuids").getrandbits(128), version=4)
+
+    @property
+    def attempt(self) -> int:
+        """The number of this attempt at the event under its retry policy, from 1. A crash does not count as an attempt."""
+        return self._call.attempt
+
+    @overload
+    def resource(self, set_up: Callable[[], AsyncIterator[T]], /) -> T: ...
+
+    @overload
+    def resource(self, set_up: Callable[[], Coroutine[Any, Any, T]], /) -> T: ...
+
+    @overload
+    def resource(self, set_up: Callable[[], Iterator[T]], /) -> T: ...
+
+    @overload
+    def resource(self, set_up: Callable[[], T], /) -> T: ...
+
+    def resource(self, set_up: Callable[[], Any], /) -> Any:
+        """Return this worker's value of a function that has `@app.resource`: ``ctx.resource(database)``."""
+        return resource_in(self._call.resources, set_up)
+
+    @property
+    def newer(self) -> bool:
+        """Whether the worker knows of a later message in the session, other than the handler's own messages."""
+        return self._call.has_newer()
+
+    def send(self, session: str, body: bytes, *, headers: Headers | None = None) -> None:
+        """Send a message as "@GROUP/SESSION" when this event commits. It is stored exactly once.
+
+        Messages to the same session are stored in the order of the `send` calls. `headers` works as in `Client.post`. The
+        event's own headers are not passed on.
+        """
+        self._send(session, body, headers)
+
+    def _send(self, session: str, body: bytes, headers: Headers | None, *, is_call: bool = False) -> object:
+        self._check_committable("send")
+        content = as_bytes(body) if headers is None else with_headers(body, headers)
+        session = check_writable(session)
+        if (spans := tracing.spans) is not None:
+            begin = spans.begin_call if is_call else partial(spans.begin_send, "send")
+            span, content = begin(session, content, self._call.limits.commit_bytes_max // 2)
+            span.end()
+        return self._add_send(session, content)
+
+    def _add_send(self, session: str, content: Content) -> object:
+        call = self._call
+        send = session, content
+        call.sends.append(send)
+        if call.scope is not None and (branches := call.scope.branches) is not None:
+            branches.senders[id(send)] = branches.current().id
+        call.sends_bytes += len(session.encode()) + len(content) + SEND_OVERHEAD_BYTES
+        if type(content) is HeadedBody:  # The commit stores the target's name a second time, with the headers.
+            call.sends_bytes += len(session.encode()) + SEND_OVERHEAD_BYTES
+        return send
+
+    def grant(self, member: str, session: str, *, write: bool = True) -> None:
+        """Let a gateway's user read the session, and with `write` also write to it, when this event commits.
+
+        Like a message from `send`, the grant is stored exactly once. This handler's changes for one member keep their order.
+        It is stored just after the commit, so a caller may get its result a moment earlier. See `Client.grant`.
+        """
+        self._change_grant("grant", member, session, level_of(write))
+
+    def revoke(self, member: str, session: str) -> None:
+        """Remove the member's grant of the session when this event commits. See `grant` and `Client.revoke`."""
+        self._change_grant("revoke", member, session, None)
+
+    def _change_grant(self, what: str, member: str, session: str, level: Level | None) -> None:
+        self._check_committable(what)
+        [body] = change_bodies({check_grantable(session): level})
+        self._add_send(grants_session(member), body)
+
+    @overload
+    def actor(self, cls: type[A], id: ActorId) -> OneWayRef[A]: ...
+
+    @overload
+    def actor(self, cls: A) -> OneWayRef[A]: ...
+
+    def actor(self, cls: Any, id: ActorId | None = None) -> OneWayRef[Any]:
+        """Return a reference to a durable actor: ``ctx.actor(Account, "bob").deposit(amount)``, or ``ctx.actor(self)``.
+
+        A call is one-way unless it is awaited. As with `send`, a one-way call is stored exactly once after this event commits.
+        Calls to the same actor keep their order.
+        """
+        self._check_committable("actor")
+        if id is not None or isinstance(cls, type):
+            return OneWayRef(self, cls, id)  # type: ignore[arg-type]
+        if cls is not self.state or (runner := self._call.runner) is None:
+            raise UsageError("ctx.actor takes an actor class and an id, or the `self` of an actor's method")
+        return OneWayRef(self, runner.interface.cls, self.id)
+
+    def forget(self) -> None:
+        """Delete this actor or session with this event's commit: its state, its timers, and its messages up to this event.
+
+        The event's sends still leave, and its caller gets its result. Later calls start from a new state.
+        """
+        self._check_committable("forget")
+        self._call.forgets = True
+
+    def later(
+        self, seconds: float = 0, *, minutes: float = 0, hours: float = 0, days: float = 0, name: str, body: bytes = b""
+    ) -> None:
+        """Set a timer that calls this handler after the given delay, with ``event.timer == name`` and this body.
+
+        The timer never fires early by the workers' clocks, but can fire late after an outage. A negative delay fires
+        immediately. An existing timer with the same name is rescheduled.
+        """
+        self._check_committable("later")
+        self._check_plain("later", "schedule(after=…)(…)")
+        total_s = seconds + 60 * (minutes + 60 * (hours + 24 * days))
+        if not total_s <= LATER_S_MAX:
+            raise InvalidRange(f"a timer delay of {total_s} s is invalid: pass a number of at most 100 years")
+        due_us = self._call.now_us() + math.ceil(1e6 * max(0, total_s))
+        self._call.timers.set(check_name("timer", name), due_us, as_bytes(body))
+
+    def cancel(self, name: str) -> bool:
+        """Cancel the timer with this name, and return whether it existed."""
+        self._check_committable("cancel")
+        self._check_plain("cancel", "unschedule()")
+        return self._call.timers.drop(name)
+
+    def once(self, name: str, work: Callable[..., Any], /, *arguments: Any, **options: Any) -> Awaitable[Any]:
+        """Run a durable step: ``await ctx.once("charge", pay, ctx.key)`` stores the result of ``pay(ctx.key)`` and returns it.
+
+        The work runs at least once. After its result is stored, it never runs again. Later attempts at this event get the
+        stored result for this name. If the work raises, no result is stored. A plain function runs in a thread. docs/state.md
+        lists the supported result types. This resembles Restate's `ctx.run`, but earlier events are not replayed.
+
+        With ``retry=RetryPolicy(…)``, failed work is repeated within this attempt, and the last failure is raised. That keyword
+        goes to `work` instead if `work` has a parameter of that name.
+        """
+        self._check_async("once")
+        retry = options.pop("retry") if _is_step_policy(options.get("retry"), work) else None
+        return self._call.steps().run(check_name("step", name), work, arguments, options, retry)
+
+    def emit(self, value: Any) -> None:
+        """Show a value to the readers of this call (`CallHandle.events`) at once, also from a step or its thread.
+
+        The value is converted to JSON like a result. A step that runs again replaces its events. Outside of steps, an event
+        that a replay repeats counts once. All events are stored before the call's result. A scheduled call has no handle, so
+        its events are dropped. Raises `UsageError` in a plain handler or if the value has no JSON, and `MessageTooLarge` above
+        256 KiB, or if the call has emitted 500,000 events or 64 MiB.
+        """
+        call = self._call
+        if call.runner is None:
+            raise UsageError("a plain handler has no caller who could read ctx.emit: use ctx.send, or an actor's method")
+        encoded = as_event(value, call.limits)
+        if (emitter := call.emitter()) is not None:
+            emitter.emit(encoded, sys._getframe(1))
+
+    def sleep(self, name: str, duration: Duration) -> Awaitable[None]:
+        """Sleep durably, for seconds or a `timedelta`: ``await ctx.sleep("cooling off", timedelta(days=1))``.
+
+        The due time is recorded under the name, so a crash or a deploy does not change it. A loop may repeat a name. While a
+        call only waits, it has no task, and later runs again from its start with its recorded steps. The actor stays occupied.
+        """
+        delay_us = microseconds_in("duration", duration, -math.inf)
+        return self._waits("sleep").wait(check_name("sleep", name), delay_us)
+
+    @overload
+    def receive(self, name: str, type: type[T], /) -> Awaitable[T]: ...
+
+    @overload
+    def receive(self, name: str, type: type[T], /, *, timeout: Duration | None) -> Awaitable[T | None]: ...
+
+    @overload
+    def receive(self, name: str, type: Any = Any, /, *, timeout: Duration | None = None) -> Awaitable[Any]: ...
+
+    def receive(self, name: str, type: Any = Any, /, *, timeout: Duration | None = None) -> Awaitable[Any]:
+        """Wait durably for this call's next signal with this name (`CallHandle.signal`), and return its value.
+
+        Return None if the timeout comes first. A signal that came early is returned at once, and each is returned only once.
+        The value is validated like an argument with the hint `type`. If it does not fit, the wait continues. See also `sleep`.
+        """
+        call, waits = self._call, self._waits("receive")
+        if call.runner is None or (call.event.timer and timeout is None):
+            raise UsageError("ctx.receive would wait forever: only a call to an actor can get signals, unless it is scheduled")
+        delay_us = None if timeout is None else microseconds_in("timeout", timeout, -math.inf)
+        package = call.runner.interface.cls.__module__.partition(".")[0]
+        return waits.wait(check_name("signal", name), delay_us, decoder_for(type, package))
+
+    def _waits(self, what: str) -> Waits:
+        self._check_async(what)
+        if in_step.get():
+            raise UsageError(f"ctx.{what} in a step would repeat the step's work after the wait: call it outside `ctx.once`")
+        return self._call.waits()
+
+    def history(self, last: int = 100) -> Awaitable[list[Message]]:
+        """Return the session's `last` untrimmed messages up to this event, oldest first: ``await ctx.history(last=40)``."""
+        self._check_async("history")
+        return self._call.history(check_count("last", last, 1, LIMIT_MAX))
+
+    def _send_call(self, session: str, kind: int, body: bytes) -> object:
+        """See `OneWaySender`."""
+        self._check_committable("actor")
+        if kind != SEND and session == self.session and (runner := self._call.runner) is not None:
+            runner.schedule_own(self._call, body)
+            return None
+        return self._send(session, body, None, is_call=True)
+
+    def _await_call(self, call: OutgoingCall, value_of: Callable[[bytes], Any]) -> Awaitable[Any]:
+        """See `OneWaySender`."""
+        self._check_committable("actor")
+        return self._call.awaited_calls().result(call, value_of)
+
+    def _begin_expression(self, expression: Expression) -> Expression:
+        """See `OneWaySender`."""
+        self._call.expressions.append(expression)
+        return expression
+
+    def _warn(self, key: str, text: str) -> None:
+        """See `OneWaySender`."""
+        self._call.warn(key, text)
+
+    def _series(self, what: str, name: str) -> Random:
+        """Return a generator of the running branch. UUIDs have their own, so that drawing a number does not change them."""
+        if in_step.get():
+            raise UsageError(
+                f"ctx.{what} in a step would change later values when the step is skipped: pass the value to the step"
+            )
+        branch = self._call.drawing_branch()
+        if name not in branch.series:
+            # Python promises that a text seed gives the same `random()` numbers in all its versions.
+            branch.series[name] = Random(f"{name} {self.key} {self._call.event.at_us} {branch.id.hex()}".rstrip())
+        return branch.series[name]
+
+    def _own_actor(self) -> tuple[ActorInterface, str] | None:
+        """See `OneWaySender`."""
+        runner = self._call.runner
+        return None if runner is None else (runner.interface, self.session)
+
+    def _check_plain(self, what: str, instead: str) -> None:
+        if self._call.runner is not None:
+            raise UsageError(f"an actor has no ctx.{what}: use ctx.actor(self).METHOD.{instead}")
+
+    def _check_committable(self, what: str) -> None:
+        if in_step.get():
+            raise UsageError(f"ctx.{what} in a step would be lost when the step is skipped: call it after `await ctx.once`")
+        if self._call.is_over:
+            raise UsageError(f"ctx.{what} was called after its handler returned: await all tasks that use ctx")
+
+    def _check_async(self, what: str) -> None:
+        if not self._call.is_async:
+            raise UsageError(f"ctx.{what} has to be awaited: write the handler as `async def`")
+
+
+def _is_step_policy(retry: object, work: Callable[..., Any]) -> bool:
+    if not isinstance(retry, RetryPolicy):
+        return False
+    with contextlib.suppress(TypeError, ValueError):  # Some built-in functions have no signature.
+        if "retry" in inspect.signature(work).parameters:
+            return False
+    if retry.dead_letter is not None:
+        raise UsageError("a step's retry policy cannot have a dead_letter: catch the step's last failure instead")
+    return True

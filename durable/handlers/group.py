@@ -1,0 +1,140 @@
+"""A group of handlers, and which of them handles a session."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Any, NamedTuple
+
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.globs import matches
+from trilogue.actors.protocol.pattern_relations import covers
+from trilogue.client.commits.commits import check_group
+from trilogue.durable.handlers.context import Context
+from trilogue.durable.handlers.event import Event
+from trilogue.durable.handlers.former_paths import pickled_by_former_path
+from trilogue.durable.handlers.resources import SetUp, check_set_up
+from trilogue.durable.handlers.running_call import MethodRunner
+from trilogue.durable.retries import DEFAULT_RETRY, RetryPolicy
+from trilogue.durable.states import check_state_class
+
+logger = logging.getLogger("trilogue.client.handlers.calls")  # Programs configure the handlers' loggers by name.
+
+Function = Callable[[Event, Context], Awaitable[None] | None]
+
+
+@pickled_by_former_path
+class Handler(NamedTuple):
+    """A handler function with its session pattern, state class and retry policy. Only an actor class has a `runner`."""
+
+    pattern: str
+    state: type
+    function: Function
+    is_async: bool
+    retry: RetryPolicy = DEFAULT_RETRY
+    runner: MethodRunner | None = None
+
+    def __reduce__(self) -> tuple[type[Handler], tuple[object, ...]]:
+        """Omit fields that have their default values. An older worker that lacks those fields can then unpickle the handler."""
+        fields: tuple[object, ...] = self.pattern, self.state, self.function, self.is_async
+        if self.runner is not None:
+            return Handler, (*fields, self.retry, self.runner)
+        return Handler, fields if self.retry == DEFAULT_RETRY else (*fields, self.retry)
+
+
+@pickled_by_former_path
+class Group:
+    """Handlers that run on the same workers. With `begins_now`, messages stored before the group's first start are skipped."""
+
+    # These defaults are set on the class, because groups that an older release pickled lack the attributes.
+    warnings: tuple[str, ...] = ()
+    resources: tuple[SetUp, ...] = ()
+
+    def __init__(self, name: str, *, begins_now: bool = False) -> None:
+        self.name = check_group(name)
+        self.begins_now = begins_now
+        self.handlers: list[Handler] = []
+
+    def add(self, pattern: str, state: type, function: Function, retry: RetryPolicy = DEFAULT_RETRY) -> None:
+        """Add a handler, replacing any with the same pattern. Raises `UsageError` if its state cannot be stored."""
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise UsageError(f"the handler of {pattern!r} has a `yield`, and so would never run: use ctx.send")
+        check_state_class(state, self.warn)
+        is_async = is_async_function(function)
+        if not isinstance(retry, RetryPolicy):
+            raise UsageError(f"retry={retry!r}: pass a RetryPolicy, such as RetryPolicy(attempts=5)")
+        if retry.timeout_s is not None and not is_async:
+            raise UsageError(f"the handler of {pattern!r} cannot be interrupted at timeout_s: write it as `async def`")
+        self.put(Handler(pattern, state, function, is_async, retry))
+
+    def put(self, handler: Handler) -> None:
+        """Add a validated handler, replacing any with the same pattern."""
+        if (mistake := self._unreachable(handler)) is not None:
+            self.warn(mistake)
+        by_pattern = {one.pattern: one for one in (*self.handlers, handler)}
+        self.handlers = [*by_pattern.values()]
+
+    def add_resource(self, set_up: SetUp) -> None:
+        """Add a resource, replacing an earlier definition of it. Raises `UsageError`."""
+        check_set_up(set_up)
+        self.resources = (*(one for one in self.resources if not _is_redefinition(one, set_up)), set_up)
+
+    def warn(self, text: str) -> None:
+        """Report a probable mistake in a definition. The group's workers publish it for `trilogue handlers status`."""
+        if text not in self.warnings:
+            self.warnings = (*self.warnings, text)
+            logger.warning("%s: %s", self.name, text)
+
+    def prepare(self) -> None:
+        """Build the codecs of the actors' methods now, so that no call is delayed.
+
+        Raises `UsageError` for an invalid type hint.
+        """
+        for handler in self.handlers:
+            if handler.runner is not None:
+                handler.runner.prepare()
+
+    def _unreachable(self, new: Handler) -> str | None:
+        """Return a warning if adding this handler would make any handler unreachable, and otherwise None."""
+        pattern = new.pattern
+        for one in self.handlers:
+            if one.pattern == pattern:
+                if _label(one) == _label(new) if new.runner else _is_redefinition(one.function, new.function):
+                    return None
+                return f"two handlers have the pattern {pattern!r}: {_label(new)} replaces {_label(one)}"
+            if covers(one.pattern, pattern):
+                return f"the handler of {pattern!r} is never called, because {one.pattern!r} matches first: swap the two"
+        return None
+
+    @property
+    def patterns(self) -> list[str]:
+        """The patterns of all handlers."""
+        return [one.pattern for one in self.handlers]
+
+    def handler_of(self, session: str) -> Handler | None:
+        """Return the first handler whose pattern matches the session, or None."""
+        for one in self.handlers:
+            if matches(session, one.pattern):
+                return one
+        return None
+
+
+def is_async_function(function: Callable[..., Any]) -> bool:
+    """Return whether calling the function or callable object returns a coroutine, even through a decorator."""
+    return any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function), type(function).__call__)))
+
+
+def _label(handler: Handler) -> str:
+    if handler.runner is not None:
+        return f"{handler.state.__module__}.{handler.state.__qualname__}"
+    return getattr(handler.function, "__name__", type(handler.function).__name__)
+
+
+def _is_redefinition(old: Callable[..., Any], new: Callable[..., Any]) -> bool:
+    """Whether `new` is `old`, or redefines `old` because a notebook cell or a module was executed again."""
+    first, second = (getattr(inspect.unwrap(one), "__code__", None) for one in (old, new))
+    if old == new or first is None or second is None or first is second:
+        return old == new
+    is_elsewhere_in_file = first.co_filename == second.co_filename and first.co_firstlineno != second.co_firstlineno
+    return first.co_qualname == second.co_qualname and not is_elsewhere_in_file

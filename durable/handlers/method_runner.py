@@ -1,0 +1,377 @@
+"""The handler function of an actor class: it decodes each event as a call, runs the method, and records the outcome. Rules:
+
+1. The result of an awaited call is part of the commit that contains its effects.
+2. An awaited call that raises is not retried, unless its method has a retry policy. The error of the last attempt becomes the
+   call's result, and the actor continues. A one-way call with `on_error` is treated the same way, but its error is sent to the
+   `on_error` method.
+3. Any other call that raises is a failed event. Its method's retry policy applies, or the class's if the method has none.
+4. A message that is not a call gets an error as its result, so it cannot block the actor.
+5. A one-way call may name *receivers*: actor methods that get its result or its error. Only calls from handlers may do so.
+   Otherwise a client could use a receiver to write to a session for which its token has no rights.
+6. A *restricted* caller (``restricted_calls``) cannot call an internal method, and cannot park the actor. Its one-way
+   and scheduled calls fail like awaited ones. The error of a one-way call is stored as its result. A scheduled call has no seq,
+   so its error is stored as a `DeadLetter` in the actor's own session.
+7. A scheduled call has the sender and the restrictions of the party that has set the schedule.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from collections.abc import Awaitable, Mapping
+from dataclasses import replace
+from datetime import datetime, timedelta
+from typing import Any, Final, NamedTuple, NoReturn
+
+from trilogue.actors.protocol.errors import Forbidden, InvalidSession, MessageTooLarge, UsageError
+from trilogue.actors.protocol.format.headers import Content
+from trilogue.actors.protocol.ids import check_writable, is_handler_id, sender_of
+from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted, name_refusal
+from trilogue.actors.runtime.clocks import wall_us
+from trilogue.client.calls.call_messages import (
+    CALL,
+    SCHEDULE,
+    SEND,
+    CallMessage,
+    ReplyTarget,
+    pack_call,
+    unpack_call,
+    unpack_comparison,
+)
+from trilogue.client.calls.interface import ActorInterface, MethodInterface
+from trilogue.client.calls.one_way import ActorCall
+from trilogue.client.calls.outcomes import ARE_EQUAL, JSON, Failure, describe_error, failure_in
+from trilogue.client.calls.parties import OWN, Party, StoredEvent, party_of_timer
+from trilogue.client.commits.commits import Parked, pack
+from trilogue.client.commits.state_log import commit_bytes_of
+from trilogue.client.values.collections.references import State
+from trilogue.client.values.value_format import PRIMITIVES
+from trilogue.durable.handlers import scheduled_calls
+from trilogue.durable.handlers.context import EPOCH, Context
+from trilogue.durable.handlers.event import Event, EventWithHeaders
+from trilogue.durable.handlers.former_paths import pickled_by_former_path
+from trilogue.durable.handlers.group import is_async_function
+from trilogue.durable.handlers.resources import Resources, resource_in
+from trilogue.durable.handlers.running_call import FailureAnswer, RunningCall
+from trilogue.durable.handlers.tracebacks import traceback_of
+from trilogue.durable.replay.loop_hooks import Scope
+from trilogue.durable.retries import DEFAULT_RETRY, LETTER_START, DeadLetter, RetryPolicy, is_expected, needs_newer_code
+from trilogue.durable.states import StateCodec, has_changed
+
+logger = logging.getLogger("trilogue.client.handlers.method_runner")  # Programs configure this logger by name.
+
+ONE_ATTEMPT: Final = RetryPolicy(attempts=1)
+TRACEBACK_CHARACTERS_MAX: Final = 4_000
+
+
+class _Receivers(NamedTuple):
+    reply_to: ReplyTarget | None
+    on_error: ReplyTarget | None
+
+
+_NO_RECEIVERS: Final = _Receivers(None, None)
+
+
+@pickled_by_former_path
+class ActorRunner:
+    """Runs the calls of one actor class. `retry` is the class's policy, and `policies` has the methods' own policies.
+
+    `concurrency` is the class's cap on concurrent calls, which the worker applies (``permits``).
+    """
+
+    def __init__(
+        self, interface: ActorInterface, retry: RetryPolicy, policies: Mapping[str, RetryPolicy], concurrency: int | None
+    ) -> None:
+        self.interface = interface
+        self._retry = retry
+        self._policies = policies
+        self.concurrency = concurrency
+        self.async_methods = {name for name, one in interface.methods.items() if is_async_function(one.function)}
+
+    def prepare(self) -> None:
+        """Resolve all type hints, so that a mistake in them keeps the worker from starting. Raises `UsageError`."""
+        for method in self.interface.methods.values():
+            _ = method.values, method.result
+
+    # ------------------------------------------------------------------ calls in the log
+
+    def handle(self, event: Event, context: Context) -> None:
+        """Handle an event of a class without async methods."""
+        if (begun := self._begin(event, context)) is not None:
+            call, method, arguments = begun
+            self._finish(event, context, call, method, _invoke(method, context, arguments))
+
+    async def handle_async(self, event: Event, context: Context) -> None:
+        """Handle an event of a class with async methods."""
+        if (begun := self._begin(event, context)) is not None:
+            call, method, arguments = begun
+            value = _invoke(method, context, arguments)
+            if method.name in self.async_methods and inspect.isawaitable(value):
+                value = await self._within_timeout(method, value, context._call.scope)
+            self._finish(event, context, call, method, value)
+
+    def may_wait(self, body: bytes) -> bool:
+        """Return whether the event with this body calls an async method."""
+        call = unpack_call(body)
+        return call is not None and call.kind <= SEND and call.method in self.async_methods
+
+    def _begin(self, event: Event, context: Context) -> tuple[CallMessage, MethodInterface, dict[str, Any]] | None:
+        """Decode the event. Return the call to run, or None if the event only changes schedules."""
+        running, call = context._call, unpack_call(event.body)
+        if call is None:
+            running.is_answered = True
+            if event.own and event.body.startswith(LETTER_START):  # rule 6
+                return None
+            raise UsageError(
+                f"message {event.seq} of {event.session!r} is not a call: use client.actor({self.interface.name}, …)"
+            )
+        if event.timer:
+            sender, restricted = party_of_timer(event.body) or OWN
+            if sender:
+                running.event = event._replace(sender=sender, own=False)
+        else:
+            restricted = is_restricted(running.sender_id, event.packed_headers if type(event) is EventWithHeaders else b"")
+        running.is_answered = call.kind == CALL or restricted or _receivers(call, running.sender_id).on_error is not None
+        if call.kind == CALL and call.detail is not None and is_handler_id(running.sender_id):
+            running.chain = [str(session) for session in call.detail] if type(call.detail) is list else ()
+        if call.kind <= SEND:
+            return call, *self._decode(running, call, restricted)
+        if event.timer:
+            scheduled_calls.split_occurrence(running.timers, event.timer, call, event.body, event.at_us, running.now_us())
+        else:
+            self._change_schedules(running, call, Party(event.sender, restricted))
+        return None
+
+    def _change_schedules(self, running: RunningCall, call: CallMessage, party: Party) -> None:
+        timers, at_us = running.timers, running.event.at_us
+        if call.kind == SCHEDULE:
+            self._decode(running, call, party.is_restricted)
+        running.is_refused = party.is_restricted
+        before_count, before_bytes = len(timers), timers.size_bytes
+        scheduled_calls.apply(timers, call, party, scheduled_calls.SetAt(at_us, at_us, at_us))
+        # The other half is kept free, so that the calls of all other parties still succeed.
+        room_bytes = running.limits.commit_bytes_max - commit_bytes_of(running.committed_state, running.limits)
+        count_max, bytes_max = timers.restricted_limits(room_bytes)
+        if party.is_restricted and len(timers) > max(count_max, before_count):
+            text = f"{running.session!r} would have {len(timers):,} schedules"
+            raise MessageTooLarge(f"{text}, and a token with rights may fill {count_max:,}: cancel some schedules")
+        if party.is_restricted and timers.size_bytes > max(bytes_max, before_bytes):
+            text = f"the schedules of {running.session!r} would take {timers.size_bytes:,} bytes"
+            raise MessageTooLarge(f"{text}, and a token with rights may fill {bytes_max:,}: cancel some schedules")
+        running.is_refused = False
+
+    def _decode(self, running: RunningCall, call: CallMessage, restricted: bool) -> tuple[MethodInterface, dict[str, Any]]:
+        try:
+            method = self.interface.methods.get(call.method) or self.interface.method(call.method)
+            if restricted:
+                _check_restricted(method, running.event.sender)
+            return method, method.decode(call.arguments, call.is_json)
+        except Exception as error:
+            running.is_refused = restricted
+            running.is_outdated = isinstance(error, UsageError) and needs_newer_code(str(error))
+            raise
+
+    def _finish(self, event: Event, context: Context, call: CallMessage, method: MethodInterface, value: Any) -> None:
+        running = context._call
+        if type(value) not in PRIMITIVES and inspect.isawaitable(value):
+            if isinstance(value, ActorCall):
+                raise UsageError(f"{method.label} returned an awaitable: {value.mistake}")
+            if method.name not in self.async_methods:
+                raise UsageError(f"{method.label} returned an awaitable: write it as `async def`")
+        if method.is_read_only:
+            _check_unchanged(method, context.state, running.committed_state)
+        if call.kind == CALL:
+            running.results[event.seq] = outcome = method.outcome_of(value, call.is_json)
+            running.sends_bytes += len(outcome)
+        elif (receiver := _receivers(call, running.sender_id).reply_to) is not None:
+            context.send(receiver.session, _reply(receiver, method.reply_of(value)))
+
+    async def _within_timeout(self, method: MethodInterface, running: Awaitable[Any], scope: Scope | None = None) -> Any:
+        if (timeout_s := self._policies.get(method.name, self._retry).timeout_s) is None:
+            return await running
+        try:
+            async with asyncio.timeout(timeout_s) as timeout:
+                if scope is not None:
+                    scope.exempt_timers()
+                return await running
+        except TimeoutError as error:
+            if timeout.expired():
+                raise TimeoutError(f"the attempt took longer than {timeout_s:g} s") from error.__cause__
+            raise
+
+    def schedule_own(self, running: RunningCall, body: bytes) -> None:
+        """Apply a SCHEDULE or UNSCHEDULE message that the running actor sends to itself. It is part of the current event."""
+        call = unpack_call(body)
+        assert call is not None
+        event_us, now_us = running.event_us, running.now_us()
+        # A scheduled call that keeps scheduling itself for a past time must let the waiting calls run.
+        set_at = scheduled_calls.SetAt(event_us, now_us, now_us if running.event.timer else event_us)
+        scheduled_calls.apply(running.timers, call, OWN, set_at)
+
+    # ------------------------------------------------------------------ failures, for the dispatcher
+
+    def cancels(self, message: StoredEvent, timer: str) -> bool:
+        """Return whether the message cancels the timer."""
+        return (call := unpack_call(message.body)) is not None and scheduled_calls.cancels(call, _party_of(message), timer)
+
+    def sender_of(self, event: StoredEvent) -> str:
+        """Return the name of the party that has caused the event (rule 7)."""
+        return _party_of(event).sender or sender_of(event.sender_id)
+
+    def retry_of(self, event: StoredEvent) -> RetryPolicy:
+        """Return the event's retry policy (rules 2 to 4, and 6)."""
+        if (call := unpack_call(event.body)) is None:
+            return ONE_ATTEMPT
+        is_answered = call.kind == CALL or _receivers(call, event.sender_id).on_error is not None
+        restricted = _party_of(event).is_restricted
+        policy = self._policies.get(call.method) or (ONE_ATTEMPT if is_answered or restricted else self._retry)
+        if restricted and policy.attempts is None:
+            policy = replace(policy, attempts=DEFAULT_RETRY.attempts)
+        return policy if is_answered or policy.dead_letter else replace(policy, dead_letter=self._retry.dead_letter)
+
+    def answer_failure(
+        self, session: str, event: StoredEvent, failure: Parked, error: BaseException | None
+    ) -> FailureAnswer | None:
+        """Return the result or send that reports an event's final failure, or None if the failure must park the actor."""
+        call, party, described = unpack_call(event.body), _party_of(event), _failure(error, failure.reason)
+        if failure.timer and party.is_restricted:
+            # Everyone who may read the actor sees this letter, so it has no traceback.
+            text = str(described)[:TRACEBACK_CHARACTERS_MAX].encode(errors="replace").decode()
+            letter = DeadLetter(self.interface.group, session, 0, failure.timer, party.sender, failure.attempts, text, None)
+            return FailureAnswer({}, [(session, letter.to_bytes())])
+        if call is None or call.kind == CALL or party.is_restricted:
+            return FailureAnswer({event.seq: described.to_outcome()}, [])
+        replies = self.error_replies(event, described.to_outcome())
+        return FailureAnswer({}, replies) if replies else None
+
+    def error_replies(self, event: StoredEvent, outcome: bytes) -> list[tuple[str, Content]]:
+        """Return the send that reports a failed outcome to the call's `on_error` method, if it has one."""
+        if (call := unpack_call(event.body)) is None or (receiver := _receivers(call, event.sender_id).on_error) is None:
+            return []
+        return [(receiver.session, _reply(receiver, pack(str(failure_in(outcome)))))]
+
+    # ------------------------------------------------------------------ read-only calls
+
+    async def read(self, session: str, state: State, body: bytes, resources: Resources, caller: Party) -> bytes:
+        """Run a read-only call on a copy of this committed state, and return its outcome.
+
+        `body` may instead hold two calls to compare. The outcome then says whether their arguments are equal.
+        """
+        try:
+            call = unpack_call(body)
+            if call is None and (calls := unpack_comparison(body)):
+                method = self.interface.method(calls[0].method)
+                may_compare = not (caller.is_restricted and method.is_internal)
+                return ARE_EQUAL if may_compare and method.has_equal_arguments(*calls) else JSON + b"false"
+            if call is None or not (method := self.interface.method(call.method)).is_read_only:
+                raise UsageError("the worker's version of this method is not read-only: deploy the same code to both sides")
+            if caller.is_restricted:
+                _check_restricted(method, caller.sender)
+            context = _ReadOnlyContext(session, caller.sender, StateCodec(self.interface.cls).load(state), resources)
+            value = _invoke(method, context, method.decode(call.arguments, call.is_json))
+            if method.name in self.async_methods and inspect.isawaitable(value):
+                value = await self._within_timeout(method, value)
+            _check_unchanged(method, context.state, state)
+            return method.outcome_of(value, call.is_json)
+        except BaseException as error:
+            if isinstance(error, asyncio.CancelledError) and (task := asyncio.current_task()) and task.cancelling():
+                raise
+            reason = traceback_of(error)
+            if not is_expected(error):
+                logger.warning("a read-only call to %r has failed: %s", session, reason)
+            return _failure(error, reason).to_outcome()
+
+
+class _ReadOnlyContext(Context):
+    """The `ctx` of a read-only call. Such a call has no commit, so it cannot send messages or record steps."""
+
+    __slots__ = ("_resources", "_sender", "_session")
+
+    def __init__(self, session: str, sender: str, state: Any, resources: Resources) -> None:
+        self._resources = resources
+        self._sender = sender
+        self._session = session
+        self.state = state
+
+    @property
+    def session(self) -> str:
+        return self._session
+
+    @property
+    def id(self) -> str:
+        return self._session.partition("/")[2]
+
+    @property
+    def sender(self) -> str:
+        if not self._sender:
+            raise UsageError("ctx.sender is unknown in this read-only call: upgrade its caller and all machines")
+        return self._sender
+
+    @property
+    def now(self) -> datetime:
+        return EPOCH + timedelta(microseconds=wall_us())  # The call is not in the log.
+
+    def resource(self, set_up: Any, /) -> Any:
+        return resource_in(self._resources, set_up)
+
+    @property
+    def _call(self) -> NoReturn:  # type: ignore[override]
+        raise UsageError(
+            "a read-only method may use only ctx.id, ctx.session, ctx.sender, ctx.now and ctx.resource: remove @read_only"
+        )
+
+
+def _invoke(method: MethodInterface, context: Context, arguments: dict[str, Any]) -> Any:
+    # The method is looked up for each call, so that a test can patch it.
+    function = getattr(context.state, method.name)
+    return function(context, **arguments) if method.takes_context else function(**arguments)
+
+
+def _party_of(event: StoredEvent) -> Party:
+    if event.seq:
+        return Party(sender_of(event.sender_id), is_restricted(event.sender_id, event.headers))
+    return (unpack_call(event.body) and party_of_timer(event.body)) or OWN
+
+
+def _check_restricted(method: MethodInterface, sender: str) -> None:
+    """Raise `Forbidden` unless a restricted caller with this name may call the method."""
+    if method.is_internal:
+        raise method.refusal()
+    if refusal := name_refusal(sender):
+        raise Forbidden(refusal)
+
+
+def _check_unchanged(method: MethodInterface, state: Any, committed: State) -> None:
+    if has_changed(method.cls, state, committed):
+        raise UsageError(f"{method.label} is read-only, but has changed the state: remove @read_only")
+
+
+def _receivers(call: CallMessage, sender_id: str) -> _Receivers:
+    """Return the receivers of a one-way call's result and error (rule 5)."""
+    if call.detail is None or call.kind != SEND or not is_handler_id(sender_id):
+        return _NO_RECEIVERS
+    match call.detail:
+        case [reply_to, on_error, *_]:
+            return _Receivers(_receiver(reply_to), _receiver(on_error))
+    return _NO_RECEIVERS
+
+
+def _receiver(stored: Any) -> ReplyTarget | None:
+    match stored:
+        case [str(session), str(method), str(parameter), *_]:
+            try:
+                return ReplyTarget(check_writable(session), method, parameter)
+            except InvalidSession:
+                return None
+    return None
+
+
+def _reply(receiver: ReplyTarget, value: bytes) -> bytes:
+    return pack_call(SEND, receiver.method, {receiver.parameter: value} if receiver.parameter else {})
+
+
+def _failure(error: BaseException | None, reason: str) -> Failure:
+    """Describe a failure. If there is no exception, as after a worker's death, the message is the last line of `reason`."""
+    failure = Failure("CallFailed", reason.rpartition("\n")[2]) if error is None else describe_error(error)
+    return failure._replace(traceback=reason[-TRACEBACK_CHARACTERS_MAX:])

@@ -1,0 +1,121 @@
+"""The interfaces between the code of this package and the worker that runs it (``workers.handler_call``)."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Sequence
+from typing import NamedTuple, Protocol
+
+from trilogue.actors.protocol.format.handler_sessions import Results
+from trilogue.actors.protocol.format.headers import Content
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.messages import Message
+from trilogue.client.calls.interface import ActorInterface
+from trilogue.client.calls.parties import Party, StoredEvent
+from trilogue.client.calls.unfinished import Expression
+from trilogue.client.commits.commits import Parked
+from trilogue.client.values.collections.references import State
+from trilogue.durable.handlers.emitting import Emitter
+from trilogue.durable.handlers.event import Event
+from trilogue.durable.handlers.resources import Resources
+from trilogue.durable.handlers.timer_table import TimerTable
+from trilogue.durable.replay.awaited_calls import AwaitedCalls
+from trilogue.durable.replay.branches import Branch
+from trilogue.durable.replay.loop_hooks import Scope
+from trilogue.durable.replay.once import Steps
+from trilogue.durable.replay.waits import Waits
+from trilogue.durable.retries import RetryPolicy
+
+
+class FailureAnswer(NamedTuple):
+    """The results and sends that report an event's final failure to its caller."""
+
+    results: Results
+    sends: Sequence[tuple[str, Content]]
+
+
+class MethodRunner(Protocol):
+    """The extra operations that a worker needs for an actor class. ``method_runner`` implements and documents them."""
+
+    interface: ActorInterface
+    concurrency: int | None
+
+    def prepare(self) -> None: ...
+    def may_wait(self, body: bytes) -> bool: ...
+    def schedule_own(self, running: RunningCall, body: bytes) -> None: ...
+    def cancels(self, message: StoredEvent, timer: str) -> bool: ...
+    def sender_of(self, event: StoredEvent) -> str: ...
+    def retry_of(self, event: StoredEvent) -> RetryPolicy: ...
+    def answer_failure(
+        self, session: str, event: StoredEvent, failure: Parked, error: BaseException | None
+    ) -> FailureAnswer | None: ...
+    def error_replies(self, event: StoredEvent, outcome: bytes) -> list[tuple[str, Content]]: ...
+    async def read(self, session: str, state: State, body: bytes, resources: Resources, caller: Party) -> bytes: ...
+
+
+class RunningCall(Protocol):
+    """One call of a handler, as its `Context` and an actor's `MethodRunner` see it."""
+
+    session: str
+    own_sender: str  # The sender name of the handler's messages.
+    runner: MethodRunner | None  # None for a plain handler.
+    is_async: bool
+    limits: Limits
+    event: Event  # The current event.
+    sender_id: str  # The current event's sender id, if the event is a message.
+    cursor: int  # The last handled seq.
+    is_answered: bool  # True if a failure of the current event is reported to its caller.
+    is_outdated: bool  # True if the current event names a method or a parameter that this code lacks.
+    is_refused: bool  # True if the current event is a restricted caller's, and was refused before its method began.
+    chain: Sequence[str]  # The actors that wait for the current event, first caller first.
+    is_over: bool
+    scope: Scope | None  # None unless the call runs in a task, or has needed its branch.
+    expressions: list[Expression]  # The `schedule(…)` and `options(…)` expressions of the current event.
+    # What the next commit will contain. These include the current event's changes.
+    timers: TimerTable
+    forgets: bool
+    sends: list[tuple[str, Content]]
+    results: dict[int, bytes]  # The outcomes of an actor's awaited calls.
+    sends_bytes: int  # The size of `sends` and `results`.
+
+    @property
+    def committed_state(self) -> State:
+        """The serialized state before the current event."""
+
+    def now_us(self) -> int:
+        """Return the Unix time in microseconds."""
+
+    def has_newer(self) -> bool:
+        """Return whether the worker knows of a message after the current event, other than the handler's own."""
+
+    @property
+    def attempt(self) -> int:
+        """The number of this attempt at the current event, from 1."""
+
+    @property
+    def resources(self) -> Resources:
+        """The worker's resources."""
+
+    def warn(self, key: str, text: str) -> None:
+        """Report a probable mistake, once for each key."""
+
+    def awaited_calls(self) -> AwaitedCalls:
+        """Return the current event's awaited calls."""
+
+    def steps(self) -> Steps:
+        """Return the current event's steps."""
+
+    def emitter(self) -> Emitter | None:
+        """Return what takes the current call's events, or None if nobody can read them. Any thread may ask."""
+
+    def waits(self) -> Waits:
+        """Return the current event's sleeps and signals."""
+
+    @property
+    def event_us(self) -> int:
+        """The time of the current event, or that at which its last wait has ended."""
+
+    def drawing_branch(self) -> Branch:
+        """Return the branch whose random series the running code uses."""
+
+    def history(self, last: int) -> Awaitable[list[Message]]:
+        """Return the session's `last` untrimmed messages up to the current event."""

@@ -1,0 +1,55 @@
+"""Formats the tracebacks of handlers without the stack frames of the code that calls them."""
+
+from __future__ import annotations
+
+import traceback
+from types import FrameType, TracebackType
+from typing import Any, Final
+
+from trilogue.actors.protocol.errors import Forbidden, UsageError
+
+_WRAPPERS: Final = (
+    "trilogue.durable.handlers.method_runner",
+    "trilogue.durable.handlers.scheduled_calls",
+)
+_WORKER: Final = ("trilogue.durable.handlers.", "trilogue.durable.workers.", "trilogue.client.commits.")
+
+
+def traceback_of(error: BaseException) -> str:
+    """Format the error with its traceback, starting at the handler's stack frame, and without the frames that run a step."""
+    frames = error.__traceback__.tb_next if error.__traceback__ is not None else None
+    while frames is not None and _module_of(frames.tb_frame).startswith(_WRAPPERS):
+        frames = frames.tb_next
+    text = "".join(traceback.format_exception(type(error), error, _without_inner_frames(frames)))
+    is_outside_handler = frames is None or _module_of(frames.tb_frame).startswith(("msgpack", *_WORKER))
+    if is_outside_handler and not isinstance(error, UsageError | Forbidden | TimeoutError):
+        text = f"the state cannot be kept or loaded: {text}"
+    return text.strip().encode(errors="replace").decode()
+
+
+def _without_inner_frames(frames: TracebackType | None) -> TracebackType | None:
+    """Return a copy without the worker's frames that lie between two other frames."""
+    entries = []
+    while frames is not None:
+        entries.append(frames)
+        frames = frames.tb_next
+    own = [at for at, one in enumerate(entries) if not _module_of(one.tb_frame).startswith(_WORKER)]
+    inner = {*range(own[0], own[-1])}.difference(own) if own else set()
+    for at, one in reversed([*enumerate(entries)]):
+        if at not in inner:
+            frames = TracebackType(frames, one.tb_frame, one.tb_lasti, one.tb_lineno)
+    return frames
+
+
+def stack_of(coroutine: Any) -> str:
+    """Format the stack of a suspended coroutine."""
+    frames = []
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        if not _module_of(frame).startswith(_WORKER):
+            frames.append((frame, frame.f_lineno))
+        coroutine = coroutine.cr_await
+    return "".join(traceback.StackSummary.extract(frames).format())
+
+
+def _module_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__", ""))

@@ -1,0 +1,295 @@
+"""The status of a handler group: its workers, its backlog, and its hung and parked sessions. No worker is needed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from contextlib import aclosing
+from functools import partial
+from itertools import islice
+from typing import Final, NotRequired, TypedDict
+
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.globs import matches
+from trilogue.actors.protocol.ids import HIDDEN, sender_of
+from trilogue.actors.runtime.clocks import wall_us
+from trilogue.actors.status import BlockingCall
+from trilogue.client.client import Client, parts_of
+from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, Parked, unpack
+from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions
+from trilogue.client.commits.timers import UnreadTimers
+from trilogue.client.reading.bulk import SeqRange
+from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER, Checkpoint, checkpoint_of
+from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of, read_from_both_ends
+from trilogue.durable.management.sleeping_calls import Sleep, sleeps_of
+from trilogue.durable.workers.notices import pattern_conflict, read_notices
+
+HUNG_S: Final = 10
+"""A call that has been running for this long is reported as hung."""
+ENTRIES_PER_PARKED_MAX: Final = 10
+"""A bounded status reads at most this many entries per wanted session, because listed sessions may have resumed."""
+SCAN_RUNS: Final = 4_000
+"""A bounded status aims at this many runs in each read of the log, so that decoding them does not block the event loop."""
+
+
+class Backlog(TypedDict):
+    """The messages that wait for a group, except in sleeping sessions. If `exact` is false, the counts are lower bounds."""
+
+    sessions: int
+    messages: int
+    oldest_s: float
+    oldest: str  # The session of the oldest waiting message.
+    exact: bool
+
+
+class ParkedSession(TypedDict):
+    """A session that waits for a retry or for an operator."""
+
+    session: str
+    paused: bool
+    seq: int | None
+    timer: str | None
+    for_s: float
+    waiting: int
+    reason: str
+    attempts: int
+    retry_in_s: float | None
+
+
+class HungSession(TypedDict):
+    """A session whose call has been running for at least `HUNG_S`. The call is message `seq` or `timer`, if that is known."""
+
+    session: str
+    seq: int | None
+    timer: str | None
+    for_s: float
+    waiting: int  # The unhandled messages, including the running one.
+    worker: str
+    blocks_worker: NotRequired[bool]  # Present only if the call blocks its worker's event loop.
+
+
+class GroupStatus(TypedDict):
+    """The data of `trilogue handlers status --json`. `hung` and `parked` begin with the longest wait."""
+
+    group: str
+    workers: dict[str, list[int]]  # The partitions in which each worker owns shares.
+    behind: Backlog
+    hung: list[HungSession]
+    parked: list[ParkedSession]
+    parked_more: NotRequired[int]  # An estimate of how many were left out because of `parked_max`. Present only if not 0.
+    warnings: list[str]
+    patterns_differ: bool
+
+
+async def status(client: Client, group: str, *, parked_max: int | None = None) -> GroupStatus:
+    """Return the group's status.
+
+    With `parked_max`, the cost does not grow with the number of parked sessions. Each partition then reports about that many,
+    half of them the oldest and half the newest. Less of a large backlog is read too. `behind` then has lower bounds.
+    """
+    if parked_max is not None and parked_max < 1:
+        raise UsageError(f"parked_max must be at least 1, not {parked_max}")
+    return await with_all_partitions(parts_of(client), group, partial(_status, group, parked_max))
+
+
+async def _status(group: str, parked_max: int | None, partitions: list[Partition]) -> GroupStatus:
+    parts = [_PartitionSurvey(*one) for one in partitions]
+    await asyncio.gather(*(one.take(parked_max) for one in parts))
+    workers: dict[str, list[int]] = {}
+    for number, part in enumerate(parts):
+        for name, is_owner in part.workers.items():
+            owned = workers.setdefault(name, [])
+            if is_owner:
+                owned.append(number)
+    oldest_s, oldest = max((one.behind["oldest_s"], one.behind["oldest"]) for one in parts)
+    behind = Backlog(
+        sessions=sum(one.behind["sessions"] for one in parts),
+        messages=sum(one.behind["messages"] for one in parts),
+        oldest_s=oldest_s,
+        oldest=oldest,
+        exact=all(one.behind["exact"] for one in parts),
+    )
+    notices = await read_notices(*partitions[0], workers)
+    warnings = [*dict.fromkeys(text for one in notices.values() for text in one.warnings)]
+    if (conflict := pattern_conflict(notices)) is not None:
+        warnings.insert(0, conflict)
+    found = GroupStatus(
+        group=group,
+        workers=workers,
+        behind=behind,
+        hung=sorted((item for one in parts for item in one.hung), key=lambda item: -item["for_s"]),
+        parked=sorted((item for one in parts for item in one.parked.values()), key=lambda item: -item["for_s"]),
+        warnings=[f"{group}: {text}" for text in warnings],
+        patterns_differ=conflict is not None,
+    )
+    if more := sum(one.parked_more for one in parts):
+        found["parked_more"] = more
+    return found
+
+
+class _PartitionSurvey:
+    """Collects a group's status in one partition, a page of sessions at a time."""
+
+    def __init__(self, access: PartitionAccess, names: GroupSessionNames) -> None:
+        self._access = access
+        self._names = names
+        self._begins_after: Mapping[str, int | None] = {}
+        self._blocking: dict[str, BlockingCall] = {}
+        self._seen: set[str] = set()
+        self.workers: Mapping[str, bool] = {}
+        self.behind = Backlog(sessions=0, messages=0, oldest_s=0.0, oldest="", exact=True)
+        self.hung: list[HungSession] = []
+        self.parked: dict[str, ParkedSession] = {}
+        self.parked_more = 0
+
+    async def take(self, parked_max: int | None) -> None:
+        """Look at the unfinished sessions, and at those in the list of parked sessions."""
+        self.workers, blocking = await self._access.workers_and_blocking_calls(self._names.group)
+        self._blocking = {call["session"]: call for call in sorted(blocking, key=lambda call: call["for_s"])}
+        sessions_max = parked_max and max(self._access.limits.checkpoint_sessions_max, ENTRIES_PER_PARKED_MAX * parked_max)
+        self._begins_after, self.behind["exact"] = await unfinished(self._access, self._names, sessions_max)
+        sessions = [*self._blocking, *self._begins_after]
+        for at in range(0, len(sessions), PAGE_SESSIONS):
+            await self._look_at(sessions[at : at + PAGE_SESSIONS])
+        await self._look_at_listed(parked_max)
+
+    async def _look_at_listed(self, parked_max: int | None) -> None:
+        page_entries = min(parked_max or PAGE_SESSIONS, PAGE_SESSIONS)
+        entries, found = 0, set[str]()
+        async with aclosing(read_from_both_ends(self._access, self._names, page_entries)) as pages:
+            async for sessions, unread in pages:
+                await self._look_at(sessions)
+                entries += page_entries
+                found.update(session for session in sessions if session in self.parked)
+                if unread and parked_max and (len(found) >= parked_max or entries >= ENTRIES_PER_PARKED_MAX * parked_max):
+                    self.parked_more = max(1, unread * len(found) // entries)
+                    self.behind["exact"] = False
+                    return
+
+    async def _look_at(self, page: Sequence[str]) -> None:
+        sessions = [session for session in dict.fromkeys(page) if session not in self._seen]
+        self._seen.update(sessions)
+        heads = await self._access.heads(sessions)
+        commits = await commits_of(self._access, self._names, sessions)
+        now_us, firsts = wall_us(), list[SeqRange]()
+        slow = {session: commit for session, commit in commits.items() if _may_sleep(commit, now_us)}
+        sleeps = await sleeps_of(self._access, self._names.group, slow, now_us)
+        for session, head in heads.items():
+            sleep = sleeps.get(session, Sleep())
+            if sleep.wait is not None and session not in self._blocking and commits[session].parked is None:
+                continue
+            begins_after = self._begins_after.get(session)
+            commit = commits.get(session) or HandlerCommit(head if begins_after is None else begins_after)
+            if waiting := max(0, head - commit.cursor):
+                firsts.append(SeqRange(session, commit.cursor, commit.cursor + 1))
+                self.behind["messages"] += waiting
+            if commit.parked is not None:
+                self.parked[session] = _parked_session(session, commit.parked, commit.cursor, waiting, now_us)
+            if (hung := self._hung_session(session, commit, sleep, waiting, now_us)) is not None and hung["for_s"] >= HUNG_S:
+                self.hung.append(hung)
+        behind = self.behind
+        behind["sessions"] += len(firsts)
+        oldest = await _oldest(self._access, firsts, now_us)
+        behind["oldest_s"], behind["oldest"] = max((behind["oldest_s"], behind["oldest"]), oldest)
+
+    def _hung_session(self, session: str, commit: HandlerCommit, sleep: Sleep, waiting: int, now_us: int) -> HungSession | None:
+        """Describe the session's running call, if it has one. A call that blocks its worker cannot write a claim."""
+        claim, blocking = commit.claim, self._blocking.get(session)
+        if claim is not None and claim.worker in self.workers and sleep.wait is None:
+            worker, for_s = claim.worker, (now_us - max(claim.since_us, sleep.woken_us)) / 1e6
+        elif blocking is not None:
+            worker, for_s = blocking["worker"], blocking["for_s"]
+        else:
+            return None
+        seq, timer = _running_event(commit, waiting, now_us)
+        found = HungSession(session=session, seq=seq, timer=timer, for_s=for_s, waiting=waiting, worker=worker)
+        if blocking is not None:
+            found["worker"], found["blocks_worker"] = blocking["worker"], True
+        return found
+
+
+def _may_sleep(commit: HandlerCommit, now_us: int) -> bool:
+    """Return whether to ask if the commit's event is sleeping. That may take reads, which a recent claim is not worth."""
+    return bool(commit.steps) and (commit.claim is None or now_us - commit.claim.since_us >= HUNG_S * 1e6)
+
+
+def _running_event(commit: HandlerCommit, waiting: int, now_us: int) -> tuple[int | None, str | None]:
+    """Return the seq or the timer of the event that runs after this commit, or neither if the commit leaves that open."""
+    if commit.parked is not None:
+        timer = commit.parked.timer
+    elif commit.claim is not None or commit.steps:
+        timer = commit.steps_timer
+    elif isinstance(commit.timers, UnreadTimers):
+        return commit.cursor + 1 if waiting == 1 and commit.timers.first_us > now_us else None, None
+    else:  # A call may handle several events before it commits, so only a single event is certain.
+        due = [name for name in commit.timers if commit.timer_due_us(name) <= now_us]
+        if waiting + len(due) != 1:
+            return None, None
+        timer = due[0] if due else ""
+    return (None, timer) if timer else (commit.cursor + 1, None)
+
+
+async def _oldest(access: PartitionAccess, messages: list[SeqRange], now_us: int) -> tuple[float, str]:
+    """Return the age in seconds and the session of the oldest of these messages."""
+    oldest = (0.0, "")
+    while messages:
+        read = await access.read(messages)
+        oldest = max([oldest, *(((now_us - runs[0].stored_at_us) / 1e6, runs[0].session) for runs in read if runs)])
+        messages = messages[len(read) :]
+    return oldest
+
+
+def _parked_session(session: str, parked: Parked, cursor: int, waiting: int, now_us: int) -> ParkedSession:
+    return ParkedSession(
+        session=session,
+        paused=parked.is_paused,
+        seq=parked.seq if parked.seq > cursor else None,
+        timer=parked.timer or None,
+        for_s=(now_us - parked.since_us) / 1e6,
+        waiting=waiting,
+        reason=parked.reason,
+        attempts=parked.attempts,
+        retry_in_s=max(0.0, (parked.retry_us - now_us) / 1e6) if parked.retry_us else None,
+    )
+
+
+async def unfinished(
+    access: PartitionAccess, names: GroupSessionNames, sessions_max: int | None = None
+) -> tuple[dict[str, int | None], bool]:
+    """Return the sessions that a new worker would check, and whether that list is complete.
+
+    As in `Checkpoint.busy`, each session maps to the seq just before the first message that was seen in it. With
+    `sessions_max`, the log is read in small steps, and only that many sessions are returned, the busy ones first.
+    """
+    [(_, body)] = await access.newest([names.checkpoints])
+    checkpoint, upto = checkpoint_of(body, wall_us()), await access.committed()
+    found = {session: seq for session, seq in checkpoint.busy.items() if names.has(session)}
+    frame = checkpoint.frame
+    clock = asyncio.get_running_loop().time
+    end_s = clock() + access.limits.status_ms / 1000
+    most = min(sessions_max or access.limits.status_sessions_max, access.limits.status_sessions_max)
+    bookmarked = await _bookmarked(access, names, checkpoint)
+    found |= {session: None for session in bookmarked[:most] if session not in found}
+    step = 4 if sessions_max else upto
+    while frame < upto and len(found) < most and clock() < end_s:
+        frame, runs = await access.frames(frame, min(upto, frame + step))
+        if sessions_max:
+            step = max(1, min(4 * step, step * SCAN_RUNS // (len(runs) + 1), upto))
+        for _, session, _, _, first_seq, *_ in runs:
+            is_new = found.get(session) is None and not session.startswith(HIDDEN)
+            if is_new and any(matches(session, pattern) for pattern in checkpoint.patterns):
+                found[session] = first_seq - 1
+    if sessions_max and len(found) > sessions_max:
+        return dict(islice(found.items(), sessions_max)), False
+    return found, frame >= upto and body is not None and len(bookmarked) <= most
+
+
+async def _bookmarked(access: PartitionAccess, names: GroupSessionNames, checkpoint: Checkpoint) -> list[str]:
+    """Return the sessions that have bookmarks instead of entries in the checkpoint."""
+    sessions: dict[str, None] = {}
+    for span in {checkpoint.span, *(part.span for part in checkpoint.parts)}:
+        if span <= checkpoint.bookmarked_span:
+            _, runs = await access.alarms(names, span, span)
+            bodies = (body for run in runs if sender_of(run.sender_id) == BOOKMARK_SENDER for body in run.bodies)
+            sessions |= {session: None for _, session in map(unpack, bodies) if names.has(session)}
+    return [*sessions]

@@ -1,0 +1,235 @@
+"""Operations on a handler group: read a session's state, unpark a session, remove the group.
+
+No worker is needed. An operator changes a session by writing its next commit, as a worker does. The operator then schedules a
+wake-up, which makes the current worker reload the session. Every operation can be repeated after a failure.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from functools import partial
+from typing import Any, Final, Literal
+
+from trilogue.actors.net.request_strategies import retry_until
+from trilogue.actors.protocol.errors import HistoryTrimmed, SessionParked, Unavailable, UsageError
+from trilogue.actors.protocol.format.handler_sessions import LogKind
+from trilogue.actors.protocol.ids import check_session
+from trilogue.actors.runtime.clocks import wall_us
+from trilogue.client.client import Client, parts_of
+from trilogue.client.commits.amending import NumberedCommit, amend_commit
+from trilogue.client.commits.cancelling import cancel_call
+from trilogue.client.commits.commits import (
+    FORGETTING,
+    REMOVED,
+    SIGNALLED,
+    GroupSessionNames,
+    HandlerCommit,
+    commit_of,
+)
+from trilogue.client.commits.partition_io import (
+    Partition,
+    PartitionAccess,
+    with_all_partitions,
+    with_partition_for,
+    workers_of,
+)
+from trilogue.client.commits.state_io import current_state
+from trilogue.client.commits.state_log import all_states
+from trilogue.durable.bookkeeping.parked_list import review_parked
+from trilogue.durable.bookkeeping.trimming import trim_all
+from trilogue.durable.catalogue.publishing import free_class_names
+from trilogue.durable.handlers.group import Group
+from trilogue.durable.management.group_status import unfinished
+from trilogue.durable.states import StateCodec
+
+Order = Literal["retry", "skip", "pause", "resume"]
+PATIENCE_US: Final = 4_000_000
+"""`App.state` waits for the retries of a failing event only if they are due within this time of the event's first failure."""
+HUNG_US: Final = 1_000_000
+"""After a handler call has run this long, the `skip` command treats it as hung and may skip its event."""
+
+
+# ---------------------------------------------------------------------- listing and removing groups
+
+
+async def groups(client: Client) -> list[str]:
+    """Return the names of all groups that were created and not removed."""
+    parts = parts_of(client)
+    parts.links.routes.trust.need_all_rights("manage handlers")
+    found = await parts.links.across(lambda layout: PartitionAccess(parts, 0, layout).groups())
+    return sorted(group for group, exists in found.items() if exists)
+
+
+async def remove(client: Client, group: str) -> int:
+    """Delete the group's states, results and timers, and count its sessions. Raises `UsageError` if it has workers."""
+    return await with_all_partitions(parts_of(client), group, partial(_remove, client, group))
+
+
+async def _remove(client: Client, group: str, partitions: list[Partition]) -> int:
+    removed = 0
+    if any(await asyncio.gather(*(workers_of(*one) for one in partitions))):
+        raise UsageError(f"{group} has workers: `trilogue handlers stop {group}` first")
+    await free_class_names(client, group)
+    for access, names in reversed(partitions):  # Partition 0 goes last, so that `groups` lists the group until the end.
+        removed += await trim_all(access, names.all_commits)
+        for kind in LogKind:
+            await trim_all(access, all_states(names, kind))
+        await trim_all(access, names.all_results)
+        await trim_all(access, names.all_kept_outcomes)
+        await trim_all(access, names.all_alarms)
+        notices = [] if names.partition else [names.workers]
+        heads = await access.heads([names.checkpoints, names.parked, names.takeovers, *notices])
+        if not await access.write_next(names.checkpoints, heads[names.checkpoints] + 1, REMOVED):
+            raise UsageError(f"a worker of {group} has started meanwhile: stop it, and remove the group again")
+        for session, head in heads.items():
+            await access.history.trim(session, head + 1)
+    return removed
+
+
+# ---------------------------------------------------------------------- one session
+
+
+async def state(client: Client, group: Group, session: str, after: int, timeout_s: float | None) -> Any:
+    """Implement `App.state`."""
+    parts = parts_of(client)
+    handler = group.handler_of(check_session(session))
+    if handler is None:
+        raise UsageError(f"{group.name} has no handler for session {session!r}: its patterns are {group.patterns}")
+    try:
+        async with asyncio.timeout(timeout_s):
+            commit = await with_partition_for(parts, group.name, session, partial(_commit_with, client, session, after))
+    except TimeoutError:
+        text = f"{group.name} has not handled message {after} of session {session!r} within {timeout_s:g} s"
+        raise Unavailable(f"{text}: is a worker running? See `trilogue handlers status`") from None
+    if commit.cursor < after and commit.parked is not None:
+        parked = commit.parked
+        *traceback, why = parked.reason.splitlines() or [""]
+        what = "is retrying" if parked.retry_us else "has parked"
+        error = SessionParked(f"{group.name} {what} session {session!r} ({why}): see `trilogue handlers status`")
+        if traceback:
+            error.add_note(parked.reason)
+        raise error
+    _, stored = await with_partition_for(parts, group.name, session, partial(current_state, session=session, commit=commit))
+    return StateCodec(handler.state).load(stored)
+
+
+def _is_stuck(commit: HandlerCommit) -> bool:
+    parked = commit.parked
+    if parked is None or parked.reason == FORGETTING:
+        return False
+    return not parked.retry_us or parked.retry_us - parked.since_us > PATIENCE_US
+
+
+async def _commit_with(
+    client: Client, session: str, seq: int, access: PartitionAccess, names: GroupSessionNames
+) -> HandlerCommit:
+    """Wait until the newest commit shows that message `seq` is handled or the session is parked. Return that commit."""
+    name = names.commits(session)
+    while True:
+        number, commit = await access.newest_commit(names, session)
+        if commit.cursor >= seq or _is_stuck(commit):
+            return commit
+        with contextlib.suppress(HistoryTrimmed):
+            return await access.links.within(access.layout, _later_commit_with(client, name, number, seq))
+
+
+async def _later_commit_with(client: Client, name: str, number: int, seq: int) -> HandlerCommit:
+    async with client.subscribe(name, after=number) as messages:
+        while True:
+            commit = commit_of((await anext(messages)).body)
+            if commit.cursor >= seq or _is_stuck(commit):
+                return commit
+
+
+async def order(client: Client, group: str, session: str, what: Order, seq: int | None = None) -> bool:
+    """Retry, skip, pause or resume a session, and return whether it changed.
+
+    With `seq`, nothing changes unless that message holds up the session, or something other than a message if `seq` is 0.
+    Raises `UsageError` if the command cannot be applied.
+    """
+    parts, seen = parts_of(client), list[tuple[object, ...]]()
+    await parts.links.layout()
+
+    async def change(access: PartitionAccess, names: GroupSessionNames, newest: NumberedCommit) -> HandlerCommit | None:
+        commit = newest.commit if newest.size_bytes else await _beginning(access, names, session)
+        head = (await access.heads([session]))[session]
+        seen.append(_obstacle(commit))
+        is_same = what == "pause" or seen[-1] == seen[0]  # Repeating a `skip` must not skip a second message.
+        is_meant = seq is None or _is_next(commit, seq)
+        return _changed(commit, what, head) if is_same and is_meant else None
+
+    async def once(access: PartitionAccess, names: GroupSessionNames) -> bool:
+        amendment = await amend_commit(access, names, session, partial(change, access, names))
+        if not amendment.has_changed:  # An earlier command may have been interrupted before its wake-up.
+            await access.wake(names, session)
+        return amendment.has_changed
+
+    has_changed = await retry_until(parts.links.deadline(), partial(with_partition_for, parts, group, session, once))
+    if what == "pause":
+        await with_partition_for(parts, group, session, lambda access, names: access.note(names.parked, session.encode()))
+    return has_changed
+
+
+async def stop_call(client: Client, group: str, session: str) -> bool:
+    """Stop the call that holds up the session, as `CallHandle.cancel` does, and return whether there was one.
+
+    Raises `UsageError` if a timer's event holds it up.
+    """
+    parts = parts_of(client)
+    _, commit = await with_partition_for(parts, group, session, lambda access, names: access.newest_commit(names, session))
+    if commit.unfinished_timer:
+        raise UsageError(f"{session!r} is in a scheduled call or a timer, which cannot be stopped: skip it instead")
+    return commit.has_begun(commit.cursor + 1) and await cancel_call(parts, group, session, commit.cursor + 1, running=True)
+
+
+async def _beginning(access: PartitionAccess, names: GroupSessionNames, session: str) -> HandlerCommit:
+    """Return the initial commit of a session that has no stored commit."""
+    begins_after = (await unfinished(access, names))[0].get(session)
+    if begins_after is None:
+        raise UsageError(f"{names.group} has seen no message of session {session!r}: see `trilogue handlers status`")
+    return HandlerCommit(begins_after)
+
+
+def _is_next(commit: HandlerCommit, seq: int) -> bool:
+    """Return whether `seq` names what holds up the session: its next message, deleted ones, a timer, or refused sends."""
+    parked = commit.parked
+    if seq == 0:
+        return bool(commit.unfinished_timer or (parked and parked.refused))
+    return not commit.unfinished_timer and commit.cursor < seq <= max(commit.cursor + 1, parked.seq if parked else 0)
+
+
+def _obstacle(commit: HandlerCommit) -> tuple[object, ...]:
+    """Return a key for the event that blocks the session. The key stays the same across retries and claim renewals."""
+    if commit.parked is not None:
+        return commit.cursor, commit.parked.since_us, commit.parked.is_paused
+    return commit.cursor, commit.claim and commit.claim.since_us, commit.suspension and commit.suspension.since_us
+
+
+def _changed(commit: HandlerCommit, what: Order, head: int) -> HandlerCommit | None:
+    now_us = wall_us()
+    if what == "pause":
+        return None if commit.needs_operator else commit.paused(now_us)
+    is_hung = commit.claim is not None and now_us - commit.claim.since_us >= HUNG_US
+    if what == "skip" and commit.parked is None and (is_hung or commit.suspension is not None):
+        commit = commit.paused(now_us)
+    if what == "retry" and commit.parked is None and commit.suspension is not None:  # Newer code may not have its waits.
+        return commit._replace(suspension=commit.suspension._replace(due_us=SIGNALLED))
+    parked = commit.parked
+    if parked is None:
+        return None
+    if what == "skip" and parked.is_paused and not parked.timer:
+        if head <= commit.cursor:
+            raise UsageError("the session is paused, and has no pending message to skip: `resume` it")
+        commit = commit._replace(parked=parked._replace(seq=commit.cursor + 1))
+    return commit.skipped() if what == "skip" else commit.retried()
+
+
+async def forget_unparked(client: Client, group: str) -> None:
+    """Run `review_parked` in each partition."""
+
+    async def review(partitions: list[Partition]) -> None:
+        for one in partitions:
+            await review_parked(*one)
+
+    await with_all_partitions(parts_of(client), group, review)

@@ -1,0 +1,192 @@
+"""Rebuilds states by replaying stored messages through the current handlers. No worker is needed. Rules:
+
+1. A session that cannot be replayed faithfully (``replay``) is *refused*, and keeps its state. So is an actor whose new state
+   could contradict an answer that a caller got (``actor_replay``).
+2. The new state is written as the next commit, with all other fields unchanged. If a worker commits first, the replay continues
+   up to that commit. The rebuild waits while a handler call claims the session, because a new commit would cancel that call and
+   make its step run again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing, suppress
+from functools import partial
+from typing import Final, NamedTuple
+
+from trilogue.actors.net.request_strategies import retry_until
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.client.client import Client, parts_of
+from trilogue.client.commits.amending import CommitConflict, NumberedCommit, amend_commit
+from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
+from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for, workers_of
+from trilogue.client.commits.state_io import read_state, write_chunks
+from trilogue.client.commits.state_log import (
+    StoredState,
+    inline,
+    is_manifest,
+    manifest_of,
+    snapshot,
+    states_of,
+    trimmed_before,
+)
+from trilogue.client.commits.trails import trail_of
+from trilogue.client.connection.routes import Divided
+from trilogue.client.values.collections.references import State
+from trilogue.durable.handlers.group import Handler
+from trilogue.durable.handlers.resources import Resources, opened, test_replacements
+from trilogue.durable.management.actor_replay import ActorReplay
+from trilogue.durable.management.listing import Selection, pages
+from trilogue.durable.management.replay import Refusal, Replay
+from trilogue.durable.management.replayed_answers import ReplayedAnswers
+from trilogue.durable.management.sent_replies import SentReplies
+from trilogue.durable.states import are_same, in_full
+from trilogue.durable.workers.effects import HandledSession
+
+SESSIONS_AT_ONCE_MAX: Final = 16
+BUSY_S_MAX: Final = 10.0
+"""How long a rebuild waits for a session whose handler is running or keeps committing."""
+
+
+class RebuildReport(NamedTuple):
+    """The result of `App.rebuild`.
+
+    Attributes:
+        changed: The number of sessions that have a new state.
+        unchanged: The number of sessions whose replay gave the state that they had.
+        refused: The reason for each session that cannot be replayed faithfully. These sessions keep their states.
+    """
+
+    changed: int
+    unchanged: int
+    refused: dict[str, str]
+
+
+class _Busy(Unavailable):
+    """The new commit cannot be written, because a worker is running the session's handler or keeps committing."""
+
+
+async def rebuild(client: Client, selection: Selection) -> RebuildReport:
+    """Implement `App.rebuild`."""
+    counts, refused = {True: 0, False: 0}, dict[str, str]()
+    sent = SentReplies(parts_of(client), selection.group.name)
+
+    async def rebuild_one(session: str, access: PartitionAccess, names: GroupSessionNames) -> bool:
+        try:
+            return await _SessionRebuild(access, names, selection.handler, session, sent, resources).run()
+        except Refusal:
+            if access.links.has_ended(access.log):  # The replayed handler may have failed in a read of the ended log.
+                raise Divided from None
+            raise
+
+    async def work(sessions: list[str]) -> None:
+        while sessions:
+            session = sessions.pop()
+            try:
+                has_changed = await with_partition_for(
+                    parts_of(client), selection.group.name, session, partial(rebuild_one, session)
+                )
+                counts[has_changed] += 1
+            except Refusal as refusal:
+                refused[session] = str(refusal)
+
+    replaced = test_replacements[-1] if test_replacements else {}
+    async with opened(selection.group.resources, replaced) as resources, aclosing(pages(client, selection)) as found:
+        async for commits in found:
+            sessions = [*commits]
+            tasks = [asyncio.ensure_future(work(sessions)) for _ in range(SESSIONS_AT_ONCE_MAX)]
+            try:
+                await asyncio.gather(*tasks)
+            finally:
+                for task in tasks:
+                    task.cancel()
+    return RebuildReport(counts[True], counts[False], dict(sorted(refused.items())))
+
+
+class _SessionRebuild:
+    """Replaces one session's state with the result of its replay (rule 2)."""
+
+    def __init__(
+        self,
+        access: PartitionAccess,
+        names: GroupSessionNames,
+        handler: Handler,
+        session: str,
+        sent: SentReplies,
+        resources: Resources,
+    ) -> None:
+        self._resources = resources
+        self._access = access
+        self._names = names
+        self._handled = HandledSession(session, names.commits(session), names.sender(session), handler)
+        self._sent = sent
+        self._replay: Replay | ActorReplay | None = None
+        self._obsolete_before = 0  # Once the new commit is stored, the state's chunks before this seq can be trimmed.
+
+    async def run(self) -> bool:
+        """Return whether the state has changed. Raises `Refusal`."""
+        with suppress(_Busy):  # The first attempt replays most of the history, so the deadline begins after it.
+            return await self._attempt()
+        try:
+            return await retry_until(asyncio.get_running_loop().time() + BUSY_S_MAX, self._attempt)
+        except _Busy as busy:
+            raise Refusal(f"{busy}: try again later, or pause the session first") from None
+
+    async def _attempt(self) -> bool:
+        session = self._handled.session
+        try:
+            amendment = await amend_commit(self._access, self._names, session, self._rebuilt)
+        except CommitConflict:
+            raise _Busy("a worker keeps committing it") from None
+        if amendment.has_changed and self._obsolete_before:
+            await self._access.history.trim(states_of(self._names, session), self._obsolete_before)
+        return amendment.has_changed
+
+    async def _rebuilt(self, newest: NumberedCommit) -> HandlerCommit | None:
+        """Return the commit with the replayed state, or None if the state stays."""
+        access, handled = self._access, self._handled
+        number, commit = newest.number, newest.commit
+        if not commit.state:  # The session was forgotten meanwhile.
+            return None
+        if commit.trail is None:
+            raise Refusal("an earlier release has handled it, which did not record its timers and skipped messages")
+        after = trail_of(commit.trail).after
+        if self._replay is None or self._replay.after != after:
+            self._replay = self._new_replay(after)
+        if (stored := await read_state(access, self._names, handled.session, commit.state)) is None:
+            raise _Busy("a worker keeps committing it")
+        if isinstance(self._replay, ActorReplay):
+            state = await self._replay.advance(commit, number, stored.state)
+        else:
+            state = await self._replay.advance(commit, number)
+        if state is stored.state or are_same(handled.handler.state, state, stored.state):
+            return None
+        if commit.claim is not None and commit.claim.worker in await workers_of(access, self._names):
+            raise _Busy("its handler is running")
+        new = await self._stored_form(state, commit, number)
+        rebuilt = commit._replace(state=new.packed)
+        if (size_bytes := rebuilt.size_without_logs()) > max(access.limits.commit_bytes_max, newest.size_bytes):
+            raise Refusal(f"its commit would take {size_bytes:,} bytes with the new state, which is too many")
+        self._obsolete_before = trimmed_before(manifest_of(commit.state), new.manifest)
+        return rebuilt
+
+    async def _stored_form(self, state: State, commit: HandlerCommit, number: int) -> StoredState:
+        """Write the new state's chunks, if it needs any. Only workers know when they may begin a session's first change log."""
+        access, handled = self._access, self._handled
+        if isinstance(state, bytes):
+            return inline(state)
+        if not is_manifest(commit.state) and state.size_bytes <= access.limits.commit_bytes_max:
+            return inline(in_full(handled.handler.state, state))
+        write, last_seq = snapshot(state, access.limits), manifest_of(commit.state).last_seq
+        seqs = await write_chunks(access, self._names, handled.session, number, last_seq, write.chunks or ())
+        if seqs is None:
+            raise _Busy("a worker keeps committing it")
+        return write.stored(seqs)
+
+    def _new_replay(self, after: int) -> Replay | ActorReplay:
+        handled = self._handled
+        if (runner := handled.handler.runner) is None:
+            return Replay(self._access, handled, after, self._resources)
+        archive = self._names.results(handled.session)
+        new_answers = partial(ReplayedAnswers, self._access, handled, runner.interface, archive, self._sent)
+        return ActorReplay(self._access, handled, after, self._resources, new_answers)

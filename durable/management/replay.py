@@ -1,0 +1,233 @@
+"""Replays one session's stored events through the current handler. Rules:
+
+1. The commit's `Trail` determines which events are replayed. It records where the state began, which messages had no effect,
+   and when timers fired.
+2. A replay produces only a state. Its sends and timers are discarded. A step does not run: it can only return a result that an
+   old commit still holds.
+3. Exactly the events that originally took effect must be replayed. If that is impossible, the session is *refused*.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Any, NoReturn
+
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.format.records import ERASED, Run, part_of
+from trilogue.actors.protocol.invariants import violated
+from trilogue.actors.protocol.messages import Message
+from trilogue.client.calls.one_way import OutgoingCall
+from trilogue.client.commits.commits import HandlerCommit, commit_of
+from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commits.record_io import journal_of
+from trilogue.client.commits.timers import UnreadTimers, without
+from trilogue.client.commits.trails import TIMERS_MAX, Trail, digest_with, trail_of
+from trilogue.client.reading.bulk import SeqRange
+from trilogue.client.values.collections.references import SplitState, State
+from trilogue.durable.handlers.resources import Resources
+from trilogue.durable.management.replayed_answers import ReplayedAnswers
+from trilogue.durable.replay import loop_hooks
+from trilogue.durable.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession, PendingRun
+from trilogue.durable.workers.handler_call import HandlerCall
+
+
+class Refusal(BaseException):
+    """The session cannot be rebuilt. This is a `BaseException`, so that a handler does not mistake it for a failed step."""
+
+
+class Replay:
+    """The replay of one session from seq `after`. It is also the `Host` of its handler calls.
+
+    For an actor, `answers` is told about each event.
+    """
+
+    def __init__(
+        self,
+        access: PartitionAccess,
+        handled: HandledSession,
+        after: int,
+        resources: Resources,
+        answers: ReplayedAnswers | None = None,
+    ) -> None:
+        self.after = after
+        self.limits = access.limits
+        self.resources = resources
+        self._access = access
+        self._handled = handled
+        self._answers = answers
+        self._done = HandlerCommit(after)  # The cursor and the timers so far.
+        self._state: State = b""
+        self._timers_done = 0
+        self._digest = 0
+        self._now_us = 0
+        self._number = 0
+        self._refusal: str | None = None  # The reason is kept here, because a handler may catch `Refusal`.
+        self._needs_steps = False
+        self._steps: dict[tuple[int, str, int], HandlerCommit] = {}  # The last commit with steps, by (cursor, timer, due_us).
+        self._steps_upto = 0  # The last commit whose steps are in `_steps`.
+
+    async def advance(self, commit: HandlerCommit, number: int) -> State:
+        """Replay up to `commit`, which has this number and a trail. Return the state, or raise `Refusal`."""
+        assert commit.trail is not None
+        trail = trail_of(commit.trail)
+        self._number = number
+        if (fired := trail.fired) is None:
+            raise Refusal(f"more than {TIMERS_MAX} of its timers have fired, and no record of them is kept")
+        if self._answers is not None:
+            await self._answers.follow(commit)
+        for at, name, due_us in fired[self._timers_done :]:
+            await self._replay_messages(at, trail)
+            await self._replay_timer(name, due_us)
+            self._timers_done += 1
+        await self._replay_messages(commit.cursor, trail)
+        if self._digest != trail.more_skipped:
+            raise Refusal("the messages that fail now are not the ones that failed or were skipped originally")
+        return self._state
+
+    async def _replay_timer(self, name: str, due_us: int) -> None:
+        timers = self._done.timers
+        if not due_us:  # The timer was skipped.
+            self._done = self._done._replace(timers=without(timers, name))
+            return
+        if name not in timers:
+            raise Refusal(f"its timer {name!r} fired after message {self._done.cursor}, but the replay has not set that timer")
+        self._done = self._done._replace(timers={**timers, name: (due_us, self._done.timer_body(name))})
+        if (failure := await self._call(name, due_us, None)) is not None:
+            raise Refusal(f"its timer {name!r} fails now: {failure}")
+
+    async def _replay_messages(self, upto: int, trail: Trail) -> None:
+        session, runs = self._handled.session, list[Run]()
+        while (seq := self._done.cursor + 1) <= upto:
+            if (last := next((last for first, last in trail.skipped if first <= seq <= last), None)) is not None:
+                await self._skip_to(min(last, upto))
+                continue
+            if trail.more_skipped and self._answers is not None and await self._answers.has_failed(seq):
+                await self._skip_unlisted(seq)
+                continue
+            while runs and runs[-1].first_seq + len(runs[-1].bodies) <= seq:
+                runs.pop()
+            if not runs:
+                last = min(upto, seq - 1 + self.limits.page_messages_max)
+                runs = (await self._access.read([SeqRange(session, seq - 1, last)]))[0][::-1]
+            if not runs or (run := runs[-1]).first_seq > seq:
+                raise Refusal(f"its message {seq} was trimmed")
+            if run.kind == ERASED:
+                raise Refusal(f"its message {seq} was erased")
+            one = part_of(run, seq, 1)
+            pending = PendingRun(seq, run.sender_id, run.stored_at_us, one.bodies, 0, one.headers)
+            failure = await self._call("", run.stored_at_us, pending)
+            if failure is not None:
+                if not trail.more_skipped or seq < trail.skipped[-1][1]:
+                    raise Refusal(f"its message {seq} fails now: {failure}")
+                await self._skip_unlisted(seq)
+
+    async def _skip_unlisted(self, seq: int) -> None:
+        """Skip a message that the trail can have only in its digest."""
+        self._digest = digest_with(self._digest, seq, seq)
+        await self._skip_to(seq)
+
+    async def _skip_to(self, seq: int) -> None:
+        if self._answers is not None:
+            await self._answers.skipped(self._done.cursor + 1, seq)
+        self._done = self._done._replace(cursor=seq)
+
+    async def _call(self, timer: str, at_us: int, run: PendingRun | None) -> str | None:
+        """Replay one event. Return None if it took effect, or the last line of its error if it failed."""
+        self._now_us = at_us
+        self._refusal = None
+        self._needs_steps = False
+        key = self._done.cursor, timer, at_us if timer else 0
+        commit, journal = await self._with_steps(self._steps.get(key))
+        effect = CallHandlerEffect(self._handled, commit, timer, [run] if run else (), Claiming.NEVER, 0, self._state, True)
+        call = HandlerCall(effect._replace(journal=journal, may_log=True), self)
+        loop_hooks.install(asyncio.get_running_loop())
+        call.scope = loop_hooks.Scope(asyncio.current_task()).enter()
+        result = await call.run()
+        if (task := asyncio.current_task()) is not None and task.cancelling():  # `run` has swallowed the cancellation.
+            raise asyncio.CancelledError
+        if self._needs_steps and self._steps_upto < self._number:
+            await self._load_steps()
+            return await self._call(timer, at_us, run)
+        if self._refusal is not None:
+            raise Refusal(f"its {f'timer {timer!r}' if timer else f'message {commit.cursor + 1}'} {self._refusal}")
+        if result.failure is not None:
+            return result.failure.reason.splitlines()[-1]
+        self._done = HandlerCommit(result.cursor, timers=result.timers)
+        self._state = result.state
+        if isinstance(result.state, SplitState):
+            result.state.forget_changes()
+        if self._answers is not None:
+            await self._answers.replayed(run, result)
+        return None
+
+    async def _with_steps(self, stored: HandlerCommit | None) -> tuple[HandlerCommit, Sequence[bytes]]:
+        """Return the commit and the journal from which the next event starts. `stored` has its steps."""
+        if stored is not None:
+            names = self._access.names_of(self._handled.sender[1:].partition("/")[0])
+            if (journal := await journal_of(self._access, names, self._handled.session, stored)) is not None:
+                return self._done._replace(steps=stored.steps), journal
+        return self._done, ()
+
+    async def _load_steps(self) -> None:
+        """Collect the step records from the untrimmed commits.
+
+        If several commits hold an event's steps, the last has them all.
+        """
+        after = self._steps_upto
+        while after < self._number and (
+            runs := (await self._access.read([SeqRange(self._handled.name, after, self._number)]))[0]
+        ):
+            after = runs[-1].first_seq + len(runs[-1].bodies) - 1
+            for commit in (commit_of(body) for run in runs for body in run.bodies):
+                if commit.steps:
+                    self._steps[commit.cursor, commit.steps_timer, _due_us_of_steps(commit)] = commit
+        self._steps_upto = self._number
+
+    # ------------------------------------------------------------------ the host of the calls
+
+    def _refuse(self, reason: str) -> NoReturn:
+        self._refusal = reason
+        raise Refusal(reason)
+
+    def now_us(self) -> int:
+        return self._now_us
+
+    def warn(self, key: str, text: str) -> None:
+        """Ignore the warning, which the workers report."""
+
+    async def is_newest(self, handled: HandledSession) -> bool:
+        return True
+
+    async def work(self, session: str, step: str, function: Callable[[], Any]) -> Any:
+        self._needs_steps = True
+        self._refuse(f"needs the result of step {step!r} (`ctx.once`), which is not stored any more, or never ran")
+
+    async def keep(self, handled: HandledSession, result: CallResult) -> bool:
+        if result.is_claim:  # A replay claims its session only to send a call that it awaits.
+            self._needs_steps = True
+            self._refuse("awaits a call whose outcome is not stored any more, or that was never made")
+        return True
+
+    async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
+        violated("a replay has sent a call")
+
+    async def stop_call(self, call: OutgoingCall, seq: int) -> None:
+        """Do nothing, because the worker has stopped the call."""
+
+    async def wait(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:
+        self._needs_steps = True
+        self._refuse("needs the outcome of a sleep or a signal, which is not stored any more, or never came")
+
+    async def history(self, session: str, after: int, upto: int) -> list[Message]:
+        try:
+            return await self._access.parts.history.left(session, after, upto)
+        except Unavailable as error:
+            self._refuse(f"reads the history, which failed: {error}")
+
+
+def _due_us_of_steps(commit: HandlerCommit) -> int:
+    """Return the due time of the timer to which the commit's steps belong, or 0."""
+    if isinstance(commit.timers, UnreadTimers):  # An unfinished timer is the first one.
+        return commit.timers.first_us if commit.steps_timer else 0
+    return commit.timer_due_us(commit.steps_timer) if commit.steps_timer in commit.timers else 0

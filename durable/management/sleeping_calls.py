@@ -1,0 +1,174 @@
+"""Finds out from commits whether an unfinished event is *sleeping*, and so is neither hung nor behind. Rules:
+
+1. A suspended event sleeps until it is due.
+2. An event in a worker's memory sleeps if its journal has open requests, and each is a wait that is not due, or a call to an
+   actor that sleeps. Work outside of steps leaves no trace, so it cannot be seen beside such a request.
+3. If a journal or a commit cannot be read within the bounds, the event does not count as sleeping.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Collection, Mapping, Sequence
+from typing import Final, NamedTuple, TypedDict
+
+from trilogue.actors.protocol.errors import Forbidden
+from trilogue.actors.protocol.ids import partition_of
+from trilogue.client.commits import record_io
+from trilogue.client.commits.commits import NO_LOGS, HandlerCommit, listed_seqs, unpack
+from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commits.signals import LISTED_NAMES_MAX
+from trilogue.client.commits.state_log import manifest_of
+from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of
+from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue
+from trilogue.durable.replay.inline_form import journal_of
+from trilogue.durable.replay.journal import Journal, Kind
+from trilogue.durable.replay.waits import wait_named_by
+from trilogue.durable.workers.long_calls import is_due
+
+DEPTH_CALLS_MAX: Final = 16
+JOURNAL_READ_BYTES_MAX: Final = 4 << 20
+JOURNALS_AT_ONCE_MAX: Final = 16
+
+
+class Wait(TypedDict):
+    """What a sleeping event waits for. `since_ms` is None unless it is suspended, and `until_ms` if it has no due time."""
+
+    since_ms: int | None
+    until_ms: int | None
+    sleeps: list[str]
+    signals: list[str]
+    actors: list[str]
+
+
+class Sleep(NamedTuple):
+    """An event's `wait`, if it is sleeping. `woken_us` is when it, or an actor that it awaits, last woke."""
+
+    wait: Wait | None = None
+    woken_us: int = 0
+
+
+class _Actor(NamedTuple):
+    group: str
+    session: str
+
+
+class _OpenRequests(NamedTuple):
+    """The requests of a journal that have no outcome."""
+
+    is_working: bool  # Whether any is a step, or a wait that is due.
+    waits: Mapping[bytes, int]  # {subject: due time, or 0}
+    calls: Sequence[tuple[str, int]]  # (session, seq). The seq is 0 if the commit does not have it yet.
+    woken_us: int
+
+
+async def sleeps_of(access: PartitionAccess, group: str, commits: Mapping[str, HandlerCommit], now_us: int) -> dict[str, Sleep]:
+    """Return the `Sleep` of each session with one of these commits. Raises `Unavailable`."""
+    found = await _Search(access, now_us).sleeps({_Actor(group, session): one for session, one in commits.items()}, 0)
+    return {actor.session: sleep for actor, sleep in found.items()}
+
+
+class _Search:
+    """Follows awaited calls one level at a time, so that the commits of each level are read together."""
+
+    def __init__(self, access: PartitionAccess, now_us: int) -> None:
+        self._access = access
+        self._now_us = now_us
+        self._catalogue: Catalogue | None = None
+        self._reads = asyncio.Semaphore(JOURNALS_AT_ONCE_MAX)
+
+    async def sleeps(self, commits: Mapping[_Actor, HandlerCommit], depth: int) -> dict[_Actor, Sleep]:
+        """Apply the rules to these commits, which are `depth` calls away from the first ones."""
+        begun = {actor: one for actor, one in commits.items() if one.steps and (one.parked is None or one.claim is not None)}
+        found = dict.fromkeys(commits, Sleep())
+        found |= {actor: _of_suspended(one, self._now_us) for actor, one in begun.items() if one.suspension is not None}
+        in_memory = [actor for actor, one in begun.items() if one.suspension is None]
+        opened = await asyncio.gather(*(self._open_requests(actor, commits[actor]) for actor in in_memory))
+        awaited = {session for one in opened if not one.is_working for session, _ in one.calls}
+        children = await self._commits_of(awaited) if awaited and depth < DEPTH_CALLS_MAX else {}
+        sleeps = await self.sleeps(children, depth + 1) if children else {}
+        by_session = {actor.session: (one.cursor, sleeps[actor]) for actor, one in children.items()}
+        return found | {actor: _of_running(one, by_session) for actor, one in zip(in_memory, opened, strict=True)}
+
+    async def _open_requests(self, actor: _Actor, commit: HandlerCommit) -> _OpenRequests:
+        logs = commit.logs or NO_LOGS
+        entries: Sequence[bytes] | None = logs.entries
+        if logs.journal and not entries and manifest_of(logs.journal).cost_bytes <= JOURNAL_READ_BYTES_MAX:
+            access = self._access_to(actor.session)
+            async with self._reads:
+                with contextlib.suppress(Forbidden):
+                    entries = await record_io.journal_of(access, access.names_of(actor.group), actor.session, commit)
+        journal = Journal() if logs.journal and not entries else journal_of(commit.steps, entries or ())
+        return _open_in(journal, commit, self._now_us)
+
+    async def _commits_of(self, sessions: Collection[str]) -> dict[_Actor, HandlerCommit]:
+        found: dict[_Actor, HandlerCommit] = {}
+        with contextlib.suppress(Forbidden):
+            if (catalogue := self._catalogue) is None:
+                [(number, body)] = await self._access_to(CATALOGUE).newest([CATALOGUE])
+                catalogue = self._catalogue = Catalogue(number, unpack(body) if body else {})
+            places: dict[tuple[str, int], list[str]] = {}
+            for session in sessions:
+                if (class_name := session.partition("/")[0]) in catalogue.entries:
+                    place = catalogue.group_of(class_name), partition_of(session, self._access.layout.partitions)
+                    places.setdefault(place, []).append(session)
+            for (group, _), some in places.items():
+                access = self._access_to(some[0])
+                for at in range(0, len(some), PAGE_SESSIONS):
+                    commits = await commits_of(access, access.names_of(group), some[at : at + PAGE_SESSIONS])
+                    found |= {_Actor(group, session): commit for session, commit in commits.items()}
+        return found
+
+    def _access_to(self, session: str) -> PartitionAccess:
+        layout = self._access.layout
+        return PartitionAccess(self._access.parts, partition_of(session, layout.partitions), layout)
+
+
+def _of_suspended(commit: HandlerCommit, now_us: int) -> Sleep:
+    """Apply rule 1. A signal has no time, so it counts as new."""
+    assert commit.suspension is not None
+    since_us, due_us, _, sleeps, receives = commit.suspension
+    if is_due(commit, now_us):
+        return Sleep(woken_us=min(due_us or now_us, now_us))
+    until_ms = due_us // 1000 or None
+    return Sleep(Wait(since_ms=since_us // 1000, until_ms=until_ms, sleeps=[*sleeps], signals=[*receives], actors=[]))
+
+
+def _open_in(journal: Journal, commit: HandlerCommit, now_us: int) -> _OpenRequests:
+    is_working, waits, calls = False, dict[bytes, int](), list[tuple[str, int]]()
+    omitted, seqs = listed_seqs(commit.call_seqs)
+    for subject in dict.fromkeys(one.subject for one in journal.entries if one.kind in (Kind.REQUESTED, Kind.CALLED)):
+        if subject in journal.failures or journal.get(Kind.RETURNED, subject) or journal.get(Kind.WOKEN, subject):
+            continue
+        if isinstance(subject, int):
+            stored = journal.get(Kind.STORED, subject)
+            seq = stored.value if stored else seqs[subject - omitted] if 0 <= subject - omitted < len(seqs) else 0
+            calls.append((journal.calls[subject].session, seq if isinstance(seq, int) else 0))
+        elif isinstance(subject, bytes) and (wait := journal.get(Kind.WAITING, subject)) and not 0 < wait.value <= now_us:
+            waits[subject] = wait.value
+        else:
+            is_working = True
+    woken_us = max((one.value[0] for one in journal.entries if one.kind == Kind.WOKEN), default=0)
+    return _OpenRequests(is_working, waits, calls, woken_us)
+
+
+def _of_running(requests: _OpenRequests, children: Mapping[str, tuple[int, Sleep]]) -> Sleep:
+    """Apply rule 2. `children` has the cursor and the `Sleep` of each awaited actor."""
+    awaited: dict[str, Sleep] = {}
+    for session, seq in requests.calls:
+        cursor, sleep = children.get(session, (0, Sleep()))
+        if not 0 < seq <= cursor:  # The journal gets an outcome some time after the call has ended.
+            awaited[session] = sleep
+    woken_us = max([requests.woken_us, *(one.woken_us for one in awaited.values())])
+    if requests.is_working or not (awaited or requests.waits) or any(one.wait is None for one in awaited.values()):
+        return Sleep(woken_us=woken_us)
+    named = [*dict.fromkeys(map(wait_named_by, requests.waits))]
+    wait = Wait(
+        since_ms=None,
+        until_ms=min(filter(None, requests.waits.values()), default=0) // 1000 or None,
+        sleeps=[name for is_sleep, name in named if is_sleep][:LISTED_NAMES_MAX],
+        signals=[name for is_sleep, name in named if not is_sleep][:LISTED_NAMES_MAX],
+        actors=[*awaited][:LISTED_NAMES_MAX],
+    )
+    return Sleep(wait, woken_us)

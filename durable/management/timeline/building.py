@@ -1,0 +1,271 @@
+"""Builds a page of an actor's timeline: the object that `trilogue timeline --json` prints, whose keys are stable. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from itertools import starmap
+from typing import Final, TypedDict
+
+from trilogue.actors.protocol.format.handler_sessions import STOPPED_OUTCOME
+from trilogue.actors.protocol.ids import sender_of
+from trilogue.actors.protocol.messages import Message
+from trilogue.client.calls.call_messages import unpack_call
+from trilogue.client.calls.cancellations import cancelled_outcome, is_cancellation
+from trilogue.client.calls.outcomes import failure_in
+from trilogue.client.calls.pending_schedules import PendingSchedule, by_due_time, method_of, pending_schedule, schedule_name_of
+from trilogue.client.commits.commits import NO_LOGS
+from trilogue.client.commits.signals import STOP, stop_of
+from trilogue.durable.management.group_status import HUNG_S
+from trilogue.durable.management.sleeping_calls import Wait
+from trilogue.durable.management.timeline.evidence import EventKey, EventRecord, Evidence, Firing, has_failed, unfinished_event
+from trilogue.durable.management.timeline.reading import ActorPast
+from trilogue.durable.management.timeline.values import (
+    CallSummary,
+    Step,
+    Value,
+    arguments_of,
+    result_of,
+    steps_of,
+    summary_of,
+    value_of,
+)
+from trilogue.durable.workers.long_calls import kept_message
+
+SCHEDULES_MAX: Final = 100
+TEXT_CHARACTERS_MAX: Final = 1_000
+_EXCEPTION_LINE: Final = re.compile(r"^([A-Za-z_][\w.<>]*)(?:: |$)", re.MULTILINE)
+
+
+class Error(TypedDict):
+    """The error of a call's last failed attempt."""
+
+    type: str
+    message: str
+    traceback: str
+
+
+class WaitingSignal(TypedDict):
+    """A signal that its call has not received yet."""
+
+    name: str
+    value: Value
+
+
+class Entry(CallSummary):
+    """One call. `seq` is None for a scheduled call, whose `at_ms` is its due time. `attempts` is a lower bound."""
+
+    key: str
+    seq: int | None
+    at_ms: int | None
+    caller: str
+    status: str
+    is_answered: bool  # Whether the call has a stored outcome, which is its `result` or else its `error`.
+    result: Value | None
+    error: Error | None
+    attempts: int | None
+    retry_ms: int | None
+    running_s: float | None
+    may_cancel: bool
+    steps: list[Step]
+    wait: Wait | None
+    signals: list[WaitingSignal]
+    is_stopping: bool  # Whether the call has a stop, and has not ended yet.
+
+
+class ScheduleEntry(TypedDict):
+    """A schedule. `caller` is None if the actor itself has set it."""
+
+    key: str
+    method: str
+    name: str | None
+    due_ms: int
+    every_s: float | None
+    cron: str | None
+    timezone: str | None
+    caller: str | None
+    arguments: dict[str, Value]
+
+
+class Timeline(TypedDict):
+    """A page of an actor's calls, newest first. `older` is the seq before which the next page ends."""
+
+    session: str
+    group: str
+    first_seq: int
+    last_seq: int
+    handled_seq: int
+    status: str
+    reason: str  # Why the actor waits for an operator, unless a call has failed.
+    has_worker: bool | None
+    schedules: list[ScheduleEntry]
+    schedules_more: int
+    entries: list[Entry]
+    older: int | None
+
+
+def timeline_of(past: ActorPast, value_bytes_max: float) -> Timeline:
+    """Build the timeline. Arguments and results above `value_bytes_max` are omitted."""
+    page, commit = past.page, past.commits[-1]
+    parked, timers = commit.parked, by_due_time(commit.timers)
+    schedules = filter(None, starmap(pending_schedule, timers[:SCHEDULES_MAX]))
+    first_shown = page.messages[0].seq if page.messages else page.first_seq
+    return Timeline(
+        session=page.session,
+        group=past.group,
+        first_seq=page.first_seq,
+        last_seq=page.last_seq,
+        handled_seq=commit.cursor,
+        status=_actor_status(past),
+        reason=parked.reason if parked is not None and not has_failed(parked) else "",
+        has_worker=None if past.workers is None else bool(past.workers),
+        schedules=[_schedule_entry(one, value_bytes_max) for one in schedules],
+        schedules_more=max(0, len(timers) - SCHEDULES_MAX),
+        entries=[*_Entries(past, value_bytes_max)][::-1],
+        older=first_shown if first_shown > page.first_seq else None,
+    )
+
+
+def _running_s(past: ActorPast) -> float | None:
+    """Return for how long the unfinished event has been running or awake. The claim of a worker that is gone does not count."""
+    claim = past.commits[-1].claim
+    if claim is None or (past.workers is not None and claim.worker not in past.workers):
+        return past.blocked_s
+    return max(0.0, (past.now_us - max(claim.since_us, past.sleep.woken_us)) / 1e6)
+
+
+def _actor_status(past: ActorPast) -> str:
+    commit = past.commits[-1]
+    if commit.parked is not None and commit.needs_operator:
+        return "paused" if commit.parked.is_paused else "parked"
+    if (running_s := _running_s(past)) is not None:
+        is_asleep = past.sleep.wait is not None and past.blocked_s is None
+        return "hung" if running_s >= HUNG_S and not is_asleep else "running"
+    if commit.suspension is not None and past.sleep.wait is not None:
+        return "suspended"
+    if commit.parked is not None:
+        return "failing"
+    return "waiting" if past.page.last_seq > commit.cursor or unfinished_event(commit) is not None else "idle"
+
+
+def _schedule_entry(schedule: PendingSchedule, bytes_max: float) -> ScheduleEntry:
+    repeats = schedule.repeats
+    return ScheduleEntry(
+        key=schedule.timer,
+        method=schedule.call.method,
+        name=schedule.name,
+        due_ms=schedule.due_us // 1000,
+        every_s=repeats.every_us / 1e6 if repeats and repeats.every_us else None,
+        cron=repeats.cron if repeats and repeats.cron else None,
+        timezone=repeats.timezone if repeats and repeats.cron else None,
+        caller=schedule.sender or None,
+        arguments=arguments_of(schedule.call, bytes_max),
+    )
+
+
+class _Entries:
+    """The entries of a page, oldest first. A scheduled call follows the last message that was handled before it."""
+
+    def __init__(self, past: ActorPast, bytes_max: float) -> None:
+        self._past = past
+        self._bytes_max = bytes_max
+        self._commit = past.commits[-1]
+        self._evidence = Evidence(past.commits)
+        self._current = unfinished_event(self._commit)
+        if self._current is None and past.blocked_s is not None:
+            self._current = self._commit.cursor + 1
+
+    def __iter__(self) -> Iterator[Entry]:
+        page = self._past.page
+        timers: dict[int, list[Entry]] = {}
+        for firing, record in self._evidence.timers:
+            after_seq = max(record.cursor, page.first_seq - 1)
+            timers.setdefault(after_seq, []).append(self._of_timer(firing, record))
+        if not page.messages or page.messages[0].seq == page.first_seq:
+            yield from timers.get(page.first_seq - 1, ())
+            if isinstance(self._current, int) and self._current < page.first_seq:
+                yield self._of_deleted(self._current)
+        for message in page.messages:
+            yield self._of_message(message)
+            yield from timers.get(message.seq, ())
+
+    def _of_message(self, message: Message) -> Entry:
+        seq, commit = message.seq, self._commit
+        if (call := unpack_call(message.body)) is not None:
+            summary = summary_of(call, self._bytes_max)
+        else:
+            text = message.body[: 4 * TEXT_CHARACTERS_MAX].decode(errors="replace")[:TEXT_CHARACTERS_MAX]
+            kind = "erased" if message.edit == "erased" else "message"
+            summary = CallSummary(kind=kind, method=None, arguments={}, detail=text)
+        record = self._evidence.of_message(seq)
+        outcome = cancelled_outcome(commit.cancelled[seq]) if seq in commit.cancelled else self._past.outcomes.get(seq)
+        entry = self._entry(seq, record, summary, message.sender, message.stored_at_us, outcome)
+        entry["may_cancel"] = outcome is None and not commit.has_begun(seq) and seq != self._current
+        return entry
+
+    def _of_deleted(self, seq: int) -> Entry:
+        """Describe the unfinished call from its commit alone. It holds up the actor although its message is deleted."""
+        commit, record = self._commit, self._evidence.of_message(seq)
+        logs = commit.logs or NO_LOGS
+        kept = None if logs.journal and not logs.entries else kept_message(commit)
+        if kept is None or (call := unpack_call(kept.body)) is None:
+            return self._entry(seq, record, CallSummary(kind="deleted", method=None, arguments={}, detail=""), "", 0, None)
+        summary: CallSummary = {**summary_of(call, self._bytes_max), "kind": "deleted"}
+        return self._entry(seq, record, summary, sender_of(kept.sender_id), kept.stored_at_us, None)
+
+    def _of_timer(self, firing: Firing, record: EventRecord) -> Entry:
+        schedule = pending_schedule(firing.timer, firing.due_us, record.body)
+        name = schedule_name_of(firing.timer)
+        arguments = {} if schedule is None else arguments_of(schedule.call, self._bytes_max)
+        detail = f"name {name}" if name else ""
+        summary = CallSummary(kind="scheduled", method=method_of(firing.timer), arguments=arguments, detail=detail)
+        caller = "" if schedule is None else schedule.sender or f"@{self._past.group}/{self._past.page.session}"
+        return self._entry(firing, record, summary, caller, firing.due_us, None)
+
+    def _entry(
+        self, key: EventKey, record: EventRecord, summary: CallSummary, caller: str, at_us: int, outcome: bytes | None
+    ) -> Entry:
+        parked, is_current = self._commit.parked, key == self._current
+        status = record.ending or (_actor_status(self._past) if is_current else "waiting")
+        result, error = None, error_in(record.reason)
+        if outcome is not None and (failure := failure_in(outcome)) is not None:
+            status = "stopped" if outcome == STOPPED_OUTCOME else "cancelled" if is_cancellation(outcome) else "failed"
+            error = Error(type=failure.type_name, message=failure.message, traceback=failure.traceback)
+        elif outcome is not None:
+            status, result = "succeeded", result_of(outcome, self._bytes_max)
+        failures = sum(record.failures.values())
+        has_further_attempt = status in ("succeeded", "running", "hung", "suspended") or (
+            status == "failed" and outcome is not None
+        )
+        steps = steps_of(record.steps, self._bytes_max, record.entries)
+        wait = self._past.sleep.wait if is_current and status != "hung" else None
+        signals = [one for one in self._commit.signals if one.seq == key and one.name != STOP and outcome is None]
+        return Entry(
+            key=str(key) if isinstance(key, int) else f"{key.due_us} {key.timer}",
+            seq=key if isinstance(key, int) else None,
+            at_ms=at_us // 1000 if at_us > 0 else None,
+            caller=caller,
+            **summary,
+            status="waiting" if status == "paused" else status,
+            is_answered=outcome is not None,
+            result=result,
+            error=error,
+            attempts=failures + has_further_attempt if failures else None,
+            retry_ms=parked.retry_us // 1000 if status == "failing" and parked is not None else None,
+            running_s=_running_s(self._past) if status in ("running", "hung") and wait is None else None,
+            may_cancel=False,
+            # The outcome of the last awaited call is not recorded, so it is unknown once the event has ended.
+            steps=[{**one, "status": "done"} if record.ending and one["status"] == "waiting" else one for one in steps],
+            wait=wait,
+            signals=[WaitingSignal(name=one.name, value=value_of(one.value, self._bytes_max)) for one in signals],
+            is_stopping=isinstance(key, int) and stop_of(key) in self._commit.signals,
+        )
+
+
+def error_in(reason: str) -> Error | None:
+    """Split the reason of a failure, which is usually a traceback, at the first unindented line after its last frame."""
+    if not reason:
+        return None
+    if found := _EXCEPTION_LINE.search(reason, max(0, reason.rfind('\n  File "'))):
+        return Error(type=found[1].rpartition(".")[2], message=reason[found.end() :], traceback=reason)
+    return Error(type="CallFailed", message=reason.rpartition("\n")[2], traceback=reason)

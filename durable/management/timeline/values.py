@@ -1,0 +1,142 @@
+"""Describes stored calls, values and steps with JSON's types, without their classes. Pure.
+
+Anyone who may write to a session can store any bytes, so a value that cannot be decoded is omitted like one that is too large.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, Literal, TypedDict
+
+from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage
+from trilogue.client.calls.outcomes import JSON, failure_in
+from trilogue.durable.catalogue.readable import readable, schedule_text
+from trilogue.durable.replay.inline_form import journal_of
+from trilogue.durable.replay.journal import FAILURES, Journal, Kind, StepResult, Subject
+from trilogue.durable.replay.once import UNSTORABLE
+from trilogue.durable.replay.waits import Woken, wait_named_by
+
+DEPTH_MAX: Final = 100
+ARGUMENTS_MAX: Final = 64
+STEPS_MAX: Final = 200
+NAME_CHARACTERS_MAX: Final = 200
+_KINDS: Final = {CALL: "call", SEND: "one-way", SCHEDULE: "schedule", UNSCHEDULE: "unschedule"}
+
+Value = dict[str, Any]
+"""``{"json": the value}``, or ``{"omitted_bytes": its stored size}``."""
+
+
+class CallSummary(TypedDict):
+    """A stored call. `detail` has the name and the times of a schedule that it sets or cancels."""
+
+    kind: str
+    method: str | None
+    arguments: dict[str, Value]
+    detail: str
+
+
+class Step(TypedDict):
+    """A step or a wait of a call, or a call that it awaits."""
+
+    name: str
+    status: Literal["succeeded", "failed", "waiting", "done"]
+    result: Value | None
+    error: str | None
+
+
+def value_of(stored: Any, bytes_max: float) -> Value:
+    """Describe JSON text, or a value of the value codec."""
+    size_bytes = len(stored) if isinstance(stored, str | bytes) else 0
+    if size_bytes <= bytes_max:
+        try:
+            value = parsed_json(stored) if isinstance(stored, str) else readable(stored)
+            if _is_shallow(value):
+                return {"json": value}
+        except Exception:
+            pass
+    return {"omitted_bytes": size_bytes}
+
+
+def parsed_json(text: str) -> Any:
+    """Parse JSON. A number that a float cannot hold becomes text. Raises `ValueError` or `RecursionError`."""
+    return json.loads(
+        text, parse_float=lambda digits: digits if math.isinf(float(digits)) else float(digits), parse_constant=str
+    )
+
+
+def _is_shallow(value: Any) -> bool:
+    level = [value]
+    for _ in range(DEPTH_MAX):
+        level = [item for one in level if type(one) in (list, dict) for item in (one.values() if type(one) is dict else one)]
+        if not level:
+            return True
+    return False
+
+
+def result_of(outcome: bytes, bytes_max: float) -> Value:
+    """Describe the return value in a successful outcome."""
+    return value_of(outcome[1:].decode(errors="replace") if outcome[:1] == JSON else outcome[1:], bytes_max)
+
+
+def arguments_of(call: CallMessage, bytes_max: float) -> dict[str, Value]:
+    """Describe a call's arguments."""
+    arguments = [*call.arguments.items()][:ARGUMENTS_MAX]
+    return {str(name)[:NAME_CHARACTERS_MAX]: value_of(stored, bytes_max) for name, stored in arguments}
+
+
+def summary_of(call: CallMessage, bytes_max: float) -> CallSummary:
+    """Describe a stored call."""
+    method = call.method[:NAME_CHARACTERS_MAX]
+    return CallSummary(
+        kind=_KINDS[call.kind], method=method, arguments=arguments_of(call, bytes_max), detail=schedule_text(call)
+    )
+
+
+def steps_of(records: Mapping[str, bytes], bytes_max: float, entries: Sequence[bytes] = ()) -> list[Step]:
+    """Describe the last `STEPS_MAX` steps, waits and awaited calls in a commit's records, or in the `entries` of its log."""
+    journal = journal_of(records, entries)
+    kinds = Kind.CALLED, Kind.WAITING, Kind.RETURNED, *FAILURES
+    subjects = dict.fromkeys(one.subject for one in journal.entries if one.kind in kinds)
+    return [_request(journal, subject, bytes_max) for subject in [*subjects][-STEPS_MAX:]]
+
+
+def _request(journal: Journal, subject: Subject, bytes_max: float) -> Step:
+    if isinstance(subject, int):
+        return _awaited_call(journal, subject, bytes_max)
+    return _step(journal, subject, bytes_max) if isinstance(subject, str) else _wait(journal, subject, bytes_max)
+
+
+def _wait(journal: Journal, subject: bytes, bytes_max: float) -> Step:
+    is_sleep, name = wait_named_by(subject)
+    name = f"{'sleep' if is_sleep else 'receive'} {name}"
+    if (woken := journal.get(Kind.WOKEN, subject)) is None:
+        return Step(name=name, status="done" if subject in journal.failures else "waiting", result=None, error=None)
+    if (value := Woken(*woken.value[: len(Woken._fields)]).value) is not None:
+        return Step(name=name, status="succeeded", result=value_of(value, bytes_max), error=None)
+    return Step(name=name, status="succeeded" if is_sleep else "done", result=None, error=None if is_sleep else "timed out")
+
+
+def _step(journal: Journal, name: str, bytes_max: float) -> Step:
+    error = None
+    if name in journal.failures:
+        failure = journal.failures[name][-1]
+        is_raised = failure.kind == Kind.FAILED
+        classes, text, *_ = failure.value if is_raised else (["CancelledError"], f"after {failure.value:.1f} s")
+        error = f"{next(iter(classes), 'Exception').rpartition(':')[2]}: {text}"
+    if (returned := journal.get(Kind.RETURNED, name)) is None:
+        return Step(name=name, status="failed", result=None, error=error)
+    if (result := StepResult(*returned.value).packed).startswith(UNSTORABLE):
+        return Step(name=name, status="failed", result=None, error="its result cannot be stored")
+    return Step(name=name, status="succeeded", result=value_of(result, bytes_max), error=error)
+
+
+def _awaited_call(journal: Journal, index: int, bytes_max: float) -> Step:
+    name = f"await {journal.calls[index].session} {journal.calls[index].method}"
+    if (returned := journal.get(Kind.RETURNED, index)) is None or returned.value is None:
+        is_waiting = returned is None and index not in journal.failures
+        return Step(name=name, status="waiting" if is_waiting else "done", result=None, error=None)
+    if (failure := failure_in(returned.value)) is not None:
+        return Step(name=name, status="failed", result=None, error=str(failure))
+    return Step(name=name, status="succeeded", result=result_of(returned.value, bytes_max), error=None)

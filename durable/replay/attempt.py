@@ -1,0 +1,317 @@
+"""One attempt at an event that makes requests: what steps, awaited calls and waits have in common. Rules:
+
+1. A request first replays the recorded failures of its subject, one for each time that it is made. It then gets the recorded
+   result. If there is none, its work runs.
+2. A failure is recorded when another request acts on it (``caught``). Repeating the failed step does not count as that, and if
+   the repetition succeeds, the failure is forgotten.
+3. Whatever a branch has got is committed before further work begins, or else within `UNSAVED_S_MAX`.
+4. A recorded cancellation waits to recur. If a timeout does not recur, the request raises `TimeoutError`. If another
+   cancellation does not, its cause was a failure that is now retried, so the work runs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import Iterator
+from contextvars import Context
+from typing import Any, Final, Protocol
+
+from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
+from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
+from trilogue.durable.replay.caught import OpenFailure, OpenFailures
+from trilogue.durable.replay.inputs import Input, are_same
+from trilogue.durable.replay.journal import FAILURES, Entry, Kind, Origin, Subject
+from trilogue.durable.replay.recorder import Recorder
+from trilogue.durable.replay.replay_order import ReplayOrder, Request
+from trilogue.durable.replay.stalls import PATIENCE_S, Stalls
+
+UNSAVED_S_MAX: Final = 1.0
+TIMERS_MAX: Final = 100_000
+INLINE_TIMERS_MAX: Final = 256  # Applies while the journal must stay in the commit.
+
+
+class Superseded(BaseException):
+    """The attempt has ended, as when another worker takes over, so its results are discarded. Handlers must not catch this."""
+
+
+class AttemptHost(Protocol):
+    """The services that a handler call provides to its attempt."""
+
+    is_over: bool
+
+    async def check_newest(self) -> None:
+        """Claim the session. Set `is_over` if another worker has written a newer commit."""
+
+    async def keep(self) -> None:
+        """Commit the journal. Set `is_over` if the commit fails."""
+
+
+class Attempt:
+    """Follows the requests and the branches of one attempt, and records them."""
+
+    def __init__(self, host: AttemptHost, recorder: Recorder, branches: Branches) -> None:
+        self.recorder = recorder
+        self.journal = recorder.journal
+        self.branches = branches
+        self.order = ReplayOrder(self.journal, branches, self._timer_fires)
+        self.stalls = Stalls(self.journal, branches, self.order)
+        self.order.on_stall = self.stalls.look
+        self.is_closed = False
+        self._host = host
+        self._failures = OpenFailures(branches)
+        self._by_subject: dict[Subject, list[OpenFailure]] = {}
+        self._timeouts: dict[Branch, tuple[BranchTimer, OpenFailure]] = {}  # Each branch's last.
+        self._slept: list[Entry] = []  # The sleeps that have ended since the last request.
+        self._replayed = Counter[Subject]()  # How many of each subject's recorded failures this attempt has got.
+        self._open_requests = 0
+        self._mistake: UsageError | None = None
+        self._committed = 0  # A number of entries.
+        self._checks = 0  # How often the commit has proved to be the newest.
+        self._checking = asyncio.Lock()
+        self._committing = asyncio.Lock()
+        self._saving: asyncio.TimerHandle | None = None
+        self._saving_s = 0.0  # When that timer is due.
+        self._saves: set[asyncio.Task[None]] = set()
+        branches.listener = self
+
+    def check(self) -> None:
+        """Raise `Superseded` if the attempt has ended. Raise its mistake again, because the handler may have caught it."""
+        if self.is_closed or self._host.is_over:
+            raise Superseded
+        if self._mistake is not None:
+            raise self._mistake
+
+    def mistake(self, text: str) -> UsageError:
+        """Return an error with which the attempt fails, even if the handler catches it."""
+        self._mistake = UsageError(text)
+        return self._mistake
+
+    def finish(self) -> None:
+        """End the attempt, whose handler has returned. Raises its mistake."""
+        self.close()
+        if self._mistake is not None:
+            raise self._mistake
+
+    def close(self) -> None:
+        """End the attempt. Each request that remains raises `Superseded`."""
+        if not self.is_closed:
+            self.is_closed = True
+            self.branches.listener = None
+            self.order.close()
+            self.stalls.close()
+            if self._saving is not None:
+                self._saving.cancel()
+
+    # ------------------------------------------------------------------ requests
+
+    @contextlib.contextmanager
+    def request(self, name: str | None = None, inputs: list[Input] | None = None) -> Iterator[Request]:
+        """Follow a request of the running branch. A step has a `name` and `inputs`."""
+        self.check()
+        branch = self.branches.current()
+        self._record_caught(branch, name, inputs)
+        while self._slept:
+            self.recorder.add(self._slept.pop())
+        request = Request(branch, self.branches.now_s())
+        was_inside, branch.is_inside = branch.is_inside, True
+        self._open_requests += 1
+        self.order.stir()
+        try:
+            yield request
+        except asyncio.CancelledError:
+            if branch.task is not None and branch.task.cancelling() and not self.is_closed:
+                self._cancelled(request, inputs)
+            raise
+        finally:
+            branch.is_inside = was_inside
+            branch.resumed_s = self.branches.now_s()
+            self._open_requests -= 1
+            self.order.drop(request.entry)
+            self._record_timers()
+
+    def identify(self, request: Request, subject: Subject) -> None:
+        """Note the request's subject."""
+        request.subject = subject
+        request.is_retry = self.journal.get(Kind.RETRIED, subject) is not None
+        request.branch.requests(subject)
+        self.order.drop(self.journal.get(Kind.REQUESTED, subject))
+
+    async def replay_failure(self, request: Request, label: str) -> None:
+        """Raise the next recorded failure of the request's subject, if there is one (rules 1 and 4)."""
+        assert request.subject is not None
+        failures = self.journal.failures.get(request.subject, ())
+        while (position := self._replayed[request.subject]) < len(failures):
+            self._replayed[request.subject] += 1
+            await self.deliver(request, failure := failures[position])
+            if failure.kind == Kind.CANCELLED:
+                await self.order.defer(request)
+                request.entry = None
+                continue
+            if failure.kind == Kind.FAILED:
+                from trilogue.durable.replay.failures import restore
+
+                error = restore(failure.value)
+            else:
+                self.order.resume_timeouts(request.branch)
+                await asyncio.sleep(2 * failure.value + PATIENCE_S)
+                error = TimeoutError(f"{label} was cancelled")
+            error.add_note(f"In an earlier attempt, {label} failed, and the handler continued with other work.")
+            raise error
+
+    async def defer(self, request: Request) -> None:
+        """Wait until the request's work may begin."""
+        await self.order.defer(request)
+        self.check()
+
+    def begin(self, request: Request) -> None:
+        """Record that the request's work begins."""
+        assert request.subject is not None
+        if request.is_inserted:
+            self.order.resume_timeouts(request.branch)
+        if self.journal.get(Kind.REQUESTED, request.subject) is None:
+            origin = Origin(request.branch.id, max(0, round(1000 * (request.began_s - request.branch.resumed_s))))
+            self.recorder.add(Entry(Kind.REQUESTED, request.subject, self.order.place_for(request), origin))
+        self._record_timers()
+
+    def arrive(self, request: Request, kind: Kind, value: Any) -> Entry:
+        """Give a new outcome its place, and record it unless it is a failure or a wait's."""
+        assert request.subject is not None
+        entry = Entry(kind, request.subject, self.order.place_for(request), value)
+        self._record_timers()
+        self.order.enqueue(request, entry)
+        return entry if kind in FAILURES or kind == Kind.WOKEN else self.recorder.add(entry)
+
+    async def deliver(self, request: Request, entry: Entry) -> None:
+        """Wait until the branch may have this outcome."""
+        await self.order.turn(request, entry)
+        self.check()
+
+    # ------------------------------------------------------------------ failures
+
+    def failed(self, failure: OpenFailure, branch: Branch) -> None:
+        """Note that the branch gets a new failure."""
+        self._failures.add(failure, branch)
+        self._by_subject.setdefault(failure.subject, []).append(failure)
+
+    def succeeded(self, name: str) -> None:
+        """Forget the step's open failures (rule 2)."""
+        for failure in self._by_subject.pop(name, ()):
+            self._failures.discard(failure)
+
+    def _cancelled(self, request: Request, inputs: list[Input] | None) -> None:
+        subject = request.subject
+        if subject is None or request.entry in self.journal.failures.get(subject, ()):
+            return
+        if self.order.recorded and not (request.is_inserted and request.entry is None):
+            return  # The journal already says how this request ended.
+        expired = next((one.expired for one in request.branch.lineage() if one.expired), None)
+        kind = Kind.CANCELLED if expired is None else Kind.TIMED_OUT
+        entry = Entry(kind, subject, self.order.place_for(request), self.branches.now_s() - request.began_s)
+        self.failed(OpenFailure(entry, subject, inputs), request.branch)
+        if expired is not None and expired.branch in self._timeouts:
+            timer, timeout = self._timeouts.pop(expired.branch)
+            if timer is expired:
+                timeout.entry.value = True
+                timeout.subject = subject
+                timeout.inputs = inputs
+                self._by_subject[subject].append(timeout)
+
+    def _record_caught(self, branch: Branch, name: str | None, inputs: list[Input] | None) -> None:
+        caught = self._failures.acted_on_by(branch)
+        if all(one.subject == name and one.inputs and inputs and are_same(one.inputs, inputs) for one in caught):
+            return
+        for failure in caught:
+            try:
+                self.recorder.check_room(len(failure.entry.packed()))
+            except MessageTooLarge as error:
+                raise self.mistake(f"the failure of {failure.subject!r} cannot be recorded: {error}") from None
+            self._failures.discard(failure)
+            self.recorder.add(failure.entry)
+            failure.error = failure.traceback = failure.task = None
+            if failure.entry.kind in FAILURES:
+                self._replayed[failure.subject] += 1
+
+    # ------------------------------------------------------------------ commits
+
+    async def prepare_work(self) -> None:
+        """Commit what the work may depend on, and make sure that no other worker has taken over."""
+        checks = self._checks
+        await self.commit()
+        async with self._checking:  # Concurrent steps share one check.
+            if checks == self._checks and not self._host.is_over:
+                await self._host.check_newest()
+                self._checks += 1
+        self.check()
+
+    async def commit(self) -> None:
+        """Wait until all outcomes so far are committed, or the call is over. Concurrent requests share commits."""
+        wanted = self.recorder.decisive
+        if self._committed >= wanted:
+            return
+        async with self._committing:
+            if self._committed < wanted and not self._host.is_over:
+                count = len(self.journal.entries)
+                await self._host.keep()
+                self._committed = count
+                self._checks += 1
+
+    def commit_soon(self, within_s: float = UNSAVED_S_MAX) -> None:
+        """Commit the outcomes so far, unless the attempt ends first (rule 3)."""
+        loop = asyncio.get_running_loop()
+        if self._saving is not None:
+            if self._saving_s <= loop.time() + within_s:
+                return
+            self._saving.cancel()
+        self._saving_s = loop.time() + within_s
+        self._saving = loop.call_later(within_s, self._save, context=Context())
+
+    def _save(self) -> None:
+        self._saving = None
+        task = asyncio.create_task(self.commit())
+        self._saves.add(task)
+        task.add_done_callback(self._saves.discard)
+
+    # ------------------------------------------------------------------ the `Listener` of the branches
+
+    def branch_began(self) -> None:
+        self.order.stir()
+
+    def branch_ended(self, branch: Branch) -> None:
+        self._failures.branch_ended(branch)
+        self._timeouts.pop(branch, None)
+        self.order.stir()
+
+    def timer_set(self, timer: BranchTimer) -> None:
+        self.order.timer_set(timer)
+
+    def timer_ended(self, timer: BranchTimer) -> None:
+        self.order.release(timer)
+
+    def timer_due(self, timer: BranchTimer) -> None:
+        if timer.is_held:
+            self.order.stir()
+            return
+        if self._open_requests:
+            self._record_timers()
+        if not self.order.recorded and self.journal.get(Kind.SET, timer.id) and not self.journal.get(Kind.FIRED, timer.id):
+            self.order.enqueue_timer(timer)
+        else:
+            timer.fire()
+
+    def _timer_fires(self, timer: BranchTimer, entry: Entry) -> None:
+        if timer.is_sleep:
+            self._slept.append(entry)
+        else:
+            self._failures.add(failure := OpenFailure(entry, entry.subject), timer.branch)
+            self._timeouts[timer.branch] = timer, failure
+
+    def _record_timers(self) -> None:
+        timers = self.branches.new_timers
+        if timers and not self.order.recorded and not self.is_closed:
+            most = TIMERS_MAX if self.recorder.may_log else INLINE_TIMERS_MAX
+            for id in [timer.id for timer in timers]:
+                if self.journal.timers < most and self.journal.get(Kind.SET, id) is None:
+                    self.recorder.add(Entry(Kind.SET, id))
+            timers.clear()

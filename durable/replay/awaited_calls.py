@@ -1,0 +1,341 @@
+"""The calls to actors that one attempt awaits. Like steps, they are recorded, so that each counts once in all attempts. Rules:
+
+1. An awaited call is one of the session's sends. It leaves with a commit that records it, while the event is still unfinished.
+   The calls that begin in one iteration of the event loop share that commit.
+2. The event's earlier one-way sends to the same actor leave just before it. Later attempts do not send them again.
+3. In a later attempt, a call takes an earlier call's record (``matching``), and gets that call's outcome. If it has taken the
+   wrong one, the attempt starts again and avoids that. If new work may have relied on the wrong outcome, the attempt fails.
+4. An outcome never changes, and the called actor keeps it. So the handler may see it before it is committed.
+5. If a call fails, and the attempt then fails without having acted on that, the next attempt makes a new call.
+6. The calls that were made before a stop are stopped once the handler gives them up (``stopping``).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Protocol
+
+from trilogue.actors.protocol.errors import CallTimeout, MessageTooLarge, NoResult, UsageError
+from trilogue.actors.protocol.format.headers import Content, HeadedBody
+from trilogue.client.calls.call_messages import CALL, pack_call, unpack_call
+from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
+from trilogue.client.calls.one_way import OutgoingCall
+from trilogue.client.calls.outcomes import ERROR
+from trilogue.client.commits.commits import pack
+from trilogue.durable.replay.attempt import Attempt
+from trilogue.durable.replay.caught import OpenFailure
+from trilogue.durable.replay.journal import JOURNAL_BYTES_MAX, CallRecord, Entry, Kind
+from trilogue.durable.replay.matching import CallMatcher, Mismatch, SendMatcher, call_record, digest_of
+from trilogue.durable.replay.replay_order import QUIET_ITERATIONS, Request
+from trilogue.durable.replay.stopping import Stop
+
+CHAIN_CALLS_MAX: Final = 64
+INLINE_OUTCOMES_BYTES_MAX: Final = 64 * 1024  # While the journal must stay in the commit, it omits outcomes beyond this size.
+CALL_SEQ_BYTES: Final = 24  # An entry of a commit's `call_seqs`, without its session.
+
+Send = tuple[str, Content]
+
+
+class AwaitingHost(Protocol):
+    """The services that a handler call provides to its awaited calls."""
+
+    sends: list[Send]  # The current event's sends that have not left.
+    stop: Stop | None
+
+    def send_early(self, sends: Sequence[Send], awaited_positions: Sequence[int], record_bytes: int) -> None:
+        """Add these sends to the call's next commit. If they do not fit, raise `MessageTooLarge` and change nothing."""
+
+    def call_seqs(self) -> tuple[int, Sequence[Any]]:
+        """Return the index of the first call that the commit's `call_seqs` lists, and the entries from there on."""
+
+    async def send_calls(self) -> None:
+        """Commit the early sends. If there are none, wait until all earlier ones are stored, and `call_seqs` has them."""
+
+    async def outcome_of(self, call: OutgoingCall, seq: int) -> bytes:
+        """Wait for the outcome of a stored call."""
+
+    def stop_call(self, call: OutgoingCall, seq: int) -> Awaitable[None]:
+        """Cancel a stored call, or store a stop for it if it has begun."""
+
+
+@dataclass(slots=True, eq=False)
+class _Wait:
+    """A call that is still among the host's sends."""
+
+    call: OutgoingCall
+    request: Request
+    record: CallRecord
+    is_new: bool = False  # False while it may take a stored record.
+    error: Exception | None = None
+
+
+class AwaitedCalls:
+    """Sends and replays awaited calls. `chain` has the actors that wait for this event, including its own."""
+
+    def __init__(self, attempt: Attempt, host: AwaitingHost, chain: Sequence[str]) -> None:
+        self.must_restart = False
+        self._attempt = attempt
+        self._journal = attempt.journal
+        self._host = host
+        self._chain = chain
+        self._calls = CallMatcher(self._journal)
+        self._one_way = SendMatcher[Send](self._journal.left)
+        self.seqs_logged, seqs = host.call_seqs()  # The journal has the seqs of this many calls.
+        self._has_seqs = self.seqs_logged + len(seqs) == len(self._journal.calls)  # An earlier release may have dropped them.
+        # These two are indexed by the `id` of a send.
+        self._waits: dict[int, _Wait] = {}
+        self._dropped: dict[int, object] = {}  # Calls that must not leave. They are removed from the sends in one pass.
+        self._failed: dict[int, None] = {}  # The calls whose failures have reached this attempt.
+        self._names: set[tuple[str, str, str]] = set()
+        self._sending = asyncio.Lock()
+        self._stoppable: dict[Request, OutgoingCall] = {}
+        self._unwanted: dict[int, OutgoingCall] = {}  # Those that are about to be stopped, by their indexes.
+
+    async def result(self, call: OutgoingCall, value_of: Callable[[bytes], Any]) -> Any:
+        """Send the call, unless an earlier attempt has. Return `value_of` its outcome, which raises a failure."""
+        attempt, label = self._attempt, f"the call of {call.method} to {call.session!r}"
+        with attempt.request() as request, self._named(call), self._stopped_with_caller(request, call):
+            index = await self._index_of(call, request)
+            await attempt.replay_failure(request, label)
+            outcome = await self._outcome(call, request, index)
+            try:
+                if outcome == cancelled_outcome(Cancellation.TIMED_OUT):
+                    why = "does that actor wait for this one, is it parked, or does it have no worker?"
+                    raise CallTimeout(f"{label} did not begin in time, and will never run: {why}")
+                return value_of(outcome)
+            except Exception as error:
+                if outcome.startswith(ERROR) and self._journal.get(Kind.CAUGHT, index) is None:
+                    attempt.failed(OpenFailure(Entry(Kind.CAUGHT, index), index, None, error), request.branch)
+                raise
+
+    @contextlib.contextmanager
+    def _stopped_with_caller(self, request: Request, call: OutgoingCall) -> Iterator[None]:
+        if self._host.stop is None or not self._host.stop.is_delivered:
+            self._stoppable[request] = call
+        try:
+            yield
+        except asyncio.CancelledError:
+            self._pass_on_stop(request)
+            raise
+        finally:
+            self._stoppable.pop(request, None)
+
+    def pass_on_stop(self) -> None:
+        """Stop the calls that branches still await, because the stopped handler has ended (rule 6)."""
+        for request in [*self._stoppable]:
+            self._pass_on_stop(request)
+
+    def _pass_on_stop(self, request: Request) -> None:
+        stop, index, call = self._host.stop, request.subject, self._stoppable.pop(request, None)
+        if call is None or stop is None or not stop.is_delivered or self._attempt.is_closed:
+            return
+        if isinstance(index, int) and self._journal.get(Kind.RETURNED, index) is None:
+            if not self._unwanted:
+                stop.pass_on(self._stop_unwanted)
+            self._unwanted[index] = call
+
+    async def _stop_unwanted(self) -> None:
+        """Stop the calls together. Otherwise the end of one could let the next call to the same actor begin."""
+        for _ in range(QUIET_ITERATIONS):
+            await asyncio.sleep(0)
+        await self._attempt.commit()  # An attempt that lacks the stop must not find a call stopped.
+        self._attempt.check()
+        calls, self._unwanted = self._unwanted, {}
+        stored = [(call, await self._seq_of(index)) for index, call in calls.items()]
+        await asyncio.gather(*(self._host.stop_call(call, seq) for call, seq in stored if seq))
+
+    def fail(self) -> None:
+        """Note that the attempt has failed (rule 5)."""
+        for index in self._failed:
+            if self._journal.get(Kind.CAUGHT, index) is None and index not in self._journal.failures:
+                self._attempt.recorder.add(Entry(Kind.RETRIED, index))
+        self._failed.clear()
+
+    def finish(self) -> None:
+        """Remove those of the event's sends that have left in an earlier attempt (rule 2)."""
+        self._dropped |= {key: wait.call.send for key, wait in self._waits.items() if not wait.is_new}
+        sends = self._remaining_sends()
+        if self._journal.left:
+            sends = [*filter(None, self._one_way.unsent([(self._record_of(send), send) for send in sends], is_last=True))]
+        self._host.sends = sends
+
+    # ------------------------------------------------------------------ outcomes
+
+    async def _outcome(self, call: OutgoingCall, request: Request, index: int) -> bytes:
+        attempt, recorder = self._attempt, self._attempt.recorder
+        request.entry = entry = self._journal.get(Kind.RETURNED, index)
+        if entry is None:
+            await attempt.defer(request)
+            attempt.begin(request)
+        outcome: bytes | None = None if entry is None else entry.value
+        if outcome is None:
+            if not (seq := await self._seq_of(index)):
+                raise NoResult(f"{call.session!r} has refused the call of {call.method}, and an operator has skipped it")
+            outcome = await self._host.outcome_of(call, seq)
+            attempt.check()
+        if entry is None:
+            bytes_max = JOURNAL_BYTES_MAX if recorder.may_log else INLINE_OUTCOMES_BYTES_MAX
+            fits = self._journal.size_bytes + len(outcome) <= bytes_max
+            entry = attempt.arrive(request, Kind.RETURNED, outcome if fits else None)
+            attempt.commit_soon()
+        if outcome.startswith(ERROR):
+            self._failed[index] = None
+        await attempt.deliver(request, entry)
+        return outcome
+
+    async def _seq_of(self, index: int) -> int:
+        """Send the call if it has not left, and return its seq, or 0 if it was refused."""
+        self._check_seqs()
+        async with self._sending:
+            while (stored := self._journal.get(Kind.STORED, index)) is None:
+                first, seqs = self._host.call_seqs()
+                if index >= first + len(seqs):
+                    self._attempt.check()
+                    await self._host.send_calls()
+                    self._attempt.check()
+                elif not self._attempt.recorder.is_logged:
+                    return _as_seq(seqs[index - first])
+                else:
+                    for seq in seqs[self.seqs_logged - first :]:
+                        self._attempt.recorder.add(Entry(Kind.STORED, self.seqs_logged, 0, _as_seq(seq)))
+                        self.seqs_logged += 1
+        return int(stored.value)
+
+    def _check_seqs(self) -> None:
+        if not self._has_seqs:
+            raise UsageError("the outcome of a call that an earlier attempt awaited is not stored any more")
+
+    # ------------------------------------------------------------------ records
+
+    @contextlib.contextmanager
+    def _named(self, call: OutgoingCall) -> Iterator[None]:
+        """Reserve the call's name, unless the call fails."""
+        if (key := (call.session, call.method, call.name)) in self._names:
+            self._dropped[id(call.send)] = call.send
+            text = f"the name {call.name!r} was already used for a call of {call.method} to {call.session!r}"
+            raise self._attempt.mistake(f"{text}: give each call its own name")
+        if call.name:
+            self._names.add(key)
+        try:
+            yield
+        except BaseException:
+            self._names.discard(key)
+            raise
+
+    async def _index_of(self, call: OutgoingCall, request: Request) -> int:
+        record = request.call = call_record(call.session, call.method, call.arguments, request.branch.id, call.name)
+        wait = self._waits[id(call.send)] = _Wait(call, request, record)
+        try:
+            self._check_chain(call)
+            if (index := await self._match(request, record)) is not None:
+                request.is_inserted = False
+                self._attempt.identify(request, index)
+                return index
+            self._check_seqs()
+            wait.is_new = True
+            await asyncio.sleep(0)  # Let the other calls of a `gather` begin.
+            self._attempt.check()
+            if id(call.send) in self._waits:
+                self._issue()
+        finally:
+            if self._waits.pop(id(call.send), None) is not None:  # A call that was meant to be awaited must not leave one-way.
+                self._dropped[id(call.send)] = call.send
+        if not isinstance(request.subject, int):
+            advice = "await the calls to one actor in the order in which they were made, or with asyncio.gather"
+            raise wait.error or UsageError(f"the call of {call.method} to {call.session!r} has left one-way: {advice}")
+        return request.subject
+
+    async def _match(self, request: Request, record: CallRecord) -> int | None:
+        attempt, journal = self._attempt, self._journal
+        try:
+            if (index := self._calls.at_once(record)) is None:
+                request.is_retry = self._calls.is_retry(record)
+                await attempt.defer(request)
+                waiting = [one.id for one in request.branch.lineage() if one is request.branch or not one.is_inside]
+                index = self._calls.at_last(record, waiting, attempt.stalls.is_on_its_way)
+        except Mismatch as mismatch:
+            guessed = journal.get(Kind.GUESSED, mismatch.index)
+            if guessed is not None and guessed.value == journal.works:
+                attempt.recorder.add(Entry(Kind.PINNED, mismatch.index, 0, mismatch.is_same_shape))
+                self.must_restart = True
+            raise attempt.mistake(str(mismatch)) from None
+        if index is not None and journal.calls[index].digest != record.digest and not journal.get(Kind.GUESSED, index):
+            attempt.recorder.add(Entry(Kind.GUESSED, index, 0, journal.works))
+        return index
+
+    def _check_chain(self, call: OutgoingCall) -> None:
+        if call.session in self._chain:
+            chain = " -> ".join((*self._chain, call.session))
+            raise UsageError(f"these actors would wait for each other forever: {chain}; leave out one `await`")
+        if len(self._chain) > CHAIN_CALLS_MAX:
+            raise UsageError(f"more than {CHAIN_CALLS_MAX} actors wait for each other in one chain, from {self._chain[0]} on")
+
+    def _record_of(self, send: Send) -> CallRecord:
+        """Describe a one-way send. Its method is "" if it is not a call."""
+        session, content = send
+        body = content.body if isinstance(content, HeadedBody) else content
+        branch = self._attempt.branches.senders.get(id(send), b"")
+        if (call := unpack_call(body)) is None:
+            return CallRecord(session, "", digest_of(body), branch)
+        return call_record(session, call.method, call.arguments, branch)._replace(preview="")
+
+    # ------------------------------------------------------------------ sending
+
+    def _remaining_sends(self) -> list[Send]:
+        dropped, self._dropped = self._dropped, {}
+        return [send for send in self._host.sends if id(send) not in dropped]
+
+    def _issue(self) -> None:
+        """Move the new calls, and the one-way sends that precede them, to the next commit (rules 1 and 2)."""
+        waits = {key: self._waits.pop(key) for key, wait in [*self._waits.items()] if wait.is_new}
+        sends = self._remaining_sends()
+        last = {waits[id(send)].call.session: position for position, send in enumerate(sends) if id(send) in waits}
+        staying, due = list[Send](), list[Send]()
+        for position, send in enumerate(sends):
+            session, _ = send
+            (staying if position > last.get(session, -1) or id(send) in self._waits else due).append(send)
+        one_way = [(self._record_of(send), send) for send in due if id(send) not in waits]
+        unsent = iter(self._one_way.unsent(one_way, is_last=False))
+        leaving = [*filter(None, (send if id(send) in waits else next(unsent) for send in due))]
+        try:
+            self._send(leaving, waits)
+        except MessageTooLarge as error:
+            staying = [*(send for send in leaving if id(send) not in waits), *staying]
+            for wait in waits.values():
+                wait.error = error
+        self._host.sends = staying
+
+    def _send(self, sends: list[Send], waits: dict[int, _Wait]) -> None:
+        attempt, recorder = self._attempt, self._attempt.recorder
+        new = {position: waits[id(send)] for position, send in enumerate(sends) if id(send) in waits}
+        leaving = [
+            (session, self._as_awaited(new[position].call, content) if position in new else content)
+            for position, (session, content) in enumerate(sends)
+        ]
+        records = [new[position].record if position in new else self._record_of(send) for position, send in enumerate(sends)]
+        records_bytes = len(pack(records))
+        seqs_bytes = sum(len(wait.call.session.encode()) + CALL_SEQ_BYTES for wait in new.values())
+        self._journal.check_room(records_bytes, len(new))
+        try:
+            self._host.send_early(leaving, [*new], seqs_bytes + (0 if recorder.may_log else 2 * records_bytes))
+        except MessageTooLarge as error:
+            raise MessageTooLarge(f"{len(new):,} awaited calls do not fit into one commit: await them in batches") from error
+        for position, record in enumerate(records):
+            if position in new:
+                index = len(self._journal.calls)
+                recorder.add(Entry(Kind.CALLED, index, 0, record))
+                attempt.identify(new[position].request, index)
+                attempt.begin(new[position].request)
+            else:
+                recorder.add(Entry(Kind.LEFT, "", 0, record))
+
+    def _as_awaited(self, call: OutgoingCall, content: Content) -> Content:
+        body = pack_call(CALL, call.method, call.arguments, False, [*self._chain])
+        return HeadedBody(body, content.headers) if isinstance(content, HeadedBody) else body
+
+
+def _as_seq(entry: Any) -> int:
+    return entry if isinstance(entry, int) else 0

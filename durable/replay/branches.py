@@ -1,0 +1,219 @@
+"""The *branches* of one attempt at an event: the handler's own task, and the tasks that it creates outside of steps.
+
+A branch's id derives from its parent's, its coroutine's name, and the number of such tasks that the parent has created before.
+It is therefore equal in all attempts, however the branches interleave. The same holds for the ids of their asyncio timers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from hashlib import blake2b
+from random import Random
+from typing import Any, Final, Protocol
+
+from trilogue.durable.replay.journal import Subject
+
+ID_PART_BYTES: Final = 8
+ID_ANCESTORS_MAX: Final = 7  # An id begins with the ids of this many ancestors.
+SLEEPS_IN_A_ROW_MAX: Final = 16  # The further sleeps of a branch that makes no request, such as a heartbeat, are not followed.
+
+
+def current_task() -> asyncio.Task[Any] | None:
+    """Return the running task, or None in a thread without an event loop."""
+    try:
+        return asyncio.current_task()
+    except RuntimeError:
+        return None
+
+
+def _digest(*parts: object) -> bytes:
+    return blake2b(repr(parts).encode(), digest_size=ID_PART_BYTES).digest()
+
+
+@dataclass(slots=True, eq=False)
+class Branch:
+    """One task of an attempt."""
+
+    id: bytes
+    task: asyncio.Task[Any] | None
+    parent: Branch | None = None
+    born: int = 0  # The value of `Branches.ticks` at its creation.
+    resumed_s: float = 0  # When it got its last outcome, or its parent did.
+    is_inside: bool = False  # True during a request, whose tasks and timers are not the handler's.
+    is_held: bool = False  # True while its request waits for other branches.
+    timers: list[BranchTimer] = field(default_factory=list)  # The pending ones.
+    expired: BranchTimer | None = None  # The timeout that has just fired.
+    children: Counter[str] | None = None
+    series: dict[str, Random] = field(default_factory=dict)
+    # Its last request, and what it has done since.
+    subject: Subject = ""
+    spawned: int = 0
+    fired: int = 0
+    slept_s: float = 0
+
+    def lineage(self) -> Iterator[Branch]:
+        """Yield this branch and its ancestors."""
+        one: Branch | None = self
+        while one is not None:
+            yield one
+            one = one.parent
+
+    def requests(self, subject: Subject) -> None:
+        """Note a request."""
+        self.expired = None
+        if subject != self.subject:
+            self.subject = subject
+            self.spawned = self.fired = 0
+            self.slept_s = 0
+
+
+class BranchTimer:
+    """A branch's sleep or timeout. It takes the place of asyncio's handle, and fires when the `Listener` lets it."""
+
+    def __init__(
+        self, branches: Branches, is_sleep: bool, callback: Callable[[], object], start: Callable[..., asyncio.TimerHandle]
+    ) -> None:
+        """`start` sets the loop's own timer, with the callback that it gets."""
+        self.branch = branch = branches.current()
+        self.delay_s = 0.0
+        self.is_sleep = is_sleep
+        self.is_due = False
+        self.is_done = False
+        self.is_held = False
+        self.is_exempt = False
+        self._position = branch.subject, branch.spawned, branch.fired, len(branch.timers), is_sleep
+        self._branches = branches
+        self._callback = callback
+        self._handle = start(self._come_due)
+
+    @property
+    def id(self) -> bytes:
+        """What identifies the timer in all attempts."""
+        return _digest(self.branch.id, self._position)
+
+    def when(self) -> float:
+        """Return the due time on the loop's clock."""
+        return self._handle.when()
+
+    def cancelled(self) -> bool:
+        """Return whether the timer will not fire any more."""
+        return self.is_done
+
+    def cancel(self) -> None:
+        """Keep the timer from firing."""
+        if not self.is_done:
+            self.is_done = True
+            self._handle.cancel()
+            self._unlist()
+
+    def exempt(self) -> None:
+        """Let the timer fire at its time, whatever the journal says."""
+        self._unlist()
+        self.is_exempt = True
+
+    def restart(self) -> None:
+        """Let the whole delay begin again."""
+        self._handle.cancel()
+        self.is_due = False
+        self._handle = asyncio.get_running_loop().call_later(self.delay_s, self._come_due)
+
+    def fire(self) -> None:
+        """End the sleep, or let the timeout expire."""
+        if self.is_done:
+            return
+        self.cancel()
+        self.branch.fired += 1
+        self.branch.slept_s += self.delay_s
+        if not self.is_sleep:
+            self.branch.expired = self
+        self._callback()
+
+    def _unlist(self) -> None:
+        if not self.is_exempt:
+            self.branch.timers.remove(self)
+            self._branches.new_timers.pop(self, None)
+            if self._branches.listener is not None:
+                self._branches.listener.timer_ended(self)
+
+    def _come_due(self) -> None:
+        self.is_due = True
+        if self._branches.listener is None or self.is_exempt:
+            self.fire()
+        else:
+            self._branches.listener.timer_due(self)
+
+
+class Listener(Protocol):
+    """Follows the branches of an attempt that has a journal."""
+
+    def branch_began(self) -> None: ...
+    def branch_ended(self, branch: Branch) -> None: ...
+    def timer_set(self, timer: BranchTimer) -> None: ...
+    def timer_due(self, timer: BranchTimer) -> None: ...
+    def timer_ended(self, timer: BranchTimer) -> None: ...
+
+
+class Branches:
+    """The running branches. `task` is the handler's, or None if the handler runs without one."""
+
+    def __init__(self, task: asyncio.Task[Any] | None, began_s: float) -> None:
+        self.root = Branch(b"", task, resumed_s=began_s)
+        self.by_task: dict[object, Branch] = {task: self.root}
+        self.new_timers: dict[BranchTimer, None] = {}  # The pending timers that the listener has not taken from here.
+        self.listener: Listener | None = None
+        self.senders: dict[int, bytes] = {}  # The branch of each send, by the send's `id`.
+        self.ticks = 0
+        self._by_id = {b"": self.root}
+
+    @property
+    def is_sequential(self) -> bool:
+        """Whether only the handler's own task runs, without a timer."""
+        return len(self.by_task) == 1 and not self.root.timers
+
+    def now_s(self) -> float:
+        """Return the time of the event loop."""
+        return 0 if self.root.task is None else self.root.task.get_loop().time()
+
+    def current(self) -> Branch:
+        """Return the running branch. A task that no branch has created becomes a child of the handler's."""
+        if self.root.task is None or (task := current_task()) is None:
+            return self.root
+        return self.by_task.get(task) or self.spawn(self.root, task, "")
+
+    def nearest(self, id: bytes) -> Branch:
+        """Return the running branch with this id, or else its nearest running ancestor."""
+        while id not in self._by_id:
+            id = id[:-ID_PART_BYTES]
+        return self._by_id[id]
+
+    def spawn(self, parent: Branch, task: asyncio.Task[Any], name: str) -> Branch:
+        """Add the branch of a task whose coroutine has this name."""
+        parent.children = parent.children or Counter()
+        parent.children[name] += 1
+        self.ticks += 1
+        id = parent.id[: ID_ANCESTORS_MAX * ID_PART_BYTES] + _digest(parent.id, name, parent.children[name])
+        branch = self.by_task[task] = self._by_id[id] = Branch(id, task, parent, self.ticks, parent.resumed_s)
+        parent.spawned += 1
+        task.add_done_callback(self._ended)
+        if self.listener is not None:
+            self.listener.branch_began()
+        return branch
+
+    def add_timer(self, timer: BranchTimer) -> None:
+        """Follow a new timer."""
+        timer.branch.timers.append(timer)
+        timer.branch.expired = None
+        self.new_timers[timer] = None
+        if self.listener is not None:
+            self.listener.timer_set(timer)
+
+    def _ended(self, task: asyncio.Task[Any]) -> None:
+        branch = self.by_task.pop(task)
+        del self._by_id[branch.id]
+        if branch.parent is not None:
+            branch.parent.resumed_s = max(branch.parent.resumed_s, branch.resumed_s)
+        if self.listener is not None:
+            self.listener.branch_ended(branch)

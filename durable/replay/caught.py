@@ -1,0 +1,98 @@
+"""Decides which failures an attempt has acted on. Only those recur in later attempts, and all others are retried.
+
+Cancellations and expired timeouts count as failures. A failure is *held* by the branch that got it. If that branch ends with an
+exception, its parent holds the failure. A request acts on a failure if:
+
+1. its branch holds the failure, or was created by the holder after that, unless nothing has retrieved the exception; or
+2. the failure was caught in any branch: its holder has returned, or has got the exception and is no longer handling any.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from itertools import islice, takewhile
+from types import TracebackType
+from typing import Any, Final
+
+from trilogue.durable.replay.branches import Branch, Branches
+from trilogue.durable.replay.inputs import Input
+from trilogue.durable.replay.journal import Entry, Subject
+from trilogue.durable.replay.task_states import has_returned, is_unseen, is_unwinding
+
+INSPECTED_FAILURES_MAX: Final = 64  # Rule 2 inspects the running holders of the newest failures only, which bounds its cost.
+
+
+@dataclass(slots=True, eq=False)
+class OpenFailure:
+    """A failure that no request has acted on. `entry` records it once one has."""
+
+    entry: Entry
+    subject: Subject  # The request that has failed. For a timeout, that is the one that it has cancelled, if any.
+    inputs: list[Input] | None = None  # Of a step.
+    error: BaseException | None = None
+    holder: Branch | None = None  # None once the holder has returned.
+    since: int = 0  # The value of `Branches.ticks` when the holder got it.
+    task: asyncio.Task[Any] | None = None  # The last task that it has ended, and the error's traceback at that time.
+    traceback: TracebackType | None = None
+
+    @property
+    def is_seen(self) -> bool:
+        """Whether the holder can know of it."""
+        return self.task is None or not is_unseen(self.task)
+
+
+class OpenFailures:
+    """The open failures of one attempt."""
+
+    def __init__(self, branches: Branches) -> None:
+        self._branches = branches
+        self._all: dict[OpenFailure, None] = {}
+        self._by_holder: dict[Branch | None, dict[OpenFailure, None]] = {}
+
+    def add(self, failure: OpenFailure, holder: Branch | None) -> None:
+        """Let the branch hold the failure."""
+        failure.holder = holder
+        failure.since = self._branches.ticks
+        self._all[failure] = None
+        self._by_holder.setdefault(holder, {})[failure] = None
+
+    def discard(self, failure: OpenFailure) -> None:
+        """Forget a failure that is recorded, or that a repetition has made good."""
+        if failure in self._all:
+            del self._all[failure]
+            del self._by_holder[failure.holder][failure]
+
+    def branch_ended(self, branch: Branch) -> None:
+        """Pass on the failures that the branch holds."""
+        for failure in self._by_holder.pop(branch, ()):
+            assert branch.task is not None
+            if failure.is_seen and has_returned(branch.task):
+                self.add(failure, None)
+                continue
+            if failure.is_seen:
+                failure.task = branch.task
+                failure.traceback = None if failure.error is None else failure.error.__traceback__
+            self.add(failure, next(one for one in branch.lineage() if one.task in self._branches.by_task))
+
+    def acted_on_by(self, branch: Branch) -> list[OpenFailure]:
+        """Return the failures on which a request of this branch acts, in the order in which they happened."""
+        if not self._all:
+            return []
+        found = dict(self._by_holder.get(None, {}))
+        born = self._branches.ticks + 1
+        for holder in branch.lineage():
+            found |= dict.fromkeys(self._seen_before(holder, born))
+            born = holder.born
+        others = (one for one in islice(reversed(self._all), INSPECTED_FAILURES_MAX) if one not in found)
+        return sorted([*found, *filter(_is_caught, others)], key=lambda failure: failure.entry.place)
+
+    def _seen_before(self, holder: Branch, tick: int) -> list[OpenFailure]:
+        return [one for one in takewhile(lambda one: one.since < tick, self._by_holder.get(holder, ())) if one.is_seen]
+
+
+def _is_caught(failure: OpenFailure) -> bool:
+    assert failure.holder is not None
+    if failure.task is not None and (failure.error is None or failure.error.__traceback__ is failure.traceback):
+        return False  # Nothing has awaited the task.
+    return not is_unwinding(failure.holder)

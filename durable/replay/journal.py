@@ -1,0 +1,184 @@
+"""The *journal* of an unfinished event: what its attempts have requested, and the outcomes in the order of their arrival. Pure.
+
+A *request* is a step, an awaited call or a wait. The journal is a list of entries that only grows. Each is stored as the
+msgpack array ``[kind, subject, place, value]``. The *subject* is a step's name, an awaited call's index, or the id of a
+wait or an asyncio timer.
+Later attempts repeat the entries that have a *place*, in the order of their places (``replay_order``). An entry may be added
+long after it got its place, as when a failure turns out to have been caught.
+
+A small journal is stored in the commit (``inline_form``), and a large one in a log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from enum import IntEnum
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
+
+import msgpack
+
+from trilogue.actors.protocol.errors import MessageTooLarge
+from trilogue.client.commits.commits import unpack
+
+JOURNAL_BYTES_MAX: Final = 256 << 20
+RESULT_BYTES_MAX: Final = 8 << 20
+REQUESTS_MAX: Final = 100_000
+ENTRIES_MAX: Final = 900_000
+
+Subject = str | int | bytes
+
+
+class Kind(IntEnum):
+    """The kinds of entries, and their values."""
+
+    REQUESTED = 1  # An `Origin`.
+    RETURNED = 2  # A `StepResult`, or a call's outcome. None if only the called actor has that outcome.
+    FAILED = 3  # A step's exception (``failures``).
+    TIMED_OUT = 4  # The seconds after which a timeout cancelled the request.
+    CANCELLED = 5  # The seconds after which anything else cancelled it.
+    RETRIED = 6  # None. The step has failed, or the call's failure is void, so a later attempt may do the work again.
+    CALLED = 7  # A `CallRecord`.
+    STORED = 8  # The call's seq, or 0 if it was refused. Only in a log; otherwise the commit's `call_seqs` has it.
+    CAUGHT = 9  # None. The handler has acted on the call's failure.
+    PINNED = 10  # Another call has wrongly taken this call's record. The value says whether both had the same shape.
+    LEFT = 11  # The `CallRecord` of a one-way send that has left before an awaited call.
+    SET = 12  # None. The timer was pending when something else was recorded.
+    FIRED = 13  # Whether the timer has cancelled a request.
+    SHARED_SERIES = 14  # None. An earlier release began the event, so all branches draw from one random series.
+    GUESSED = 15  # The journal's `works` when a call with other arguments first took this call's record.
+    WAITING = 16  # The due time of a wait, or 0 if it has none.
+    WOKEN = 17  # A wait's `Woken`.
+    STOPPED = 18  # The position in the code at which the handler got its stop.
+    MESSAGE = 19  # A `KeptMessage`.
+
+
+FAILURES: Final = (Kind.FAILED, Kind.TIMED_OUT, Kind.CANCELLED)
+
+
+class Origin(NamedTuple):
+    """The branch that made a request, and the time since that branch's previous outcome."""
+
+    branch: bytes
+    waited_ms: int
+
+
+class StepResult(NamedTuple):
+    """An encoded result. If it is plain msgpack, its type annotation is separate, so that older workers can read it."""
+
+    packed: bytes
+    mark: Any = None
+
+
+class KeptMessage(NamedTuple):
+    """A copy of the event's message, which retention may remove while the event waits."""
+
+    sender_id: str
+    stored_at_us: int
+    body: bytes
+    headers: bytes
+
+
+class CallRecord(NamedTuple):
+    """What identifies a call or a send in later attempts. An earlier release recorded only the first three fields."""
+
+    session: str
+    method: str
+    digest: bytes  # Of the arguments.
+    branch: bytes | None = None
+    shape: bytes = b""  # The digest of the arguments without times and UUIDs.
+    name: str = ""
+    preview: str = ""  # The beginning of the arguments, for error messages.
+
+
+@dataclass(slots=True, eq=False)
+class Entry:
+    """One fact about the event. Its `place` is 0 if its order does not matter."""
+
+    kind: int
+    subject: Subject
+    place: int = 0
+    value: Any = None
+
+    def packed(self) -> bytes:
+        """Return the stored form."""
+        packed: bytes = msgpack.packb((self.kind, self.subject, self.place, self.value), buf_size=256)
+        return packed
+
+
+def entry_of(packed: bytes) -> Entry:
+    """Decode an entry, ignoring fields from later versions."""
+    kind, subject, place, value, *_ = unpack(packed)
+    return Entry(kind, subject, place, value)
+
+
+class Journal:
+    """The entries, indexed by their subjects."""
+
+    def __init__(self, entries: Iterable[Entry] = (), size_bytes: int = 0) -> None:
+        self.entries: list[Entry] = []
+        self.size_bytes = size_bytes
+        self.calls: list[CallRecord] = []
+        self.left: list[CallRecord] = []
+        self.failures: dict[Subject, list[Entry]] = {}
+        self.requests = 0
+        self.works = 0  # Grows with each new request, and each step's result.
+        self.timers = 0
+        self._last_place = 0
+        self._single: dict[tuple[int, Subject], Entry] = {}
+        for entry in entries:
+            self.add(entry)
+
+    def get(self, kind: Kind, subject: Subject) -> Entry | None:
+        """Return the subject's entry of a kind of which it has at most one."""
+        return self._single.get((kind, subject))
+
+    def next_place(self) -> int:
+        """Return a place after all others."""
+        self._last_place += 1
+        return self._last_place
+
+    def add(self, entry: Entry, size_bytes: int = 0) -> None:
+        """Append an entry."""
+        self.entries.append(entry)
+        self.size_bytes += size_bytes
+        self._last_place = max(self._last_place, entry.place)
+        if entry.kind in FAILURES:
+            self.failures.setdefault(entry.subject, []).append(entry)
+        elif entry.kind in (Kind.CALLED, Kind.LEFT):
+            records = self.calls if entry.kind == Kind.CALLED else self.left
+            records.append(CallRecord(*entry.value[: len(CallRecord._fields)]))
+        else:
+            self._single[entry.kind, entry.subject] = entry
+            self.requests += entry.kind == Kind.REQUESTED
+            self.works += entry.kind == Kind.REQUESTED or (entry.kind == Kind.RETURNED and isinstance(entry.subject, str))
+            self.timers += entry.kind == Kind.SET
+
+    def check_room(self, size_bytes: int, requests: int = 0) -> None:
+        """Raise `MessageTooLarge` unless the journal can take this many more bytes and requests."""
+        advice = "continue the work in another call"
+        if self.requests + requests > REQUESTS_MAX or (requests and len(self.entries) > ENTRIES_MAX):
+            raise MessageTooLarge(f"a call may have {REQUESTS_MAX:,} steps and awaited calls: {advice}")
+        if self.size_bytes + size_bytes > JOURNAL_BYTES_MAX:
+            raise MessageTooLarge(f"the steps and awaited calls of one call may take {JOURNAL_BYTES_MAX:,} bytes: {advice}")
+
+    def origin_of(self, subject: Subject) -> Origin:
+        """Return the origin of a request, or the handler's own branch if that is unknown."""
+        entry = self.get(Kind.REQUESTED, subject)
+        return Origin(b"", 0) if entry is None else Origin(*entry.value[: len(Origin._fields)])
+
+    def is_void(self, subject: Subject) -> bool:
+        """Return whether this is a failed call that later attempts make again."""
+        return isinstance(subject, int) and self.get(Kind.RETRIED, subject) is not None
+
+    def in_order(self) -> list[Entry]:
+        """Return what the next attempt must repeat."""
+        return sorted(filter(self._is_repeated, self.entries), key=attrgetter("place"))
+
+    def _is_repeated(self, entry: Entry) -> bool:
+        if not entry.place or self.is_void(entry.subject):
+            return False
+        failures = self.failures.get(entry.subject)
+        was_too_late = entry.kind == Kind.RETURNED and failures is not None and failures[-1].place > entry.place
+        return not was_too_late

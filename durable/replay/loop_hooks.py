@@ -1,0 +1,154 @@
+"""Shows a handler's tasks and timers to its `Branches`. Other tasks and timers of the event loop pass unchanged."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+from collections.abc import Callable, Iterator
+from contextvars import Context, ContextVar, copy_context
+from functools import partial
+from types import FrameType
+from typing import Any, Final
+
+from trilogue.durable.replay.branches import SLEEPS_IN_A_ROW_MAX, Branch, Branches, BranchTimer, current_task
+
+_SLEEP_MODULE: Final = "asyncio.futures"
+_TIMER_MODULES: Final = {_SLEEP_MODULE, "asyncio.tasks", "asyncio.timeouts", "anyio._backends._asyncio", "async_timeout"}
+"""The modules of the callbacks that end sleeps and timeouts."""
+_scope: Final = ContextVar["Scope | None"]("scope", default=None)
+
+
+class Scope:
+    """The branches of a handler call's current event. They are created on first use, because most events need none."""
+
+    __slots__ = ("_began_s", "_ordered", "_ordering", "_task", "branches", "context", "on_task")
+
+    def __init__(
+        self, task: asyncio.Task[Any] | None = None, on_task: Callable[[asyncio.Task[Any], str], None] | None = None
+    ) -> None:
+        """`task` runs the handler. `on_task` gets each new task, and the name of the module that has created it."""
+        self.branches: Branches | None = None
+        self.context: Any = None  # The handler's `Context`.
+        self.on_task = on_task
+        self._task = task
+        self._began_s = 0.0 if task is None else task.get_loop().time()
+        self._ordering: FrameType | None = None  # The frame of the `as_completed` that is creating tasks.
+        self._ordered: Iterator[Any] = iter(())
+
+    @property
+    def has_task(self) -> bool:
+        """Whether the handler is running in a task."""
+        return self._task is not None
+
+    def enter(self) -> Scope:
+        """Observe the tasks and timers of the current context."""
+        _scope.set(self)
+        return self
+
+    def exempt_timers(self) -> None:
+        """Declare that the timers so far are the worker's, and not the handler's."""
+        for timer in [*self.own_branches().root.timers]:
+            timer.exempt()
+
+    def leave(self) -> None:
+        """Stop following branches."""
+        self._task = self._ordering = self.context = None
+
+    def own_branches(self) -> Branches:
+        """Return the current event's branches."""
+        if self.branches is None:
+            self.branches = Branches(self._task, self._began_s)
+        return self.branches
+
+    def running_branch(self) -> Branch | None:
+        """Return the branch whose own code is running, if any."""
+        if self._task is None or (task := current_task()) is None or (self.branches is None and task is not self._task):
+            return None
+        branch = self.own_branches().by_task.get(task)
+        return None if branch is None or branch.is_inside else branch
+
+    def in_given_order(self, as_completed: FrameType, work: Any) -> Any:
+        """Return the coroutine for the next task of `asyncio.as_completed`, which would take them from a set in any order."""
+        if as_completed is not self._ordering:
+            given = as_completed.f_locals.get("fs")
+            coroutines = dict.fromkeys(given) if isinstance(given, list | tuple | dict) else {}
+            self._ordering = as_completed
+            self._ordered = iter(coroutines if all(map(asyncio.iscoroutine, coroutines)) else ())
+        return next(self._ordered, work)
+
+
+def running_context() -> Any:
+    """Return the `Context` of the async handler whose own code is running. Return None within a step, and elsewhere."""
+    scope = _scope.get()
+    return None if scope is None or scope.running_branch() is None else scope.context
+
+
+def install(loop: asyncio.AbstractEventLoop) -> None:
+    """Observe the loop's new tasks and timers, unless that is already done."""
+    if not isinstance(factory := loop.get_task_factory(), _TaskFactory):
+        loop.set_task_factory(_TaskFactory(factory))
+    with contextlib.suppress(TypeError):  # A loop without attributes keeps its timers to itself.
+        if "call_at" not in (methods := vars(loop)):
+            methods["call_at"] = partial(_set_timer, loop.call_at, loop.time)
+            methods["call_later"] = partial(_set_timer, loop.call_later, float)
+
+
+def _set_timer(
+    set_timer: Callable[..., Any],
+    zero_s: Callable[[], float],
+    /,
+    *arguments: Any,
+    context: Context | None = None,
+    **options: Any,
+) -> Any:
+    scope = _scope.get()
+    if scope is not None and not options:
+        due_s, callback, *values = arguments
+        if (module := getattr(callback, "__module__", "")) in _TIMER_MODULES and (branch := scope.running_branch()):
+            is_sleep = module == _SLEEP_MODULE
+            if not is_sleep or branch.fired < SLEEPS_IN_A_ROW_MAX:
+                branches = scope.own_branches()
+                fire = partial((context or copy_context()).run, callback, *values)
+                timer = BranchTimer(branches, is_sleep, fire, partial(set_timer, due_s))
+                timer.delay_s = due_s - zero_s()
+                branches.add_timer(timer)
+                return timer
+    return set_timer(*arguments, context=context, **options)
+
+
+class _TaskFactory:
+    def __init__(self, factory: Any) -> None:
+        self._factory = factory
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, work: Any, /, **options: Any) -> Any:
+        if (scope := _scope.get()) is None:
+            return self._create(loop, work, options)
+        module, as_completed = _creator(sys._getframe(1))
+        parent = None if module.startswith("trilogue.actors.") else scope.running_branch()  # A client's tasks outlive calls.
+        if parent is not None and as_completed is not None:
+            work = scope.in_given_order(as_completed, work)
+        # An eager factory would run a branch before it is known.
+        task = self._create(loop, work, options) if parent is None or not self._is_eager else asyncio.Task(work, **options)
+        if parent is not None:
+            scope.own_branches().spawn(parent, task, getattr(work, "__name__", ""))
+        if scope.on_task is not None:
+            scope.on_task(task, module)
+        return task
+
+    @property
+    def _is_eager(self) -> bool:
+        return self._factory is getattr(asyncio, "eager_task_factory", False)
+
+    def _create(self, loop: asyncio.AbstractEventLoop, work: Any, options: dict[str, Any]) -> Any:
+        return self._factory(loop, work, **options) if self._factory else asyncio.Task(work, loop=loop, **options)
+
+
+def _creator(frame: FrameType) -> tuple[str, FrameType | None]:
+    """Return the module that is creating a task, and the frame of `as_completed` if it uses that. asyncio tells neither."""
+    as_completed = None
+    while frame.f_back is not None and frame.f_globals.get("__package__") == "asyncio":
+        if frame.f_code is asyncio.as_completed.__code__:
+            as_completed = frame
+        frame = frame.f_back
+    return str(frame.f_globals.get("__name__", "")), as_completed

@@ -1,0 +1,242 @@
+"""The steps of one attempt (`Context.once`). Rules:
+
+1. A step's result is committed before the handler sees it. The step then never runs again. If the result cannot be stored, an
+   error is committed in its place, and every attempt at the event fails.
+2. If a step has a result or is running, its name may be used again only for the same function with equal arguments.
+3. A step within another step's work is recorded like any other, but has no place in the order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import Awaitable, Callable, Container, Mapping
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, Final
+
+import msgpack
+
+from trilogue.actors.protocol.errors import MessageTooLarge
+from trilogue.client.commits.commits import unpack
+from trilogue.client.values.value_format import SEALED, BadValue, Memory, join, pack_mark, split, unpack_mark
+from trilogue.durable.replay.attempt import Attempt
+from trilogue.durable.replay.caught import OpenFailure
+from trilogue.durable.replay.inputs import Input, Inputs, are_same
+from trilogue.durable.replay.journal import RESULT_BYTES_MAX, Entry, Kind, StepResult
+from trilogue.durable.replay.replay_order import Request
+from trilogue.durable.replay.step_runs import RunListener, StepRun, current_run
+from trilogue.durable.retries import RetryPolicy, attempts_allowed_by
+
+if TYPE_CHECKING:
+    from trilogue.client.values.codec import ValueCodec
+
+in_step = ContextVar("in_step", default=False)
+UNSTORABLE: Final = SEALED + SEALED
+"""The prefix of the record for a result that could not be stored. The reason follows it."""
+_REASON_CHARS_MAX: Final = 400
+
+
+@dataclass
+class _Use:
+    """The state of one step name within an attempt."""
+
+    inputs: list[Input]
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    running: int = 0
+    has_returned: bool = False
+
+
+class Steps:
+    """Runs and replays steps. `call` calls a step's function without blocking other sessions."""
+
+    def __init__(self, attempt: Attempt, call: Callable[[str, Callable[[], Any]], Awaitable[Any]]) -> None:
+        self.listener: RunListener | None = None
+        self.runs: set[StepRun] = set()  # Those that have not ended.
+        self._attempt = attempt
+        self._call = call
+        self._uses: dict[str, _Use] = {}
+        self._inputs = Inputs()
+        self._memory = Memory()
+        self._working = 0
+        self._is_idle: asyncio.Event | None = None
+
+    def run(
+        self,
+        name: str,
+        function: Callable[..., Any],
+        arguments: tuple[Any, ...],
+        options: Mapping[str, Any],
+        retry: RetryPolicy | None = None,
+    ) -> Awaitable[Any]:
+        """Implement `Context.once`."""
+        work = partial(function, *arguments, **options)
+        call = partial(self._run_once, name, work)
+        return self._run(name, call if retry is None else partial(_retried, call, retry), self._inputs.observe(work))
+
+    def names(self) -> list[str]:
+        """Return the names of the steps that this or an earlier attempt has begun."""
+        entries = self._attempt.journal.entries
+        return [one.subject for one in entries if one.kind in (Kind.REQUESTED, Kind.RETURNED) and isinstance(one.subject, str)]
+
+    @property
+    def requested(self) -> Container[str]:
+        """The names of the steps that the attempt has requested."""
+        return self._uses
+
+    @property
+    def is_working(self) -> bool:
+        """Whether a step's function is running."""
+        return self._working > 0
+
+    async def idle(self) -> None:
+        """Wait until the running steps have ended, and their results are in the journal."""
+        self._is_idle = asyncio.Event()
+        await self._is_idle.wait()
+
+    async def _run(self, name: str, work: Callable[[], Any], inputs: list[Input]) -> Any:
+        attempt = self._attempt
+        attempt.check()
+        use = self._uses.setdefault(name, _Use(inputs))
+        if not (use.running or use.has_returned):
+            use.inputs = inputs
+        elif not are_same(use.inputs, inputs):
+            text = "was already used for another function or other arguments: give each step of an event its own name"
+            raise attempt.mistake(f"the step name {name!r} {text}")
+        use.running += 1
+        try:
+            async with use.lock:
+                with attempt.request(name, inputs) as request:
+                    request.is_nested = in_step.get()
+                    attempt.identify(request, name)
+                    if not use.has_returned:
+                        await attempt.replay_failure(request, f"step {name!r}")
+                    recorded = attempt.journal.get(Kind.RETURNED, name)
+                    if recorded is not None and self.listener is not None and (outer := current_run.get()) is not None:
+                        self.listener.step_reused(StepRun(name, outer))
+                    request.entry = entry = recorded or await self._work(request, name, work)
+                    await attempt.commit()
+                    await attempt.deliver(request, entry)
+                    result = self._loaded(name, StepResult(*entry.value))
+                    use.has_returned = True
+                    attempt.succeeded(name)
+                    return result
+        finally:
+            use.running -= 1
+
+    async def _work(self, request: Request, name: str, work: Callable[[], Any]) -> Entry:
+        """Run the step, and return the entry of its result."""
+        attempt, inputs = self._attempt, self._uses[name].inputs
+        await attempt.defer(request)
+        try:
+            attempt.recorder.check_room(0, requests=attempt.journal.get(Kind.REQUESTED, name) is None)
+        except MessageTooLarge as error:
+            raise attempt.mistake(f"step {name!r} cannot run: {error}") from None
+        attempt.begin(request)
+        await attempt.prepare_work()
+        try:
+            result = await self._in_step(work, inputs)
+        except Exception as error:
+            from trilogue.durable.replay.failures import describe
+
+            if attempt.is_closed:
+                raise
+            if attempt.journal.get(Kind.RETRIED, name) is None:
+                attempt.recorder.add(Entry(Kind.RETRIED, name))
+            await attempt.deliver(request, entry := attempt.arrive(request, Kind.FAILED, describe(error)))
+            attempt.failed(OpenFailure(entry, name, inputs, error), request.branch)
+            raise
+        return attempt.arrive(request, Kind.RETURNED, self._stored(result))
+
+    async def _in_step(self, work: Callable[[], Any], inputs: list[Input]) -> Any:
+        outside = in_step.set(True)
+        self._working += 1
+        try:
+            return await work()
+        finally:
+            with contextlib.suppress(ValueError):  # The reset fails if garbage collection runs this in another context.
+                in_step.reset(outside)
+            self._inputs.accept_changes(inputs)
+            self._working -= 1
+            if self._is_idle is not None and not self._working:
+                self._is_idle.set()
+
+    async def _run_once(self, name: str, function: Callable[[], Any]) -> Any:
+        run = StepRun(name, current_run.get())
+        outside = current_run.set(run)
+        self.runs.add(run)
+        if self.listener is not None:
+            self.listener.step_began(run)
+        try:
+            return await self._call(name, function)
+        finally:
+            run.has_ended = True
+            self.runs.discard(run)
+            with contextlib.suppress(ValueError):  # As in `_in_step`.
+                current_run.reset(outside)
+
+    def _stored(self, result: Any) -> StepResult:
+        try:
+            packed = _results().dump(result, self._memory)
+            if len(packed) > RESULT_BYTES_MAX:
+                raise MessageTooLarge(f"it takes {len(packed):,} bytes, and the limit is {RESULT_BYTES_MAX:,}")
+            self._attempt.recorder.check_room(len(packed))
+            _results().load(packed, self._memory)
+        except (BadValue, MessageTooLarge) as error:
+            return StepResult(UNSTORABLE + str(error)[:_REASON_CHARS_MAX].encode(errors="replace"))
+        data, mark = split(packed)
+        return StepResult(join(data, None), pack_mark(mark)) if mark is not None and _is_msgpack(result) else StepResult(packed)
+
+    def _loaded(self, name: str, stored: StepResult) -> Any:
+        if stored.packed.startswith(UNSTORABLE):
+            reason = stored.packed[len(UNSTORABLE) :].decode(errors="replace") or "the commit is full"
+            text = f"step {name!r} succeeded and will not run again, but its result cannot be stored: {reason}"
+            raise self._attempt.mistake(text)
+        try:
+            if stored.mark is None:
+                return _results().load(stored.packed, self._memory)
+            return _results().decode(unpack(stored.packed), unpack_mark(stored.mark), self._memory)
+        except BadValue as error:
+            raise self._attempt.mistake(f"the stored result of step {name!r} cannot be loaded: {error}") from None
+
+
+async def _retried(attempt: Callable[[], Awaitable[Any]], policy: RetryPolicy) -> Any:
+    """Run a step under its own policy, and raise the error of its last attempt."""
+    failures = 0
+    while True:
+        try:
+            async with asyncio.timeout(policy.timeout_s):
+                return await attempt()
+        except Exception as error:
+            failures += 1
+            if any(most is not None and failures >= most for most in (policy.attempts, attempts_allowed_by(error))):
+                raise
+        await asyncio.sleep(policy.delay_s(failures, random.random()))
+
+
+@cache
+def _results() -> ValueCodec:
+    """Return the codec of step results. It is imported on first use, because pydantic would slow down the command line."""
+    from trilogue.client.values.codec import ValueCodec
+
+    return ValueCodec(Any, "result", msgpack_compatible=True)
+
+
+def is_storable(result: Any) -> bool:
+    """Return whether a step's result may be of this type."""
+    memory = Memory()
+    try:
+        _results().load(_results().dump(result, memory), memory)
+    except BadValue:
+        return False
+    return True
+
+
+def _is_msgpack(value: Any) -> bool:
+    try:
+        unpack(msgpack.packb(value))
+    except (TypeError, ValueError, OverflowError):
+        return False
+    return True

@@ -1,0 +1,78 @@
+"""Adds entries to a journal, and decides how the next commit stores them. Pure.
+
+A journal moves from the commit to a log once it is large, if the whole group can read a log. It never moves back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from trilogue.actors.protocol.errors import MessageTooLarge
+from trilogue.client.commits.commits import pack
+from trilogue.durable.replay.inline_form import NOTES, as_steps, journal_of
+from trilogue.durable.replay.journal import Entry, Kind
+
+INLINE_BYTES_MAX: Final = 32 << 10
+INLINE_ENTRIES_MAX: Final = 256
+_LOGGED: Final = {NOTES: pack(({}, {}))}  # A commit's `steps` must not be empty while its event is unfinished.
+
+
+class Recorder:
+    """The journal of one attempt. `room_bytes` returns how much the next commit has left for it."""
+
+    def __init__(
+        self, steps: Mapping[str, bytes], logged: Sequence[bytes], may_log: bool, room_bytes: Callable[[], int]
+    ) -> None:
+        self.journal = journal_of(steps, logged)
+        self.is_logged = bool(logged)
+        self.may_log = may_log or self.is_logged
+        self.decisive = 0  # This many entries must be committed before further work begins, because it may depend on them.
+        self._room_bytes = room_bytes
+        self._steps = steps
+        self._reported = len(self.journal.entries)
+        self._repeated_bytes = 0  # What the commit's form has twice.
+
+    @property
+    def commit_bytes(self) -> int:
+        """How much of a commit's room the journal needs."""
+        return 0 if self.may_log else self._inline_bytes
+
+    @property
+    def _inline_bytes(self) -> int:
+        return self.journal.size_bytes + self._repeated_bytes
+
+    def check_room(self, size_bytes: int, requests: int = 0) -> None:
+        """Raise `MessageTooLarge` unless this many more bytes and requests can be stored."""
+        self.journal.check_room(size_bytes, requests)
+        if not self.may_log and self._inline_bytes + size_bytes > self._room_bytes():
+            text = f"steps and awaited calls take {self._inline_bytes + size_bytes:,} bytes, which do not fit into a commit"
+            raise MessageTooLarge(f"{text}: upgrade all workers and machines")
+
+    def add(self, entry: Entry) -> Entry:
+        """Record the entry, and return it."""
+        size_bytes = len(entry.packed())
+        self.journal.add(entry, size_bytes)
+        if entry.kind == Kind.RETURNED:
+            self._repeated_bytes += 2 * len(pack(entry.subject))
+        elif entry.kind in (Kind.FAILED, Kind.CALLED):
+            self._repeated_bytes += size_bytes
+        if entry.kind not in (Kind.REQUESTED, Kind.SET, Kind.STORED, Kind.RETRIED, Kind.MESSAGE):
+            self.decisive = len(self.journal.entries)
+        return entry
+
+    def report(self) -> tuple[Mapping[str, bytes], Sequence[bytes]]:
+        """Return the next commit's `steps`, and the entries that it appends to the log."""
+        entries = self.journal.entries
+        first, self._reported = self._reported, len(entries)
+        if first == len(entries):
+            return self._steps, ()
+        if not self.is_logged:
+            is_small = len(entries) <= INLINE_ENTRIES_MAX and self._inline_bytes <= min(INLINE_BYTES_MAX, self._room_bytes())
+            if is_small or not self.may_log:
+                self._steps = as_steps(self.journal)
+                return self._steps, ()
+            first = 0
+            self.is_logged = True
+            self._steps = _LOGGED
+        return self._steps, [entry.packed() for entry in entries[first:]]

@@ -1,0 +1,267 @@
+"""Gives an attempt's branches their outcomes one at a time, in the order of the journal. Rules:
+
+1. The *line* has the journal's ordered entries, followed by this attempt's outcomes. Its first entry passes once the branches
+   have reacted to the one before. An outcome passes when its request waits for it, and a request when it is made again.
+2. The attempt *replays* until all recorded entries have passed. Meanwhile, work without a recorded outcome is *deferred*.
+3. Sleeps and timeouts that overlap requests fire through the line too. In a replay, one that has not fired before is *paused*.
+   So a timeout cannot take an outcome that had arrived in time, however long that outcome waits for other branches.
+4. If the first entry cannot pass, the replay has *stalled* (``stalls``), and something must proceed out of turn. Deferred work
+   that proceeds is *inserted*: its outcome goes to the front of the line, in this attempt and in later ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable
+from contextvars import Context
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
+from trilogue.durable.replay.journal import CallRecord, Entry, Journal, Kind, Subject
+from trilogue.durable.replay.wait_matching import WaitName
+
+QUIET_ITERATIONS: Final = 4
+"""The branches have reacted once none has begun, ended or made a request for this many iterations of the event loop."""
+RESTLESS_ITERATIONS_MAX: Final = 256
+AWAITED_SLEEPS_S_MAX: Final = 10
+"""A replay waits for a branch's recorded timers only while these add up to no more than this since its last request."""
+UNINTERRUPTED_OUTCOMES_MAX: Final = 256
+
+
+@dataclass(slots=True, eq=False)
+class Request:
+    """A step, an awaited call or a wait, from the moment at which a branch makes it until the branch has its outcome."""
+
+    branch: Branch
+    began_s: float
+    subject: Subject | None = None  # None while a call or a wait looks for its record.
+    call: CallRecord | None = None
+    wait: WaitName | None = None
+    entry: Entry | None = None  # The outcome that it is about to get.
+    is_retry: bool = False  # True if it has failed in an earlier attempt, without being caught.
+    is_inserted: bool = False
+    is_nested: bool = False  # True within a step. A replay that skips that step does not repeat it, so it has no place.
+
+
+class Gate(NamedTuple):
+    """Waits for an entry that belongs to no request or timer."""
+
+    may_pass: Callable[[], bool]
+    on_pass: Callable[[], None]
+
+
+class ReplayOrder:
+    """The line of one attempt. `on_stall` is called when the branches are quiet, and the replay holds one of them back."""
+
+    def __init__(self, journal: Journal, branches: Branches, on_fire: Callable[[BranchTimer, Entry], None]) -> None:
+        self.line = OrderedDict.fromkeys(journal.in_order())
+        self.waiters: dict[Entry, asyncio.Future[None] | BranchTimer | Gate] = {}
+        self.deferred: dict[Request, asyncio.Future[None]] = {}
+        self.timers: dict[BranchTimer, Entry | None] = {}  # The held timers, and their entries in the line.
+        self.recorded = set(self.line)  # The recorded entries that have not passed.
+        self.on_stall: Callable[[], None] = lambda: None
+        self._journal = journal
+        self._branches = branches
+        self._on_fire = on_fire
+        self._quiet = self._iterations = self._uninterrupted = 0
+        self._is_ticking = self._is_closed = False
+
+    # ------------------------------------------------------------------ requests
+
+    def place_for(self, request: Request) -> int:
+        """Return the place of something that happens to the request now."""
+        if request.is_nested:
+            return 0
+        if request.is_inserted and self.recorded:
+            return next(one for one in self.line if one in self.recorded).place - 1
+        return self._journal.next_place()
+
+    def enqueue(self, request: Request, entry: Entry) -> None:
+        """Put the request's new outcome into the line."""
+        request.entry = entry
+        if request.is_nested:
+            return
+        self.line[entry] = None
+        if request.is_inserted and self.recorded:
+            self.line.move_to_end(entry, last=False)
+
+    def drop(self, entry: Entry | None) -> None:
+        """Take an entry out of the line, wherever it is."""
+        if entry in self.line:
+            assert entry is not None
+            del self.line[entry]
+            self.waiters.pop(entry, None)
+            self.recorded.discard(entry)
+        self.stir()
+
+    async def turn(self, request: Request, entry: Entry) -> None:
+        """Wait until the request may have this outcome."""
+        request.entry = entry
+        if entry not in self.line or request.is_nested or self._is_closed:
+            return
+        self._uninterrupted += 1
+        is_next = self._branches.is_sequential and next(iter(self.line)) is entry
+        if (is_next and self._uninterrupted < UNINTERRUPTED_OUTCOMES_MAX) or self._branches.root.task is None:
+            self.drop(entry)
+            return
+        self._uninterrupted = 0
+        self.waiters[entry] = future = asyncio.get_running_loop().create_future()
+        await self._hold(request.branch, future)
+
+    async def defer(self, request: Request) -> None:
+        """Wait until new work may begin (rule 2)."""
+        is_free = request.is_inserted or request.is_nested or self._is_closed or self._branches.root.task is None
+        if (self.recorded or self.deferred) and not is_free:
+            self.deferred[request] = future = asyncio.get_running_loop().create_future()
+            try:
+                await self._hold(request.branch, future)
+            finally:
+                self.deferred.pop(request, None)
+
+    def insert(self, request: Request) -> None:
+        """Let deferred work begin during the replay (rule 4)."""
+        request.is_inserted = True
+        _wake(self.deferred.pop(request))
+        self.stir()
+
+    async def _hold(self, branch: Branch, future: asyncio.Future[None]) -> None:
+        if self.recorded:
+            for timer in [timer for one in branch.lineage() for timer in one.timers]:
+                if not (timer.is_sleep or timer.is_held or self._journal.get(Kind.FIRED, timer.id)):
+                    self._hold_timer(timer, None)
+        branch.is_held = True
+        self._start_ticking()
+        try:
+            await future
+        finally:
+            branch.is_held = False
+
+    # ------------------------------------------------------------------ timers
+
+    def timer_set(self, timer: BranchTimer) -> None:
+        """Hold a timer that an earlier attempt has recorded."""
+        if self.recorded and self._journal.get(Kind.SET, id := timer.id):
+            fired = self._journal.get(Kind.FIRED, id)
+            if fired is None or (fired in self.line and fired not in self.waiters):
+                self._hold_timer(timer, fired)
+        self.stir()
+
+    def enqueue_timer(self, timer: BranchTimer) -> None:
+        """Let a due timer fire after the outcomes that have already arrived."""
+        entry = Entry(Kind.FIRED, timer.id, self._journal.next_place(), False)
+        self.line[entry] = None
+        self._hold_timer(timer, entry)
+        self._start_ticking()
+
+    def release(self, timer: BranchTimer) -> None:
+        """Stop holding a timer."""
+        timer.is_held = False
+        if (entry := self.timers.pop(timer, None)) is not None:
+            self.waiters.pop(entry, None)
+        self.stir()
+
+    def resume_timeouts(self, branch: Branch) -> None:
+        """Let the paused timeouts around a branch run."""
+        for timer in [timer for one in branch.lineage() for timer in one.timers]:
+            if timer.is_held and not timer.is_sleep and self.timers[timer] is None:
+                self._resume(timer)
+
+    def _hold_timer(self, timer: BranchTimer, entry: Entry | None) -> None:
+        timer.is_held = True
+        self.timers[timer] = entry
+        if entry is not None:
+            self.waiters[entry] = timer
+
+    def _resume(self, timer: BranchTimer) -> None:
+        self.release(timer)
+        if not timer.is_sleep:
+            timer.restart()
+        elif timer.is_due:
+            self.enqueue_timer(timer)
+
+    # ------------------------------------------------------------------ the line
+
+    def add_gate(self, entry: Entry, gate: Gate) -> None:
+        """Let a gate wait for an entry. If that is new, it joins the line like a recorded one, so that new work is deferred."""
+        self.line[entry] = None
+        self.recorded.add(entry)
+        self.waiters[entry] = gate
+        self.stir()
+
+    def stir(self) -> None:
+        """Note that a branch has done something."""
+        self._quiet = 0
+        if self.waiters or self.deferred or self.timers:
+            self._start_ticking()
+
+    def give(self, entry: Entry) -> None:
+        """Pass an entry, and wake what waits for it."""
+        waiter, is_recorded = self.waiters.get(entry), entry in self.recorded
+        self.drop(entry)
+        if isinstance(waiter, BranchTimer):
+            self.release(waiter)
+            if not is_recorded:
+                self._on_fire(waiter, entry)
+            if waiter.is_due or entry.value:  # A timeout that has cancelled a request need not take its time again.
+                waiter.fire()
+        elif isinstance(waiter, Gate):
+            waiter.on_pass()
+        elif waiter is not None:
+            _wake(waiter)
+
+    def close(self) -> None:
+        """Stop holding anything, because the attempt has ended."""
+        self._is_closed = True
+        for waiter in [*self.waiters.values(), *self.deferred.values(), *self.timers]:
+            if isinstance(waiter, asyncio.Future):
+                _wake(waiter)
+            elif isinstance(waiter, BranchTimer) and waiter.is_due:
+                waiter.fire()
+
+    def _start_ticking(self) -> None:
+        if not self._is_ticking and not self._is_closed:
+            self._is_ticking = True
+            self._quiet = self._iterations = 0
+            asyncio.get_running_loop().call_soon(self._tick, context=Context())
+
+    def _tick(self) -> None:
+        self._quiet += 1
+        self._iterations += 1
+        if self._quiet < QUIET_ITERATIONS and self._iterations < RESTLESS_ITERATIONS_MAX:
+            asyncio.get_running_loop().call_soon(self._tick)
+            return
+        self._is_ticking = False
+        if not self._is_closed:
+            self._advance()
+
+    def _advance(self) -> None:
+        first = next(iter(self.line), None)
+        while first is not None and first.kind == Kind.FIRED and first not in self.waiters:  # This attempt lacks the timer.
+            self.drop(first)
+            first = next(iter(self.line), None)
+        if not self.recorded and (self.deferred or next(iter(self.timers.values()), True) is None):
+            self._end_replay()
+        elif first is not None and self._may_pass(first):
+            self.give(first)
+        elif self.recorded:
+            self.on_stall()
+
+    def _may_pass(self, entry: Entry) -> bool:
+        if isinstance(waiter := self.waiters.get(entry), BranchTimer):
+            return waiter.is_due or entry.value or waiter.branch.slept_s + waiter.delay_s > AWAITED_SLEEPS_S_MAX
+        return waiter.may_pass() if isinstance(waiter, Gate) else waiter is not None
+
+    def _end_replay(self) -> None:
+        for timer in [timer for timer, entry in self.timers.items() if entry is None]:
+            self._resume(timer)
+        for future in self.deferred.values():
+            _wake(future)
+        self.deferred.clear()
+        self.stir()
+
+
+def _wake(future: asyncio.Future[None]) -> None:
+    if not future.done() and not future.get_loop().is_closed():
+        future.set_result(None)

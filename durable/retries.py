@@ -1,0 +1,151 @@
+"""The retry policy for failed events, and the message that a dead-letter session receives."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from base64 import b64decode, b64encode
+from dataclasses import KW_ONLY, asdict, dataclass, field
+from typing import Final
+
+from trilogue.actors.protocol.errors import InvalidArguments, InvalidRange, TerminalError, UsageError
+from trilogue.actors.protocol.format.grants import GRANTS
+from trilogue.actors.protocol.ids import check_writable
+from trilogue.client.commits.log_guard import GUARD_TARGET
+
+SECONDS_MAX: Final = 365 * 86_400
+MISTAKE_ATTEMPTS_MAX: Final = 3
+LETTER_START: Final = b'{"app": '
+"""How the body of a `DeadLetter` begins."""
+_LACKS: Final = re.compile(
+    r"has no public method|got an unexpected (argument|field)"
+    r"|state: the stored bytes cannot be read \(FormatError"  # Release 0.2.0 says this about a state in a change log.
+    rf"|{re.escape(GUARD_TARGET)}|{re.escape(GRANTS)}.*~[0-9]"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class RetryPolicy:
+    """How often a failing event is attempted, and what happens afterwards. The default retries for about an hour, then parks.
+
+    `attempts` includes the first one; None means no limit. The delay starts at `first_delay_s` and is multiplied by `backoff`
+    after each failure, up to `max_delay_s`. Each delay is shortened by a random fraction of at most `jitter`. An attempt of an
+    async handler that takes longer than `timeout_s` is cancelled and counts as failed.
+
+    After the last attempt the session is parked. But if `dead_letter` names a session, a `DeadLetter` is sent there exactly
+    once. The failing session then continues with its next event.
+
+    Raises `InvalidRange` for a number out of bounds, and `InvalidSession` for a `dead_letter` that cannot name a session.
+    """
+
+    attempts: int | None = 40
+    _: KW_ONLY
+    first_delay_s: float = 1.0
+    max_delay_s: float = 120.0
+    backoff: float = 2.0
+    jitter: float = 0.25
+    timeout_s: float | None = None
+    dead_letter: str | None = None
+
+    def __post_init__(self) -> None:
+        if self.attempts is not None and (type(self.attempts) is not int or self.attempts < 1):
+            raise InvalidRange(f"attempts={self.attempts!r}: pass an integer of at least 1, or None for no limit")
+        _check_number("first_delay_s", self.first_delay_s, 0, SECONDS_MAX)
+        _check_number("max_delay_s", self.max_delay_s, 0, SECONDS_MAX)
+        _check_number("backoff", self.backoff, 1, 1_000)
+        _check_number("jitter", self.jitter, 0, 1)
+        if self.timeout_s is not None:
+            _check_number("timeout_s", self.timeout_s, 0.001, SECONDS_MAX)
+        if self.dead_letter is not None:
+            check_writable(self.dead_letter)
+
+    def delay_s(self, failures: int, chance: float = 0.0) -> float:
+        """Return the delay after failure number `failures`, counted from 1. `chance` is a random number in [0, 1).
+
+        A `first_delay_s` above `max_delay_s` is used as it is, and does not grow.
+        """
+        exponent = min(failures - 1, 100 / math.log(self.backoff)) if self.backoff > 1 else 0  # avoids an overflow
+        longest_s = max(self.max_delay_s, self.first_delay_s)
+        return min(longest_s, self.first_delay_s * math.pow(self.backoff, exponent)) * (1 - self.jitter * chance)
+
+
+def _check_number(name: str, value: object, least: float, most: float) -> None:
+    if isinstance(value, bool) or not isinstance(value, int | float) or not least <= value <= most:
+        raise InvalidRange(f"{name}={value!r}: pass a number from {least:,} to {most:,}")
+
+
+DEFAULT_RETRY: Final = RetryPolicy()
+
+
+def attempts_allowed_by(error: BaseException) -> int | None:
+    """Return the maximum number of attempts after this error, or None if only the retry policy limits them.
+
+    A `UsageError` is a mistake in the handler, which waiting does not fix. The event still gets a few attempts, because the
+    cause may be a value that differs each time, such as a language model's answer.
+    """
+    if isinstance(error, TerminalError) or (isinstance(error, BaseExceptionGroup) and error.subgroup(TerminalError)):
+        return 1
+    return MISTAKE_ATTEMPTS_MAX if isinstance(error, UsageError) else None
+
+
+def is_expected(error: BaseException) -> bool:
+    """Return whether an error is an answer for the caller, rather than a fault that the worker should log."""
+    return isinstance(error, TerminalError | InvalidArguments)
+
+
+def needs_newer_code(reason: str) -> bool:
+    """Return whether a call has failed because its worker lacks a method, a parameter, a field or the format of the state.
+
+    This reads the error's text, because that is all that a parked session keeps.
+    """
+    return _LACKS.search(reason.rpartition("\n")[2]) is not None
+
+
+@dataclass(frozen=True, slots=True)
+class DeadLetter:
+    """An event that a handler gave up on: message `seq` of `session`, or its timer `timer` (then `seq` is 0).
+
+    `error` is the last attempt's traceback. `body` is None if the event's body was too large for a commit. In that case, read
+    the message from `session`. `headers` has the message's headers, unless even those were too large.
+    """
+
+    app: str
+    session: str
+    seq: int
+    timer: str
+    sender: str
+    attempts: int
+    error: str
+    body: bytes | None
+    headers: dict[str, str] = field(default_factory=dict, hash=False)
+
+    def __setstate__(self, values: list[object]) -> None:
+        """Unpickle a dead letter. That of an earlier release has no headers."""
+        for name, value in zip(self.__dataclass_fields__, [*values, {}], strict=False):
+            object.__setattr__(self, name, value)
+
+    def to_bytes(self) -> bytes:
+        """Encode the dead letter as a JSON object. A body that is not UTF-8 is stored under "body_base64"."""
+        fields = asdict(self)
+        if not self.headers:
+            del fields["headers"]
+        if self.body is not None:
+            try:
+                fields["body"] = self.body.decode()
+            except UnicodeDecodeError:
+                fields |= {"body": None, "body_base64": b64encode(self.body).decode()}
+        return json.dumps(fields, ensure_ascii=False).encode()
+
+    @classmethod
+    def from_bytes(cls, encoded: bytes) -> DeadLetter:
+        """Decode the body of a message in a dead-letter session. Raises `UsageError` if it is something else."""
+        try:
+            fields = {"headers": {}} | json.loads(encoded)
+            if "body_base64" in fields:
+                fields["body"] = b64decode(fields["body_base64"])
+            elif fields["body"] is not None:
+                fields["body"] = fields["body"].encode()
+            return cls(**{name: fields[name] for name in cls.__dataclass_fields__})
+        except (ValueError, TypeError, KeyError, AttributeError) as error:
+            raise UsageError(f"this message is not a dead letter ({error!r}): it begins with {encoded[:40]!r}") from None

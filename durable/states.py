@@ -1,0 +1,299 @@
+"""Serializes a handler's state for commits. Stored fields that the state's classes lack are preserved.
+
+Every `trilogue` command imports this module. The value codec needs pydantic, which is slow to load, so the codec is imported on
+first use.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, Final
+
+import msgpack
+
+from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
+from trilogue.client.commits.state_log import is_manifest
+from trilogue.client.values.collections.references import Attacher, Separator, SplitState, State, data_of, root_of
+from trilogue.client.values.value_format import BadValue, Memory, UnknownFields, join, pack_exact, split
+
+if TYPE_CHECKING:
+    from trilogue.client.values.codec import ValueCodec
+    from trilogue.client.values.collections.base import Codecs, DurableCollection
+    from trilogue.client.values.shortcuts import Shortcut
+    from trilogue.durable.lost_attributes.state_watch import CallWatch, StateWatch
+
+STATE_BYTES_MAX: Final = 256 << 20
+MISSING_CHUNKS: Final = (
+    "the state cannot be loaded: a part of its change log was deleted. Restore a backup, or forget the session"
+)
+_unpack = msgpack.unpackb
+
+
+class StateCodec:
+    """Loads and saves the state of one session. Each handler call has its own instance.
+
+    `warn` receives a key and a text for each probable mistake in the state's classes. Unless `splits` is set, `save` writes
+    the durable collections in full, as lists and dicts.
+    """
+
+    __slots__ = ("_base", "_kind", "_memory", "_owners", "_splits", "_unknown", "_views", "_warn", "_watch")
+
+    def __init__(self, kind: type, warn: Callable[[str, str], None] | None = None, splits: bool = False) -> None:
+        self._splits = splits
+        self._base: SplitState | None = None  # The last loaded or saved state, if it has collections.
+        self._warn = warn
+        self._kind = kind
+        self._memory: Memory | None = None
+        self._owners: dict[Any, Any] | None = None  # None unless they were collected when the state was loaded.
+        self._unknown: UnknownFields | None = None  # It grows as the handler reads items of durable collections.
+        self._views: Sequence[DurableCollection] = ()  # Those of `_base`, in the order of its root.
+        self._watch: CallWatch | None = None
+
+    def load(self, packed: State) -> Any:
+        """Decode a commit's state, or create a new state if `packed` is empty. A `UsageError` names the invalid field."""
+        kind, state = self._kind, None
+        try:
+            if isinstance(packed, SplitState):
+                self._base = packed
+                state = self._load_quickly(packed)
+            elif packed and (0x80 <= packed[0] <= 0x8F or packed[0] == 0xDE):  # A plain msgpack map has no type annotations.
+                data = _unpack(packed, strict_map_key=False)
+                if kind is dict:
+                    return data
+                state = _shortcut_of(kind).load(data)
+            elif packed and kind is not dict and _shortcut_of(kind).unset is not None:
+                state = _shortcut_of(kind).decode(*split(packed))
+        except Exception:
+            pass  # Fall back to the full codec, which also reports errors.
+        if state is None:
+            if isinstance(packed, bytes) and is_manifest(packed):
+                raise UsageError(MISSING_CHUNKS)
+            try:
+                state = self._load(packed) if packed else kind()
+            except BadValue as error:
+                raise UsageError(f"the state cannot be loaded: {error}") from error.__cause__
+        if self._warn is not None and kind is not dict and (self._memory is not None or _watch_of(kind).is_needed):
+            has_attributes = self._memory.has_attributes if self._memory else not packed and _watch_of(kind).has_initializers
+            self._watching(len(root_of(packed))).loaded(state, has_attributes)
+        return state
+
+    def save(self, state: Any) -> tuple[State, Any]:
+        """Return the serialized state, and the state that the next event sees. A `UsageError` names the unstorable field."""
+        saved: tuple[State, Any] | None = None
+        packed: State
+        try:
+            if self._base is not None:
+                saved = self._save_quickly(state) if self._splits and not self._unknown else None
+            elif self._kind is dict:
+                packed = _pack_plain(state)
+                return packed, _unpack(packed, strict_map_key=False)
+            elif not self._unknown:
+                dump, load, unset = shortcut = _shortcut_of(self._kind)
+                if unset is None:
+                    packed = pack_exact(dump(state))
+                    saved = packed, load(_unpack(packed, strict_map_key=False))
+                else:
+                    packed = join(dump(state), mark := unset.mark_of(state))
+                    saved = packed, shortcut.decode(_unpack(packed, strict_map_key=False), mark)
+                if self._watch is None:
+                    return saved
+        except Exception:
+            pass  # Fall back to the full codec, which also reports errors.
+        packed, following = saved or self._save(state)
+        self._base = None if isinstance(packed, bytes) else _within_limit(packed)
+        has_attributes = saved is None and self._memory is not None and self._memory.has_attributes
+        if self._warn is not None and (has_attributes or self._watch is not None):
+            load_again = partial(StateCodec(self._kind).load, packed)
+            self._watching(len(root_of(packed))).saved(state, following, has_attributes, load_again)
+        return packed, following
+
+    def _load_quickly(self, state: State) -> Any:
+        if isinstance(state, bytes):
+            data, mark = split(state)
+            attacher = None
+        else:
+            data, mark = split(state.root, attacher := Attacher(state, _untyped()))
+        loaded = data if self._kind is dict and mark is None else _shortcut_of(self._kind).decode(data, mark)
+        self._use(attacher)
+        return loaded
+
+    def _use(self, attacher: Attacher | None) -> UnknownFields:
+        """Forget the previous state's instances, and return the table of the state whose collections `attacher` creates."""
+        self._owners = None
+        self._views = attacher.views if attacher else ()
+        self._unknown = attacher.unknown if attacher else {}
+        return self._unknown
+
+    def _save_quickly(self, state: Any) -> tuple[State, Any]:
+        dump, _, unset = _shortcut_of(self._kind)
+        separator = Separator(self._base)
+        packed = separator.state(join(dump(state), unset and unset.mark_of(state), pack=separator.pack), STATE_BYTES_MAX)
+        return packed, self._load_quickly(packed)
+
+    def _save(self, state: Any) -> tuple[State, Any]:
+        memory = self._memory = self._memory or Memory(items=_untyped())
+        separator = Separator(self._base, trusts_views=True) if self._splits else None
+        memory.pack_root = None if separator is None else separator.pack
+        memory.unknown = {} if self._unknown is None else self._unknown
+        try:
+            if memory.unknown:
+                from trilogue.client.values.unknown_fields import pass_on_unknown_fields
+
+                pass_on_unknown_fields(self._owners or self._views_by_path(), state, memory)
+            root = _codec_of(self._kind).dump(state, memory)
+            packed = root if separator is None else separator.state(root, STATE_BYTES_MAX)
+            return packed, self._load(packed)
+        except (BadValue, RecursionError) as error:
+            raise UsageError(f"the state cannot be kept: {error}") from error.__cause__
+
+    def _views_by_path(self) -> dict[Any, Any]:
+        """Return where the collections were when the state was loaded. Few calls need that, so a second load finds it out."""
+        from trilogue.client.values.unknown_fields import owners_in
+
+        if self._base is None:
+            return {}
+        again = StateCodec(self._kind)
+        twins = owners_in(again.load(self._base), Memory())
+        views = dict(zip(map(id, again._views), self._views, strict=True))
+        return {path: views[id(twin)] for path, twin in twins.items() if id(twin) in views}
+
+    def _load(self, packed: State) -> Any:
+        memory = self._memory = self._memory or Memory(items=_untyped())
+        codec = _codec_of(self._kind)
+        if isinstance(packed, bytes):
+            memory.unknown = self._use(None)
+            state = codec.load(packed, memory)
+        else:
+            memory.pack_root = Separator(packed).pack  # The decoder encodes some values again, and must not copy collections.
+            memory.unknown = self._use(attacher := Attacher(packed, memory.items))
+            state = codec.decode(*codec.split(packed.root, attacher), memory)
+        if memory.unknown or memory.has_collections:
+            from trilogue.client.values.unknown_fields import owners_in
+
+            self._owners = owners_in(state, memory)
+        return state
+
+    def _watching(self, size_bytes: int) -> CallWatch:
+        if self._watch is None:
+            assert self._warn is not None
+            self._watch = _watch_of(self._kind).call(self._warn, size_bytes)
+        return self._watch
+
+
+def _within_limit(state: SplitState) -> SplitState:
+    if state.size_bytes > STATE_BYTES_MAX:
+        text = f"the state would take {state.size_bytes:,} bytes, but the limit is {STATE_BYTES_MAX >> 20} MiB"
+        raise MessageTooLarge(f"{text}: remove items, or divide them among several actors")
+    return state
+
+
+def largest_fields(state: State) -> list[str]:
+    """Return the names of the fields or keys that take most of a state's root, the largest first."""
+    data, _ = split(root_of(state))
+    sizes = {repr(name)[:100]: len(pack_exact(one)) for name, one in data.items()} if type(data) is dict else {"the state": 1}
+    return [name for name in sorted(sizes, key=sizes.__getitem__, reverse=True) if 8 * sizes[name] >= max(sizes.values())][:4]
+
+
+def are_same(kind: type, one: State, other: State) -> bool:
+    """Return whether two serialized states have the same contents, wherever their collections are stored."""
+    if isinstance(one, bytes) and isinstance(other, bytes):
+        return one == other
+    try:
+        return pack_exact(data_of(one)) == pack_exact(data_of(other)) and in_full(kind, one) == in_full(kind, other)
+    except UsageError:
+        return False
+
+
+def in_full(kind: type, state: State) -> bytes:
+    """Return a state serialized with its collections in place. Raises `UsageError`."""
+    codec = StateCodec(kind)
+    packed, _ = codec.save(codec.load(state))
+    assert isinstance(packed, bytes)
+    return packed
+
+
+def views_in(kind: type, state: SplitState) -> list[DurableCollection]:
+    """Return the durable collections of a state, with the types that its class declares. Raises `UsageError`."""
+    codec, attacher, memory = _codec_of(kind), Attacher(state, _untyped()), Memory(items=_untyped())
+    memory.pack_root = Separator(state).pack
+    codec.decode(*codec.split(state.root, attacher), memory)
+    return attacher.views
+
+
+def has_changed(kind: type, state: Any, committed: State) -> bool:
+    """Return whether `state` differs from the committed state from which it was loaded.
+
+    Different bytes alone do not prove a change, because another version of the class may have written the committed state.
+    """
+
+    def saved(one: Any) -> State:
+        codec = StateCodec(kind, splits=isinstance(committed, SplitState))
+        codec._base = committed if isinstance(committed, SplitState) else None
+        return codec.save(one)[0]
+
+    if (packed := saved(state)) == committed:
+        return False
+    from trilogue.client.values.equality import are_equal
+
+    first = StateCodec(kind).load(committed)
+    if are_equal(first, state) or saved(first) == packed:
+        return False
+    return are_equal(first, StateCodec(kind).load(committed))  # Two loads differ if a default is new each time, such as a UUID.
+
+
+def check_state_class(kind: type, warn: Callable[[str], None] | None = None) -> None:
+    """Raise `UsageError` if states of this class cannot be stored. `warn` receives each probable mistake in its classes."""
+    try:
+        packed, following = StateCodec(kind).save(state := kind())
+    except Exception as error:
+        text = "use dict, a dataclass or a pydantic model, with a default for each field"
+        raise UsageError(f"state={kind!r} cannot be kept ({str(error).splitlines()[0]}): {text}") from None
+    if warn is not None and kind is not dict:
+        from trilogue.durable.lost_attributes.state_watch import mistakes_in_definition
+
+        for text in mistakes_in_definition(kind, state, following, partial(StateCodec(kind).load, packed)):
+            warn(text)
+
+
+@cache
+def _untyped() -> Codecs:
+    from trilogue.client.values.item_codec import UNTYPED
+
+    return UNTYPED
+
+
+@cache
+def _watch_of(kind: type) -> StateWatch:
+    from trilogue.durable.lost_attributes.state_watch import StateWatch
+
+    return StateWatch(kind)
+
+
+@cache
+def _codec_of(kind: type) -> ValueCodec:
+    from trilogue.client.values.codec import ValueCodec
+
+    return ValueCodec(Any, "state", msgpack_compatible=True) if kind is dict else ValueCodec(kind, "state")
+
+
+@cache
+def _shortcut_of(kind: type) -> Shortcut:
+    from trilogue.client.values.shortcuts import shortcut_for
+
+    return shortcut_for(_codec_of(kind).hint)
+
+
+def _pack_plain(state: Any) -> bytes:
+    packed: bytes
+    try:
+        packed = pack_exact(state)
+    except TypeError:
+        packed = msgpack.packb(state, strict_types=True, default=_tuple_as_list, buf_size=1024)
+    return packed
+
+
+def _tuple_as_list(value: Any) -> list[Any]:
+    if type(value) is not tuple:
+        raise TypeError
+    return [*value]

@@ -1,0 +1,146 @@
+"""Waits for the outcomes of the calls that a worker's handlers await, and ends their deadlocks. Rules:
+
+1. A call that has not begun when its timeout ends is cancelled (``durable.cancelling``), and then never runs.
+2. Once a commit shows that a call has begun, it is awaited without a limit, and without further requests. Any cycle of waiting
+   actors includes a call that has not begun, so rule 1 ends every deadlock.
+3. An outcome that retention has deleted is read from the ``durable.kept_outcomes``.
+4. The call of a stopped caller is cancelled, or gets a stop. If its worker runs an earlier release, it may run on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
+from functools import partial
+from typing import Final, Generic, TypeVar
+
+from trilogue.actors.protocol.errors import NoResult, Unavailable, VersionMismatch
+from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
+from trilogue.client.calls.one_way import OutgoingCall
+from trilogue.client.commits.amending import CommitConflict
+from trilogue.client.commits.cancelling import Verdict, cancel_calls
+from trilogue.client.commits.commits import GroupSessionNames
+from trilogue.client.commits.partition_io import PartitionAccess, retry_forever, with_partition_for
+from trilogue.client.commits.signalling import check_workers
+from trilogue.client.parts import ClientParts
+from trilogue.durable.bookkeeping.kept_outcomes import find_kept
+
+T = TypeVar("T")
+
+ACTORS_AT_ONCE_MAX: Final = 256
+"""Calls to this many actors are cancelled or looked up at a time, so that the requests do not delay other work."""
+CANCEL_AGAIN_S: Final = 1.0
+"""The interval between attempts to cancel a call. An attempt fails if the called actor commits at the same moment."""
+CANCEL_AGAIN_S_MAX: Final = 60.0
+"""The interval doubles up to this if an attempt fails for a reason that may last."""
+
+
+class _Round(Generic[T]):
+    """The calls to one actor that wait for an answer, and the answers that were not fetched yet."""
+
+    def __init__(self) -> None:
+        self.seqs: dict[object, int] = {}
+        self.answers: dict[object, T | None] = {}
+        self.turn = asyncio.Lock()
+
+
+class _ByActor(Generic[T]):
+    """Lets concurrent calls to one actor share a run of `work`, which takes the group, the session and the seqs."""
+
+    def __init__(self, work: Callable[[str, str, Collection[int]], Awaitable[Mapping[int, T]]]) -> None:
+        self._work = work
+        self._rounds: dict[tuple[str, str], _Round[T]] = {}
+
+    async def answer(self, call: OutgoingCall, seq: int) -> T | None:
+        """Return what `work` reports for this call, if anything."""
+        actor, ticket = (call.group, call.session), object()
+        shared = self._rounds.setdefault(actor, _Round())
+        shared.seqs[ticket] = seq
+        try:
+            async with shared.turn:
+                if ticket not in shared.answers:
+                    await asyncio.sleep(0)  # Let the other calls of a `gather` join.
+                    asked = {one: wanted for one, wanted in shared.seqs.items() if one not in shared.answers}
+                    found = await self._work(*actor, {*asked.values()})
+                    shared.answers |= {one: found.get(wanted) for one, wanted in asked.items() if one in shared.seqs}
+                return shared.answers[ticket]
+        finally:
+            del shared.seqs[ticket]
+            shared.answers.pop(ticket, None)
+            if not shared.seqs:
+                del self._rounds[actor]
+
+
+class CallOutcomes:
+    """The awaited calls of one worker."""
+
+    def __init__(self, parts: ClientParts) -> None:
+        self._parts = parts
+        self._overdue = _ByActor(self._cancel)  # Separate commits would conflict.
+        self._unwanted = _ByActor(self._stop)
+        self._expired = _ByActor(self._find_kept)
+        self._requests = asyncio.Semaphore(ACTORS_AT_ONCE_MAX)
+
+    async def outcome_of(self, call: OutgoingCall, seq: int) -> bytes:
+        """Wait for the outcome of the stored call `seq`. Raises `NoResult`."""
+        try:
+            return await self._wait(call, seq)
+        except NoResult:
+            if (outcome := await self._expired.answer(call, seq)) is None:
+                raise
+            return outcome
+
+    async def _wait(self, call: OutgoingCall, seq: int) -> bytes:
+        fetch = partial(self._parts.caller.untraced_outcome, call.group, call.session, seq, None)
+        timeout_s, again_s = call.timeout_s, CANCEL_AGAIN_S
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with self._limited(call, seq, timeout_s):
+                    return await retry_forever(fetch)
+            verdict = await self._overdue.answer(call, seq)
+            if verdict is Verdict.CANCELLED:
+                return cancelled_outcome(Cancellation.TIMED_OUT)
+            again_s = CANCEL_AGAIN_S if verdict is None else min(2 * again_s, CANCEL_AGAIN_S_MAX)
+            timeout_s = None if verdict is Verdict.BEGUN else again_s
+
+    @contextlib.asynccontextmanager
+    async def _limited(self, call: OutgoingCall, seq: int, timeout_s: float | None) -> AsyncIterator[None]:
+        """Raise `TimeoutError` in the block after `timeout_s`. The worker of `trilogue.testing` uses its virtual clock here."""
+        async with asyncio.timeout(timeout_s):
+            yield
+
+    async def _cancel(self, group: str, session: str, seqs: Collection[int]) -> Mapping[int, Verdict]:
+        cancel = partial(cancel_calls, session=session, seqs=seqs, why=Cancellation.TIMED_OUT)
+        try:
+            async with self._requests:
+                return await with_partition_for(self._parts, group, session, cancel)
+        except Unavailable:
+            return {}
+
+    async def stop(self, call: OutgoingCall, seq: int) -> None:
+        """Apply rule 4 to the stored call `seq`."""
+
+        async def once() -> None:
+            if await self._unwanted.answer(call, seq) is None:
+                raise CommitConflict(f"a worker kept changing {call.session!r} concurrently")
+
+        await retry_forever(once)
+
+    async def _stop(self, group: str, session: str, seqs: Collection[int]) -> Mapping[int, Verdict]:
+        async def once(access: PartitionAccess, names: GroupSessionNames) -> Mapping[int, Verdict]:
+            try:
+                await check_workers(access, group)
+            except VersionMismatch:
+                return dict.fromkeys(seqs, Verdict.BEGUN)
+            if not (verdicts := await cancel_calls(access, names, session, seqs, Cancellation.REQUESTED, stops=True)):
+                await access.wake(names, session)  # This pauses a busy worker briefly, so that the next attempt wins.
+            return verdicts
+
+        async with self._requests:
+            return await retry_forever(partial(with_partition_for, self._parts, group, session, once))
+
+    async def _find_kept(self, group: str, session: str, seqs: Collection[int]) -> Mapping[int, bytes]:
+        find = partial(find_kept, session=session, seqs=seqs)
+        async with self._requests:
+            return await retry_forever(partial(with_partition_for, self._parts, group, session, find))

@@ -1,0 +1,428 @@
+"""Runs a partition's handler calls in asyncio tasks, and manages their timeouts, suspension, claims and leftover tasks."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+from collections.abc import AsyncIterator, Callable, Coroutine, Hashable
+from contextvars import Context
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple, Protocol
+from weakref import WeakKeyDictionary
+
+from trilogue.actors.runtime.tasks import Tasks, Timer
+from trilogue.client.commits.forgetting import running_session
+from trilogue.durable.handlers.tracebacks import stack_of
+from trilogue.durable.replay.loop_hooks import Scope
+from trilogue.durable.workers.claims import DEATHS_MAX
+from trilogue.durable.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
+from trilogue.durable.workers.handler_call import HandlerCall, Host
+from trilogue.durable.workers.permits import Permit
+from trilogue.durable.workers.slots import Slots, reserve_of
+
+CALL_TASK: Final = "trilogue-call "
+"""A task that runs a call has this name, followed by the session."""
+SWEEP_S: Final = 0.5
+"""A call that runs longer than this claims its session. A worker that lost the partition renews claims at this interval."""
+HAND_OVER_S: Final = 5.0
+"""In a lost share, a call that has only awaited actors for this long continues at the new owner, which then need not poll."""
+SUSPECTS_AT_ONCE_MAX: Final = 32
+ISOLATION_S_MAX: Final = 30.0
+STRAY_GRACE_S: Final = 0.1  # If a handler cancels a task without awaiting it, the task gets this long to finish.
+COPY_MESSAGE_S: Final = 5.0  # A call that has awaited actors for this long copies its message to its journal.
+UNWINDING_S_MAX: Final = 1.0  # The task of a suspended call is cancelled if it takes longer than this to end.
+LOOK_AGAIN_S_MIN: Final = 0.01
+LOOK_AGAIN_S_MAX: Final = 60.0
+
+
+class SuspensionPolicy(NamedTuple):
+    """When a call that only waits is suspended. Its replay takes time for each entry of its journal, so it lingers for each."""
+
+    linger_s_per_entry: float = 0.001
+    linger_s_max: float = 30.0
+    brief_wait_us: int = 1_000_000  # A call that is due within this time keeps its task.
+
+
+_sessions_of_children: Final = WeakKeyDictionary[asyncio.Task[Any], str]()
+
+
+def session_of(task: asyncio.Task[Any]) -> str | None:
+    """Return the session whose call runs in this task, or has created it. Any thread may ask."""
+    name = task.get_name()
+    return name.removeprefix(CALL_TASK) if name.startswith(CALL_TASK) else _sessions_of_children.get(task)
+
+
+class CallHost(Host, Protocol):
+    """The services that a partition's worker provides to its running handler calls."""
+
+    suspensions: SuspensionPolicy
+
+    def owns(self, handled: HandledSession) -> bool:
+        """Return whether this worker owns the session's share."""
+
+    def new_call(self, effect: CallHandlerEffect) -> HandlerCall:
+        """Create the call that `effect` asks for."""
+
+    def report(self, handled: HandledSession, result: CallResult | None) -> None:
+        """Report the result of a finished call to the dispatcher."""
+
+    def begin_call(self, effect: CallHandlerEffect, *, has_claimed: bool = False) -> bool:
+        """Notify the dispatcher that the call begins, or return False if it must claim its session first."""
+
+    def call_permitted(self, handled: HandledSession) -> None:
+        """Notify the dispatcher that the session's call has got its first permit."""
+
+    def note_yielding(self, call: HandlerCall) -> None:
+        """Tell the dispatcher whether the call is still running, one iteration of the event loop after it began."""
+
+    def still_running(self, handled: HandledSession) -> None:
+        """Notify the dispatcher that the session's call is still running."""
+
+    async def committed(self, handled: HandledSession) -> None:
+        """Wait until the commit for the last result passed to `report` has been written."""
+
+
+class Isolation:
+    """Limits the concurrency of calls that are suspected of killing workers, so that a crash is not blamed on other sessions.
+
+    After `DEATHS_MAX - 2` worker deaths, a few such calls run at a time. After `DEATHS_MAX - 1` deaths, the call runs alone.
+    """
+
+    def __init__(self) -> None:
+        self._few = asyncio.Semaphore(SUSPECTS_AT_ONCE_MAX)
+        self._entrance = asyncio.Lock()
+        self._inside = 0
+        self._is_empty = asyncio.Event()
+        self._is_empty.set()
+
+    @contextlib.asynccontextmanager
+    async def slot(self, deaths: int) -> AsyncIterator[Callable[[], None]]:
+        """Hold a slot during the `async with` block, or until the yielded function is called.
+
+        The slot is released after `ISOLATION_S_MAX` at the latest, so that a hung call does not block other calls.
+        """
+        with contextlib.ExitStack() as held:
+            if deaths == DEATHS_MAX - 2:
+                await self._few.acquire()
+                held.callback(self._few.release)
+            if deaths == DEATHS_MAX - 1:
+                await self._entrance.acquire()
+                held.callback(self._entrance.release)
+                await self._is_empty.wait()
+            else:
+                async with self._entrance:
+                    self._count(1)
+                    held.callback(self._count, -1)
+            held.callback(asyncio.get_running_loop().call_later(ISOLATION_S_MAX, held.close).cancel)
+            yield held.close
+
+    def _count(self, change: int) -> None:
+        self._inside += change
+        if self._inside:
+            self._is_empty.clear()
+        else:
+            self._is_empty.set()
+
+
+@dataclass(slots=True, eq=False)
+class _Running:
+    call: HandlerCall
+    reserve: Hashable
+    task: asyncio.Task[None] = field(init=False)
+    began_s: float | None = None  # None while the call waits for a slot.
+    timeout: asyncio.TimerHandle | None = None
+    permit: Permit | None = None
+    has_permit: bool = False
+    has_slot: bool = False
+    waits: int = 0  # The number of its sleeps, and of the signals and calls to actors that it awaits.
+    steps: int = 0  # The number of its running steps.
+    look: asyncio.TimerHandle | None = None  # Set while it may be suspended, or has to copy its message.
+    adjusting: asyncio.Lock | None = None
+    changed_s: float = 0.0  # When a step or a wait last began or ended.
+    end_isolation: Callable[[], None] | None = None  # Set while the call is suspected of killing workers.
+
+
+class RunningCalls:
+    """Runs calls in tasks, and reports each call exactly once, even if its handler ignores a cancellation."""
+
+    def __init__(self, host: CallHost, tasks: Tasks, isolation: Isolation) -> None:
+        self._host = host
+        self._tasks = tasks
+        self._isolation = isolation
+        self._loop = asyncio.get_running_loop()
+        self._running: dict[HandledSession, _Running] = {}
+        self._swept: dict[HandledSession, _Running] = {}  # Those that the next sweep must look at.
+        self._slots = Slots(host.limits.calls_at_once_max)
+        self._sweep_timer = Timer(self._sweep)
+
+    def start(self, effect: CallHandlerEffect, permit: Permit | None = None) -> None:
+        """Start a call in a task. If its actor class has a concurrency cap, the call holds `permit` while it runs."""
+        one = self._running[effect.handled] = _Running(self._host.new_call(effect), reserve_of(effect))
+        one.permit = permit
+        work = self._work(effect, one) if permit is None else self._run_permitted(effect, one, permit)
+        one.task = self._tasks.spawn(work, f"{CALL_TASK}{effect.handled.session}")
+        self._watch(one)
+
+    def reserve_of(self, handled: HandledSession | None) -> Hashable:
+        """Return the reserve of ``slots`` that the session's call may use."""
+        return self._running[handled].reserve if handled in self._running else None
+
+    def _watch(self, one: _Running) -> None:
+        self._swept[one.call.handled] = one
+        if not self._sweep_timer.is_set:
+            self._sweep_timer.after(SWEEP_S)
+
+    def cancel(self, handled: HandledSession) -> None:
+        """Cancel the session's call if it is still running, and discard its results."""
+        if (one := self._running.get(handled)) is not None:
+            one.call.end()
+            self._interrupt(one, None)
+
+    def signalled(self, handled: HandledSession) -> None:
+        """Give the session's call its new signals, if it is still running."""
+        if (one := self._running.get(handled)) is not None:
+            one.call.signalled()
+
+    @contextlib.asynccontextmanager
+    async def waiting(self, handled: HandledSession | None, *, is_step: bool) -> AsyncIterator[None]:
+        """Mark a block in which the session's call waits for a step, or else for another actor, a signal or a time.
+
+        While a call only waits for the latter, it gives up its permit and its slot, because other actors may need them.
+        """
+        if handled is None or (one := self._running.get(handled)) is None:
+            yield
+            return
+        one.steps += is_step
+        one.waits += not is_step
+        try:
+            await self._adjust(one)
+            if not is_step and one.call.is_waiting:
+                self._look_soon(one)
+            yield
+        finally:
+            one.steps -= is_step
+            one.waits -= not is_step
+            if one.call.is_waiting:
+                self._look_soon(one)
+            await self._adjust(one)
+
+    def _look_soon(self, one: _Running, delay_s: float | None = None) -> None:
+        """Suspend the call after a delay, unless a branch is busy. Such a branch gives no notice, so the look is repeated."""
+        policy = self._host.suspensions
+        if delay_s is None:
+            delay_s = min(one.call.journal_entries * policy.linger_s_per_entry, policy.linger_s_max)
+        if one.look is not None:
+            one.look.cancel()
+        if not one.call.is_over:
+            one.look = self._loop.call_later(delay_s, self._look, one, delay_s, context=Context())
+
+    def _look(self, one: _Running, delay_s: float) -> None:
+        one.look = None
+        if one.call.is_waiting:
+            if (result := one.call.suspend(self._host.now_us() + self._host.suspensions.brief_wait_us)) is None:
+                self._look_soon(one, min(max(2 * delay_s, LOOK_AGAIN_S_MIN), LOOK_AGAIN_S_MAX))
+            else:
+                self._finish(one, result)
+                last_resort = self._loop.call_later(UNWINDING_S_MAX, one.task.cancel)
+                one.task.add_done_callback(lambda _: last_resort.cancel())
+        elif delay_s == COPY_MESSAGE_S and one.call.copy_message():
+            self._tasks.spawn(one.call.keep(), "trilogue-claim")
+
+    async def _adjust(self, one: _Running) -> None:
+        """Take or give back the call's permit and slot, according to what it waits for."""
+        if one.adjusting is None and not one.waits:
+            return
+        one.changed_s = self._loop.time()
+        one.adjusting = one.adjusting or asyncio.Lock()
+        async with one.adjusting:
+            if one.steps or not one.waits:
+                if one.permit is not None and not one.has_permit and not one.call.is_over:
+                    await one.permit.acquire()
+                    one.has_permit = True
+                if not one.has_slot and not one.call.is_over:
+                    await self._slots.acquire(one.reserve)
+                    one.has_slot = True
+            if one.call.is_over or (one.waits and not one.steps):
+                self._release_slot(one)
+                self._release_permit(one)
+
+    def _release_slot(self, one: _Running) -> None:
+        if one.has_slot:
+            one.has_slot = False
+            self._slots.release(one.reserve)
+
+    def _release_permit(self, one: _Running) -> None:
+        if one.has_permit and one.permit is not None:
+            one.has_permit = False
+            one.permit.release()
+
+    def shares_lost(self) -> None:
+        """In the shares that have moved to another worker, cancel the calls that wait to begin, and watch the others."""
+        for one in [one for one in self._running.values() if not self._host.owns(one.call.handled)]:
+            if one.began_s is None:
+                self._interrupt(one, None)
+            else:
+                self._watch(one)
+
+    def abandon(self) -> None:
+        """Cancel all handler calls. Commit their finished events and steps, without claiming their sessions."""
+        for one in [*self._running.values()]:
+            self._interrupt(one, None if one.began_s is None else one.call.end())
+
+    def close(self) -> None:
+        """Stop tracking all calls without reporting them."""
+        self._sweep_timer.stop()
+        for one in [*self._running.values()]:
+            self._forget(one)
+
+    def _work(self, effect: CallHandlerEffect, one: _Running) -> Coroutine[Any, Any, None]:
+        return self._run_claimed(effect, one) if effect.claiming is Claiming.FIRST else self._run(effect, one)
+
+    async def _run_permitted(self, effect: CallHandlerEffect, one: _Running, permit: Permit) -> None:
+        """Run the call, and hold the permit until the handler ends.
+
+        While a call waits for its permit, it holds no `Isolation` slot and no claim, and its timeout has not started.
+        """
+        if not self._host.owns(one.call.handled):
+            self._finish(one, None)
+            return
+        await permit.acquire()
+        one.has_permit = True
+        try:
+            self._host.call_permitted(effect.handled)
+            await self._work(effect, one)
+        finally:
+            self._release_permit(one)
+
+    async def _run_claimed(self, effect: CallHandlerEffect, one: _Running) -> None:
+        async with self._isolation.slot(effect.deaths) as end_isolation:
+            one.end_isolation = end_isolation if effect.deaths else None
+            await self._run(effect, one)
+            await self._host.committed(effect.handled)
+
+    async def _run(self, effect: CallHandlerEffect, one: _Running) -> None:
+        call, handler = one.call, one.call.handled.handler
+        await self._slots.acquire(one.reserve)
+        one.has_slot = True
+        try:
+            if self._host.owns(one.call.handled):
+                one.began_s = self._loop.time()
+                self._watch(one)
+                if effect.claiming is Claiming.FIRST or not self._host.begin_call(effect):
+                    await call.claim()
+                    if not call.is_over:
+                        self._host.begin_call(effect, has_claimed=True)
+            if one.began_s is None or call.is_over:
+                self._finish(one, None)
+                return
+            if handler.retry.timeout_s is not None:
+                one.timeout = self._loop.call_later(handler.retry.timeout_s, self._time_out, one)
+            children = Children(self._host, call.handled)
+            call.scope = Scope(one.task, children.add).enter()
+            running_session.set(call.session)
+            if call.handled.head > call.cursor + 1:
+                self._loop.call_soon(self._host.note_yielding, call)
+            try:
+                await call.run()
+            except GeneratorExit:
+                # If an awaited task raises `GeneratorExit`, Python closes all awaiting coroutines, so `run` cannot return.
+                if call.outcome is None or not self._loop.is_running() or asyncio.current_task(self._loop) is not one.task:
+                    raise
+        finally:
+            self._release_slot(one)
+        if self._finish(one, call.outcome) and call.outcome is not None and call.outcome.failure is None:
+            children.check_soon()
+
+    def _time_out(self, one: _Running) -> None:
+        timeout_s = one.call.handled.handler.retry.timeout_s
+        where = stack_of(one.task.get_coro())
+        text = f"Traceback (most recent call last):\n{where}TimeoutError: the attempt took longer than {timeout_s:g} s"
+        self._interrupt(one, one.call.end(text))
+
+    def _interrupt(self, one: _Running, result: CallResult | None) -> None:
+        self._finish(one, result)
+        one.task.cancel()
+
+    def _finish(self, one: _Running, result: CallResult | None) -> bool:
+        """Report the handler call's result and return True, or return False if it was already reported."""
+        if self._running.get(one.call.handled) is not one:
+            return False
+        self._forget(one)
+        self._host.report(one.call.handled, result)
+        return True
+
+    def _forget(self, one: _Running) -> None:
+        del self._running[one.call.handled]
+        self._swept.pop(one.call.handled, None)
+        one.call.is_over = True
+        if one.timeout is not None:
+            one.timeout.cancel()
+        if one.look is not None:
+            one.look.cancel()
+
+    def _sweep(self) -> None:
+        """Claim the sessions of slow calls.
+
+        A claim makes other workers wait, appears in the status, and allows crashes to be counted.
+        """
+        now_s = self._loop.time()
+        for handled, one in [*self._swept.items()]:
+            is_owned = self._host.owns(handled)
+            awaited_s = now_s - one.changed_s if one.waits and not one.steps else 0.0
+            if not is_owned and awaited_s >= HAND_OVER_S:
+                self._interrupt(one, one.call.end())
+            elif one.began_s is not None and one.began_s <= now_s - SWEEP_S and one.call.can_claim:
+                self._tasks.spawn(one.call.claim(), "trilogue-claim")
+            elif one.end_isolation is not None and awaited_s >= SWEEP_S:
+                # This commit counts as progress. Otherwise a long wait would be blamed for every crash during it.
+                one.end_isolation()
+                one.end_isolation = None
+                self._tasks.spawn(one.call.keep(), "trilogue-claim")
+            else:
+                self._host.still_running(handled)
+                if is_owned and (one.began_s is None or awaited_s >= SWEEP_S):
+                    del self._swept[handled]
+                    if one.waits and one.look is None:
+                        self._look_soon(one, COPY_MESSAGE_S)
+        if self._swept:
+            self._sweep_timer.after(SWEEP_S)
+
+
+class Children:
+    """The unfinished tasks that a handler's own code has created. Tasks that libraries create are not tracked."""
+
+    __slots__ = ("_handled", "_host", "_tasks")
+
+    def __init__(self, host: CallHost, handled: HandledSession) -> None:
+        self._host = host
+        self._handled = handled
+        self._tasks: set[asyncio.Task[Any]] = set()
+
+    def add(self, task: asyncio.Task[Any], module: str) -> None:
+        """Track a task that was created by code in `module`, unless that is a library."""
+        _sessions_of_children[task] = self._handled.session
+        package, handler = module.partition(".")[0], self._handled.handler
+        function = handler.function if handler.runner is None else handler.state
+        handler_package = str(getattr(getattr(function, "func", function), "__module__", "")).partition(".")[0]
+        path = getattr(sys.modules.get(package), "__file__", None) or ""
+        is_library = package == "trilogue" or package in sys.stdlib_module_names or "-packages" in path
+        if package == handler_package or not is_library:
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+
+    def check_soon(self) -> None:
+        """Warn about the tasks that are still running, now that the handler has returned."""
+        for task in self._tasks:
+            if task.cancelling():
+                asyncio.get_running_loop().call_later(STRAY_GRACE_S, self._warn, task)
+            else:
+                self._warn(task)
+
+    def _warn(self, task: asyncio.Task[Any]) -> None:
+        if not task.done():
+            name = getattr(task.get_coro(), "__qualname__", task.get_name())
+            text = (
+                f"the task {name} outlives the handler of session {self._handled.session!r}, so nothing that it does is durable"
+            )
+            self._host.warn(f"task {name}", f"{text}: await it, or use ctx.send or ctx.later")

@@ -1,0 +1,622 @@
+"""Runs a handler on its events, and builds the result for the ``dispatcher``.
+
+A *call* runs a handler on one timer, or on the pending messages in order. It does all I/O through its `Host`. Rules:
+
+1. The state is serialized and deserialized after each event. So a crash between two events does not change what the handler
+   sees. If a state cannot be stored, the event that produced it fails.
+2. If an event fails, only its steps are committed. The events before it are committed in full.
+3. A step's result is stored before the handler sees it, in the same commit as the results of all earlier events.
+4. The first step claims the session. No step begins if another worker has written a newer commit, because that worker may
+   already have run the step.
+5. A call takes no further message once it has run for `call_ms`, has run a step, has emitted, or has half filled a commit
+   that has sends or results. It also ends before a message that was stored after a timer was due, and when the session is
+   forgotten.
+6. Before a failed event is retried, its running steps get `LAST_STEPS_S_MAX` to end, so that the retry does not repeat them.
+7. An event is *stopped* if its handler has got a stop, and raises `CancelledError`. It may also return, or fail as usual.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import nullcontext, suppress
+from itertools import islice
+from typing import Any, Final, Protocol
+
+from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
+from trilogue.actors.protocol.format.headers import Content
+from trilogue.actors.protocol.ids import is_imported_id, sender_of
+from trilogue.actors.protocol.invariants import InvariantBroken, require
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.messages import Message
+from trilogue.client import tracing
+from trilogue.client.calls.one_way import OutgoingCall
+from trilogue.client.calls.parties import StoredEvent
+from trilogue.client.calls.unfinished import Expression
+from trilogue.client.commits.commits import Parked, listed_seqs
+from trilogue.client.commits.state_log import commit_bytes_of
+from trilogue.client.values.collections.references import State
+from trilogue.durable.handlers.context import SEND_OVERHEAD_BYTES, Context
+from trilogue.durable.handlers.emitting import Emitter
+from trilogue.durable.handlers.event import Event, EventWithHeaders
+from trilogue.durable.handlers.resources import Resources
+from trilogue.durable.handlers.running_call import MethodRunner
+from trilogue.durable.handlers.timer_table import TimerTable
+from trilogue.durable.handlers.tracebacks import traceback_of
+from trilogue.durable.replay.attempt import Attempt, Superseded
+from trilogue.durable.replay.awaited_calls import AwaitedCalls
+from trilogue.durable.replay.branches import Branch
+from trilogue.durable.replay.journal import Kind
+from trilogue.durable.replay.loop_hooks import Scope
+from trilogue.durable.replay.once import Steps
+from trilogue.durable.replay.recorder import Recorder
+from trilogue.durable.replay.stopping import Stop
+from trilogue.durable.replay.waits import Waits
+from trilogue.durable.retries import attempts_allowed_by
+from trilogue.durable.states import StateCodec, largest_fields
+from trilogue.durable.workers.call_waits import CallWaits, WaitingWorker, copy_message, has_stop, suspension_of, take_report
+from trilogue.durable.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession, WaitReport
+from trilogue.durable.workers.event_writers import EventWriters, may_have_stale_events
+
+# A call with more messages than this always gets an asyncio task. That is cheaper than checking each for an async method.
+BODIES_CHECKED_MAX: Final = 16
+LAST_STEPS_S_MAX: Final = 5
+_new = tuple.__new__
+_new_result = CallResult.__new__  # Faster than calling the class.
+
+
+class Host(WaitingWorker, Protocol):
+    """The worker services that a handler call uses."""
+
+    limits: Limits
+    resources: Resources
+
+    async def is_newest(self, handled: HandledSession) -> bool:
+        """Return whether the commit that this worker has cached is the session's newest."""
+
+    async def work(self, session: str, step: str, function: Callable[[], Any]) -> Any:
+        """Call a step's function without blocking other sessions."""
+
+    async def keep(self, handled: HandledSession, result: CallResult) -> bool:
+        """Commit what the handler call has produced so far, and return whether the commit succeeded."""
+
+    async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
+        """Wait for the outcome of a stored call to an actor, and cancel the call if it has not begun within its timeout."""
+
+    async def stop_call(self, call: OutgoingCall, seq: int) -> None:
+        """Cancel a stored call to an actor, or store a stop for it if it has begun."""
+
+    async def history(self, session: str, after: int, upto: int) -> list[Message]:
+        """Return the untrimmed messages with `after` < seq <= `upto`, retrying until the system responds."""
+
+
+class HandlerCall:
+    """One call of a handler. `RunningCall` documents the public attributes."""
+
+    # Without slots, CPython gives each object with this many attributes a dictionary of its own, which slows every call.
+    __slots__ = (
+        "_attempt",
+        "_awaited",
+        "_awaited_positions",
+        "_claimed_at",
+        "_done_forgets",
+        "_done_sends",
+        "_done_state",
+        "_effect",
+        "_emitter",
+        "_may_begin",
+        "_steps",
+        "_stored_steps",
+        "_waits",
+        "_writers",
+        "chain",
+        "cursor",
+        "event",
+        "expressions",
+        "forgets",
+        "handled",
+        "host",
+        "is_answered",
+        "is_async",
+        "is_outdated",
+        "is_over",
+        "is_refused",
+        "limits",
+        "outcome",
+        "own_sender",
+        "results",
+        "runner",
+        "scope",
+        "sender_id",
+        "sends",
+        "sends_bytes",
+        "session",
+        "stop",
+        "timers",
+    )
+
+    event: Event
+
+    def __init__(
+        self,
+        effect: CallHandlerEffect,
+        host: Host,
+        may_begin: Callable[[HandledSession, int], bool] = lambda *_: True,
+        writers: EventWriters | None = None,
+    ) -> None:
+        """`may_begin` is asked before each message except the first. Without `writers`, what the call emits is dropped."""
+        self._writers = writers
+        self._emitter: Emitter | None = None
+        self._may_begin = may_begin
+        commit = effect.commit
+        self.handled = handled = effect.handled
+        self.host = host
+        self.limits = host.limits
+        self.session = handled.session
+        self.own_sender = handled.sender
+        self.runner: MethodRunner | None = handled.handler.runner
+        self.is_async: bool = handled.handler.is_async
+        self.cursor = commit.cursor
+        self.timers = TimerTable(commit.timers, effect.may_log)
+        self.forgets = False
+        self.sends: list[tuple[str, Content]] = []
+        self.results: dict[int, bytes] = {}
+        self.sends_bytes = 0
+        self.sender_id = ""
+        self.is_answered = False
+        self.is_outdated = False
+        self.is_refused = False
+        self.chain: Sequence[str] = ()
+        self.expressions: list[Expression] = []
+        self.is_over = False
+        self.outcome: CallResult | None = None  # The return value of `run`.
+        self._effect = effect
+        # What the finished events have produced.
+        self._done_state: State = commit.state if effect.state is None else effect.state
+        self._done_sends: list[tuple[str, Content]] = []  # Also has the sends that leave with an awaited call.
+        self._done_forgets = False
+        self._stored_steps = commit.steps  # Those of the first event, until it has finished.
+        # What the current event has recorded.
+        self._awaited_positions: list[int] = []
+        self._awaited: AwaitedCalls | None = None
+        self._steps: Steps | None = None
+        self._waits: Waits | None = None
+        self.stop: Stop | None = None
+        self._attempt: Attempt | None = None
+        self.scope: Scope | None = None
+        self._claimed_at = -1  # The last handled seq when this call last claimed the session.
+
+    async def run(self) -> CallResult:
+        """Handle the events, capturing any handler exception in the result. Never suspends unless the handler is async."""
+        handler = self.handled.handler
+        now_us = self.host.now_us
+        function = handler.function
+        context = Context(self)
+        codec = StateCodec(handler.state, self.host.warn, self._effect.splits)
+        spans, span = tracing.spans, None
+        end_us = now_us() + 1000 * self.limits.call_ms
+        may_discard = self.runner is not None and may_have_stale_events(self._effect)
+        try:
+            context.state = codec.load(self._done_state)
+            if self._effect.timer:
+                self.timers.drop(self._effect.timer)
+            for event in self._events():
+                self.event = event
+                self.chain = ()
+                if self.scope is not None:
+                    self.scope.branches = None
+                    self.scope.context = context
+                if self._stored_steps:
+                    self._own_attempt()  # A replay must see the handler's first timers.
+                if self._stored_steps or self.handled.signals:
+                    self.signalled()
+                if may_discard:
+                    self.emitter()
+                if spans is not None:
+                    span = spans.processing(event, handler, self.own_sender[1:].partition("/")[0])
+                returned = function(event, context)
+                if handler.is_async:
+                    await returned  # type: ignore[misc]  # `is_async` says that it is awaitable
+                elif returned is not None and inspect.isawaitable(returned):
+                    raise UsageError("the handler returned an awaitable: write it as `async def`")
+                has_recorded = self._attempt is not None
+                if self.stop is not None:
+                    self._check_stop(self.stop)
+                    await self._finish_stop(self.stop)
+                if has_recorded or self.expressions:
+                    self._check_event()
+                state, context.state = codec.save(context.state)
+                is_full = self._finish_event(state)
+                if span is not None:
+                    span.close()
+                if is_full or has_recorded or self._emitter is not None or now_us() > end_us:
+                    break
+            if self._emitter is not None:
+                self._emitter.end(has_returned=True)
+            self._stored_steps = {}
+            self._attempt = self._awaited = None
+        except InvariantBroken:
+            raise
+        except BaseException as error:  # Also catches `sys.exit`, `GeneratorExit`, and awaiting a cancelled task.
+            if span is not None:
+                span.__exit__(type(error), error, error.__traceback__)
+            if self._steps is not None and self._steps.is_working and isinstance(error, Exception):
+                await self._await_last_steps(self._steps, error)
+            if self.stop is not None and not self.is_over and not isinstance(error, GeneratorExit):
+                self.outcome = await self._failed_with_stop(self.stop, error)
+            else:
+                self.outcome = self._failed(error)
+        else:
+            self.is_over = True
+            self.outcome = self._result()
+        if self.scope is not None:
+            self.scope.leave()
+        return self.outcome
+
+    async def _await_last_steps(self, steps: Steps, error: Exception) -> None:
+        """Apply rule 6."""
+        self._own_attempt().close()
+        if self.is_over or self._effect.claiming is Claiming.NEVER:
+            return
+        policy = self.handled.handler.retry
+        if self.runner is not None:
+            headers = self.event.packed_headers if type(self.event) is EventWithHeaders else b""
+            policy = self.runner.retry_of(StoredEvent(self.event.seq, self.sender_id, self.event.body, headers))
+        if all(most is None or self.attempt < most for most in (policy.attempts, attempts_allowed_by(error))):
+            with suppress(TimeoutError, asyncio.CancelledError):
+                async with asyncio.timeout(LAST_STEPS_S_MAX):
+                    await steps.idle()
+
+    def _check_stop(self, stop: Stop) -> None:
+        if stop.was_overtaken:
+            text = f"a stopped call to {self.session!r} has returned before the place of its stop, so it did not compensate"
+            self.warn("overtaken stop", f"{text}: do all I/O in steps")
+            raise asyncio.CancelledError
+
+    async def _finish_stop(self, stop: Stop) -> None:
+        if self._awaited is not None:
+            self._awaited.pass_on_stop()
+        await stop.finish()
+
+    async def _failed_with_stop(self, stop: Stop, error: BaseException) -> CallResult:
+        """Apply rule 7."""
+        try:
+            await self._finish_stop(stop)
+        except (Exception, Superseded) as unstopped:
+            return self._failed(error if isinstance(unstopped, Superseded) and isinstance(error, Exception) else unstopped)
+        is_stopped = isinstance(error, asyncio.CancelledError) and (stop.is_delivered or stop.was_overtaken)
+        if not is_stopped and (not stop.is_out_of_reach or (self._awaited is not None and self._awaited.must_restart)):
+            return self._failed(error)
+        result = self.end("the call was stopped")
+        return result._replace(waits=(result.waits or WaitReport())._replace(is_stopped=True))
+
+    def _failed(self, error: BaseException) -> CallResult:
+        if self._awaited is not None and self._awaited.must_restart and self._effect.claiming is not Claiming.NEVER:
+            return self.end()
+        is_outdated = self.is_outdated and not self.is_answered
+        attempts_max = 1 if self.is_refused else attempts_allowed_by(error)
+        failed = self.end(traceback_of(error), None if is_outdated else attempts_max)
+        return failed._replace(error=error if self.is_answered else None, is_outdated=is_outdated)
+
+    def _check_event(self) -> None:
+        """Report the mistakes of an event whose handler has returned, and drop the sends that have already left."""
+        if self._attempt is not None:
+            self._attempt.finish()
+            if self._awaited is not None or self._attempt.journal.left:
+                self.awaited_calls().finish()
+                self._recount_sends()
+        for expression in self.expressions:
+            if not expression.is_finished:
+                self.warn(expression.mistake, expression.mistake)
+        self.expressions.clear()
+
+    def _finish_event(self, state: State) -> bool:
+        """Add the current event to the next commit, and return whether that commit should take no further event (rule 5)."""
+        limits, timers = self.limits, self.timers
+        state_bytes = len(state) if type(state) is bytes else commit_bytes_of(state, limits)
+        size = state_bytes + self.sends_bytes + (timers.commit_bytes if timers.is_used else 0)
+        sends = len(self._done_sends) + len(self.sends)
+        is_full = 2 * size > limits.commit_bytes_max or 2 * sends > limits.commit_sends_max
+        if is_full:
+            self._check_room(size, sends)
+            if 2 * state_bytes > limits.commit_bytes_max:
+                self._warn_of_size(state)
+        self.cursor = self.event.seq or self.cursor
+        self._done_state = state
+        self._done_forgets = self.forgets
+        if self.sends:
+            if self.runner is None or not is_imported_id(self.sender_id):  # ``imports``, rule 2
+                self._done_sends += self.sends
+            self.sends = []
+        if timers.is_used:
+            timers.finish_event()
+        return (is_full and self.sends_bytes > 0) or self.forgets
+
+    def _warn_of_size(self, state: State) -> None:
+        handler = self.handled.handler
+        text = f"the plain fields of {self.session!r} take over half of their limit of {self.limits.commit_bytes_max:,} bytes"
+        fields = ", ".join(largest_fields(state))
+        self.warn(f"large state {handler.pattern}", f"{text}, mostly in {fields}: {self._advice_on_size}")
+
+    @property
+    def _advice_on_size(self) -> str:
+        advice = "declare the fields that grow as DurableList or DurableDict"
+        return advice if self._effect.splits else f"{advice}, and upgrade all workers and machines"
+
+    def end(self, reason: str | None = None, attempts_max: int | None = None) -> CallResult:
+        """Abort the current event and return the results to commit. With a `reason`, the event counts as failed."""
+        self.is_over = True
+        if self._emitter is not None:
+            self._emitter.end(has_returned=False)
+        if self._attempt is not None:
+            self._attempt.close()
+        if self.stop is not None:
+            self.stop.close()
+        if reason is None:
+            return self._result()
+        if self._awaited is not None:
+            self._awaited.fail()
+        timer, text = self._effect.timer, reason[-self.host.limits.parked_text_max :]
+        failure = Parked(text, self.host.now_us(), self.cursor + (not timer), timer)
+        return self._result(failure)._replace(attempts_max=attempts_max)
+
+    @property
+    def committed_state(self) -> State:
+        """The serialized state before the current event."""
+        return self._done_state
+
+    def now_us(self) -> int:
+        """See `RunningCall`."""
+        return self.host.now_us()
+
+    def has_newer(self) -> bool:
+        """See `RunningCall`."""
+        seq = self.event.seq or self.cursor
+        later = (run for run in reversed(self.handled.waiting) if run.first_seq + len(run.bodies) - 1 > seq)
+        return any(sender_of(run.sender_id) != self.own_sender for run in later)
+
+    def history(self, last: int) -> Awaitable[list[Message]]:
+        """See `RunningCall`."""
+        upto = self.event.seq or self.cursor
+        return self.host.history(self.session, max(0, upto - last), upto)
+
+    @property
+    def attempt(self) -> int:
+        """See `RunningCall`."""
+        commit = self._effect.commit
+        if self.cursor > commit.cursor:
+            return 1
+        return 1 + (self.handled.tries if commit.parked is None else commit.parked.attempts)
+
+    @property
+    def resources(self) -> Resources:
+        """See `RunningCall`."""
+        return self.host.resources
+
+    def warn(self, key: str, text: str) -> None:
+        """See `RunningCall`."""
+        self.host.warn(key, text)
+
+    @property
+    def can_claim(self) -> bool:
+        """Whether the call is running, is allowed to claim the session, and has not yet claimed it for this event."""
+        return not self.is_over and self._claimed_at != self.cursor and self._effect.claiming is not Claiming.NEVER
+
+    async def claim(self) -> None:
+        """Commit the finished events with a claim on the session. If that commit fails, the call is over."""
+        if not self.can_claim:
+            return
+        result = self._result()._replace(is_claim=True)
+        if await self.host.keep(self.handled, result):
+            self._claimed_at = result.cursor
+        else:
+            self.is_over = True
+
+    def _own_scope(self) -> Scope:
+        if self.scope is None:
+            self.scope = Scope()
+        return self.scope
+
+    def _own_attempt(self) -> Attempt:
+        """Return the attempt at the current event. A call has only one, because it ends after an event that makes requests."""
+        if self._attempt is None:
+            recorder = Recorder(self._stored_steps, self._effect.journal, self._effect.may_log, self._room_bytes)
+            self._attempt = Attempt(self, recorder, self._own_scope().own_branches())
+        return self._attempt
+
+    def drawing_branch(self) -> Branch:
+        """See `RunningCall`."""
+        branches = self._own_scope().own_branches()
+        is_shared = self._attempt is not None and self._attempt.journal.get(Kind.SHARED_SERIES, "")
+        return branches.root if is_shared else branches.current()
+
+    def steps(self) -> Steps:
+        """See `RunningCall`."""
+        if self._steps is None:
+            self._steps = Steps(self._own_attempt(), self._work)
+            if self._emitter is not None:
+                self._emitter.follow(self._steps)
+        return self._steps
+
+    def emitter(self) -> Emitter | None:
+        """See `RunningCall`."""
+        if self._emitter is None and self._writers is not None and self.event.seq and not self.is_over:
+            self._emitter = self._writers.emitter_of(self, self._effect, self.event.seq)
+            if self._steps is not None:
+                self._emitter.follow(self._steps)
+        return self._emitter
+
+    @property
+    def begun_attempt(self) -> Attempt | None:
+        """See `EmitterHost`."""
+        return self._attempt
+
+    def awaited_calls(self) -> AwaitedCalls:
+        """See `RunningCall`."""
+        if self._awaited is None:
+            chain = self.chain if self.runner is None else [*self.chain, self.session]
+            self._awaited = AwaitedCalls(self._own_attempt(), self, chain)
+        return self._awaited
+
+    # ------------------------------------------------------------------ waits and stops
+
+    def waits(self) -> Waits:
+        """See `RunningCall`."""
+        if self._waits is None:
+            self._waits = CallWaits(self._own_attempt(), self.host, self.handled, self.event.seq).waits
+            self.copy_message()
+        return self._waits
+
+    @property
+    def event_us(self) -> int:
+        """See `RunningCall`."""
+        return self.event.at_us if self._waits is None else max(self.event.at_us, self._waits.woken_us)
+
+    def signalled(self) -> None:
+        """Give the current event its new signals, and its stop."""
+        if self.is_over or self.scope is None or not self.scope.has_task:
+            return
+        if self.stop is None and has_stop(self._attempt, self.handled, self.event.seq):
+            self.stop = Stop(self._own_attempt())
+        if self._waits is not None:
+            self._waits.signalled()
+
+    def stop_call(self, call: OutgoingCall, seq: int) -> Awaitable[None]:
+        """See `AwaitingHost`."""
+        return self.host.stop_call(call, seq)
+
+    def copy_message(self) -> bool:
+        """Add the event's message to the journal, and return whether it was added."""
+        return copy_message(self._own_attempt(), self.event, self.sender_id)
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether any branch is in a sleep, or waits for a signal."""
+        return self._waits is not None and self._waits.is_waiting
+
+    @property
+    def journal_entries(self) -> int:
+        """The length of the current event's journal."""
+        return 0 if self._attempt is None else len(self._attempt.journal.entries)
+
+    def suspend(self, after_us: int) -> CallResult | None:
+        """End the call and return what to commit, if its event only waits, and is not due until the time `after_us`."""
+        if self._waits is None or self.is_over or (suspension := suspension_of(self._waits, self.stop, after_us)) is None:
+            return None
+        result = self.end()
+        self._waits.unwind()
+        return result._replace(waits=(result.waits or WaitReport())._replace(suspension=suspension))
+
+    # ------------------------------------------------------------------ commits
+
+    def _room_bytes(self) -> int:
+        used_bytes = commit_bytes_of(self._done_state, self.limits) + self.sends_bytes + self.timers.commit_bytes
+        return self.limits.commit_bytes_max - used_bytes
+
+    def _recount_sends(self) -> None:
+        sends = (*self._done_sends, *self.sends)
+        self.sends_bytes = sum(len(session) + len(content) + 2 * SEND_OVERHEAD_BYTES for session, content in sends)
+        self.sends_bytes += sum(map(len, self.results.values()))
+
+    def send_early(self, sends: Sequence[tuple[str, Content]], awaited_positions: Sequence[int], record_bytes: int) -> None:
+        """See `AwaitingHost`."""
+        record_bytes += self._own_attempt().recorder.commit_bytes
+        size = commit_bytes_of(self._done_state, self.limits) + self.timers.commit_bytes + record_bytes
+        sends_bytes = sum(len(session) + len(content) + SEND_OVERHEAD_BYTES for session, content in (*self._done_sends, *sends))
+        self._check_room(size + sends_bytes, len(self._done_sends) + len(sends))
+        self._awaited_positions += [len(self._done_sends) + position for position in awaited_positions]
+        self._done_sends += sends
+
+    def call_seqs(self) -> tuple[int, Sequence[Any]]:
+        """See `AwaitingHost`."""
+        return listed_seqs(self.handled.call_seqs)
+
+    async def send_calls(self) -> None:
+        """See `AwaitingHost`. A commit that only repeats the claim is not written."""
+        if await self.host.keep(self.handled, self._result()._replace(is_claim=True)):
+            self._claimed_at = self.cursor
+        else:
+            self.is_over = True
+
+    async def outcome_of(self, call: OutgoingCall, seq: int) -> bytes:
+        """See `AwaitingHost`."""
+        work = self.host.outcome_of(self.handled, call, seq)
+        if (spans := tracing.spans) is not None:
+            work = spans.until(spans.begin_result(call.session, call.method, seq), work)
+        return await work
+
+    async def check_newest(self) -> None:
+        """See `AttemptHost`."""
+        if self.can_claim:
+            await self.claim()
+        elif not await self.host.is_newest(self.handled):
+            await self.keep()  # This commit will conflict, so the dispatcher will reload the session.
+
+    async def _work(self, name: str, function: Callable[[], Any]) -> Any:
+        with nullcontext() if tracing.spans is None else tracing.spans.step(name):
+            return await self.host.work(self.session, name, function)
+
+    async def keep(self) -> None:
+        """See `AttemptHost`."""
+        if not self.is_over and not await self.host.keep(self.handled, self._result()):
+            self.is_over = True
+
+    def _result(self, failure: Parked | None = None) -> CallResult:
+        sends, self._done_sends = self._done_sends, []
+        results, self.results = self.results, {}
+        results.pop(self.cursor + 1, None)  # The event may have failed after its method returned.
+        timers = self.timers.finished() if self.timers.is_used else self._effect.commit.timers
+        result = _new_result(
+            CallResult, self.cursor, self._done_state, timers, self._stored_steps, self._effect.timer, sends, results, failure
+        )
+        if self._attempt is not None:
+            steps, entries = self._attempt.recorder.report()
+            result = result._replace(steps=steps, journal=entries)
+        if self._waits is not None or self.stop is not None:
+            result = result._replace(waits=take_report(self._waits, self.stop, self.event.seq))
+        if self._awaited is not None:
+            positions, self._awaited_positions = self._awaited_positions, []
+            self._recount_sends()
+            return result._replace(awaited_positions={*positions}, seqs_logged=self._awaited.seqs_logged)
+        return result._replace(forgets=True) if self._done_forgets else result
+
+    def _events(self) -> Iterator[Event]:
+        effect = self._effect
+        handled, commit, timer = self.handled, effect.commit, effect.timer
+        if timer:
+            due_us, body = commit.timers[timer]
+            yield Event(handled.session, 0, handled.sender, body, False, timer, due_us)
+        for first_seq, sender_id, stored_at_us, bodies, _, headers in effect.runs:
+            sender, seq = sender_of(sender_id), self.cursor + 1
+            own, self.sender_id = sender == handled.sender, sender_id
+            require(first_seq <= seq < first_seq + len(bodies), "a call's messages follow each other")
+            for body in bodies[seq - first_seq :]:
+                if self.timers.is_used and seq > commit.cursor + 1 and self.timers.earliest_us < stored_at_us:
+                    return
+                if seq > commit.cursor + 1 and not self._may_begin(handled, seq):
+                    return
+                fields = handled.session, seq, sender, body, own, "", stored_at_us
+                packed = headers[seq - first_seq] if headers else b""
+                yield EventWithHeaders.of(fields, packed) if packed else _new(Event, fields)
+                seq += 1
+
+    def _check_room(self, size_bytes: int, sends: int) -> None:
+        limits = self.limits
+        if size_bytes > limits.commit_bytes_max:
+            text = f"state, timers, steps, sends and results take {size_bytes:,} bytes"
+            advice = f"{self._advice_on_size}, and keep other large things in a session, or elsewhere"
+            raise MessageTooLarge(f"{text}, but a commit holds {limits.commit_bytes_max:,}: {advice}")
+        if sends > limits.commit_sends_max:
+            text = f"{sends:,} sends exceed the limit of {limits.commit_sends_max:,} per commit"
+            raise MessageTooLarge(f"{text}: send the others from a timer")
+
+
+def may_wait(effect: CallHandlerEffect) -> bool:
+    """Return whether this call of an async handler can suspend. It cannot if it runs only non-async methods of an actor."""
+    if (runner := effect.handled.handler.runner) is None:
+        return True
+    if effect.timer:
+        return bool(runner.may_wait(effect.timer_body))
+    bodies = [*islice((body for run in effect.runs for body in run.bodies), BODIES_CHECKED_MAX + 1)]
+    return len(bodies) > BODIES_CHECKED_MAX or any(map(runner.may_wait, bodies))

@@ -1,0 +1,97 @@
+"""Builds a session's next commit from its last one and from what a handler call reports. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from trilogue.actors.protocol.ids import is_handler_id, sender_of
+from trilogue.client.commits.commits import (
+    NO_LOGS,
+    HandlerCommit,
+    Parked,
+    listed_seqs,
+)
+from trilogue.client.commits.signals import remaining
+from trilogue.client.commits.trails import with_timer
+from trilogue.durable.workers.effects import (
+    CallResult,
+    PendingRun,
+)
+from trilogue.durable.workers.long_calls import with_signals
+
+_new_commit = HandlerCommit.__new__  # Calling the class would first pack the arguments into a tuple and a dict.
+
+
+def commit_after(last: HandlerCommit, result: CallResult, state: bytes, number: int) -> HandlerCommit:
+    """Build commit `number` from the one before it, a call's result and its stored `state`. It has no sends yet."""
+    cursor, timers, steps, steps_timer = result.cursor, result.timers, result.steps, result.steps_timer
+    trail = last.trail if last.state else (last.cursor,)
+    if steps_timer and timers is not last.timers:  # The timer's event has finished.
+        trail = with_timer(trail, cursor, steps_timer, last.timer_due_us(steps_timer))
+    if result.forgets:
+        last = last._replace(results={})
+    results, archive = last.next_results(result.results, number) if result.results or last.archive else ({}, ())
+    commit = _new_commit(
+        HandlerCommit,
+        cursor,
+        state,
+        timers,
+        last.alarm_us,
+        steps,
+        steps_timer,
+        (),
+        last.identity,
+        last.next_n,
+        results=results,
+        archive=archive,
+        trail=trail,
+        cancelled=last.cancelled,
+        logs=(last.logs or NO_LOGS)._replace(new_entries=result.journal) if result.journal else last.logs,
+    )
+    if steps:
+        omitted, seqs = listed_seqs(last.call_seqs)
+        call_seqs = [-result.seqs_logged, *seqs[result.seqs_logged - omitted :]] if result.seqs_logged else last.call_seqs
+        commit = commit._replace(call_seqs=call_seqs).awaiting(result.sends, result.awaited_positions, number)
+    if result.waits is not None or last.signals or last.taken:
+        commit = with_signals(commit, last, result.waits)
+    if result.forgets:
+        commit = commit._replace(state=b"", timers={}, trail=None, is_forgotten=True)
+    return commit
+
+
+def with_callers(commit: HandlerCommit, last: HandlerCommit, runs: Sequence[PendingRun], number: int) -> HandlerCommit:
+    """Return commit `number`, which has an `archive`, with its `awaited_by`. `runs` include the calls that it ends."""
+    new = {}
+    for run in runs:
+        if run.first_seq > commit.cursor:
+            break
+        if run.sender_id[0] == "@" and is_handler_id(run.sender_id):
+            seqs = range(max(run.first_seq, last.cursor + 1), min(run.first_seq + len(run.bodies), commit.cursor + 1))
+            new.update(dict.fromkeys(filter(commit.results.__contains__, seqs), sender_of(run.sender_id)))
+    if not new and not last.awaited_by:
+        return commit
+    identity, n, callers = last.awaited_by or (number, 0, {})
+    callers = {seq: caller for seq, caller in callers.items() if seq in commit.results} | new
+    *_, is_due = commit.archive
+    is_next = bool(is_due and callers) and [*commit.archive] != [*last.archive]
+    return commit._replace(awaited_by=(identity, n + is_next, callers))
+
+
+def starting_after(seq: int, stored: HandlerCommit) -> HandlerCommit:
+    """Return the commit from which a new session starts. `stored` is the commit that may cancel or signal some of its calls."""
+    cancelled = {other: why for other, why in stored.cancelled.items() if other > seq}
+    return HandlerCommit(seq, cancelled=cancelled, signals=remaining(stored.signals, seq, {}))
+
+
+def passing_deleted(commit: HandlerCommit, upto: int) -> HandlerCommit:
+    """Return the commit that skips the deleted messages up to seq `upto`. An unfinished timer keeps its steps and attempts."""
+    passed = commit._replace(parked=Parked("", 0, upto)).skipped()._replace(alarm_us=commit.alarm_us)
+    if commit.parked is not None and commit.parked.timer:
+        passed = passed._replace(parked=commit.parked._replace(seq=upto))
+    return passed._replace(steps=commit.steps, call_seqs=commit.call_seqs) if commit.steps_timer else passed
+
+
+def has_run_cancelled(last: HandlerCommit, result: CallResult) -> bool:
+    """Return whether the call has begun a message that was cancelled while the call was running."""
+    is_in_message = not result.steps_timer and (result.waiter is not None or result.failure is not None or bool(result.steps))
+    return min(last.cancelled) <= result.cursor + is_in_message

@@ -1,0 +1,91 @@
+"""Warnings about probable mistakes. A worker logs them, and publishes them with its patterns for `trilogue handlers status`.
+
+Each `Notice` contains all of its worker's warnings. So the status shows only the newest `Notice` of each connected worker.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.client.commits.commits import GroupSessionNames, pack, unpack
+from trilogue.client.commits.partition_io import PartitionAccess, retry_forever
+from trilogue.durable.handlers.group import Group
+
+logger = logging.getLogger("trilogue.client.handlers.notices")  # Programs configure the handlers' loggers by name.
+
+WARNINGS_MAX: Final = 32  # Per worker.
+NOTICES_KEPT_MAX: Final = 1_024
+REFRESH_S: Final = 600.0
+COMPARE_AFTER_S: Final = 1.0
+
+
+class Notice(NamedTuple):
+    """The patterns and warnings that a worker publishes. Later versions may append fields."""
+
+    worker: str
+    patterns: Sequence[str]
+    warnings: Sequence[str]
+
+
+async def read_notices(access: PartitionAccess, names: GroupSessionNames, workers: Collection[str]) -> dict[str, Notice]:
+    """Return the newest `Notice` of each worker in `workers`. Workers that have published none are omitted."""
+    runs = await access.whole(names.workers, (await access.heads([names.workers]))[names.workers])
+    notices = (Notice(*unpack(body)[: len(Notice._fields)]) for run in runs for body in run.bodies)
+    return {notice.worker: notice for notice in notices if notice.worker in workers}
+
+
+def pattern_conflict(notices: Mapping[str, Notice]) -> str | None:
+    """Describe how the workers' patterns differ, if they do."""
+    kinds = {tuple(sorted(notice.patterns)): worker for worker, notice in notices.items()}
+    if len(kinds) < 2:
+        return None
+    each = "; ".join(f"{worker} has {', '.join(patterns)}" for patterns, worker in kinds.items())
+    return (
+        f"its workers have different patterns ({each}), so some messages are not handled: "
+        "unless a deploy is in progress, give each App its own name"
+    )
+
+
+class Notices:
+    """The warnings of one worker."""
+
+    def __init__(self, group: Group, worker: str) -> None:
+        self._group = group
+        self._worker = worker
+        self._warnings = {text: text for text in group.warnings[:WARNINGS_MAX]}
+        self._changed = asyncio.Event()
+
+    def warn(self, key: str, text: str) -> None:
+        """Log and publish a warning, once for each key."""
+        if key not in self._warnings and len(self._warnings) < WARNINGS_MAX:
+            logger.warning("%s: %s", self._group.name, text)
+            self._warnings[key] = text
+            self._changed.set()
+
+    async def publish(self, access: PartitionAccess, names: GroupSessionNames) -> None:
+        """Publish this worker's patterns and warnings until cancelled. `access` and `names` must belong to partition 0."""
+        await self._write(access, names)
+        await asyncio.sleep(COMPARE_AFTER_S)
+        workers = (await retry_forever(access.workers)).get(names.group, {})
+        if (conflict := pattern_conflict(await retry_forever(partial(read_notices, access, names, workers)))) is not None:
+            logger.warning("%s: %s", self._group.name, conflict)
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(REFRESH_S):
+                    await self._changed.wait()
+            if self._changed.is_set() or not await retry_forever(partial(read_notices, access, names, [self._worker])):
+                await self._write(access, names)
+
+    async def _write(self, access: PartitionAccess, names: GroupSessionNames) -> None:
+        self._changed.clear()
+        body = pack(Notice(self._worker, self._group.patterns, [*self._warnings.values()]))
+        seq = await retry_forever(partial(access.note, names.workers, body))
+        if seq > NOTICES_KEPT_MAX:
+            with contextlib.suppress(TrilogueError):
+                await access.history.trim(names.workers, seq - NOTICES_KEPT_MAX)

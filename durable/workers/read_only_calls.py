@@ -1,0 +1,101 @@
+"""Serves the read-only calls that a partition's SessionActor relays to its worker."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client import tracing
+from trilogue.client.calls.outcomes import describe_error
+from trilogue.client.calls.parties import UNKNOWN, Party
+from trilogue.client.commits.commits import GroupSessionNames, commit_of
+from trilogue.client.commits.partition_io import PartitionAccess, retry_forever
+from trilogue.client.commits.state_log import is_manifest
+from trilogue.client.values.collections.references import State
+from trilogue.durable.handlers.group import Group, Handler
+from trilogue.durable.handlers.resources import Resources
+from trilogue.durable.workers.call_tasks import CALL_TASK
+from trilogue.durable.workers.imports import awaits_decision
+from trilogue.durable.workers.permits import Permits
+from trilogue.durable.workers.state_loader import StateLoader
+
+
+class ReadOnlyServer:
+    """Runs one partition's read-only calls.
+
+    `cached_state(session, number)` returns the `state` field of the session's commit `number` or a later one, if in memory.
+    """
+
+    def __init__(
+        self,
+        group: Group,
+        names: GroupSessionNames,
+        access: PartitionAccess,
+        tasks: Tasks,
+        cached_state: Callable[[str, int], bytes | None],
+        permits: Permits,
+        resources: Resources,
+        states: StateLoader,
+    ) -> None:
+        self._states = states
+        self._group = group
+        self._names = names
+        self._access = access
+        self._tasks = tasks
+        self._cached_state = cached_state
+        self._permits = permits
+        self._resources = resources
+        self._slots = asyncio.Semaphore(access.limits.calls_at_once_max)
+
+    def asked(self, connection: Connection, ticket: int, session: str, number: int, call: bytes | list[Any]) -> None:
+        """Start a read-only call that arrived in an ASKED message. The SessionActor limits how many such calls are pending."""
+        items: list[Any] = [call, *UNKNOWN] if isinstance(call, bytes) else call
+        body, *caller = items
+        self._tasks.spawn(self._answer(connection, ticket, session, number, body, Party._make(caller)), f"{CALL_TASK}{session}")
+
+    async def _answer(self, connection: Connection, ticket: int, session: str, number: int, body: bytes, caller: Party) -> None:
+        handler = self._group.handler_of(session)
+        permit = None if handler is None else self._permits.for_body(handler, body)
+        async with permit or contextlib.nullcontext(), self._slots:
+            if not connection.closed:
+                work = self._outcome(handler, session, number, body, caller)
+                if (spans := tracing.spans) is not None and handler is not None:
+                    work = spans.until(spans.begin_answer(handler, self._group.name, session, body), work)
+                connection.send([MessageType.ANSWER, ticket, await work])
+
+    async def _outcome(self, handler: Handler | None, session: str, number: int, body: bytes, caller: Party) -> bytes:
+        bytes_max = self._access.limits.commit_bytes_max
+        if handler is None or handler.runner is None:
+            return _refusal(f"the worker of {self._group.name} has no actor class for {session!r}: deploy the code that has it")
+        if (state := await self._state(handler, session, number) if number else b"") is None:
+            return _refusal(f"{session!r} has no state until its imported calls have run: see `trilogue handlers status`")
+        outcome = await handler.runner.read(session, state, body, self._resources, caller)
+        if len(outcome) > bytes_max:
+            return _refusal(f"the result takes {len(outcome):,} bytes, but {bytes_max:,} are allowed: return it in parts")
+        return outcome
+
+    async def _state(self, handler: Handler, session: str, number: int) -> State | None:
+        """Return the state of commit `number` or a later one, or None if the actor's imported calls await a decision."""
+        packed = self._cached_state(session, number)
+        while True:
+            if not packed:
+                [(_, commit)] = await retry_forever(partial(self._access.newest, [self._names.commits(session)]))
+                if commit is not None and awaits_decision(commit_of(commit)):
+                    return None
+                packed = b"" if commit is None else commit_of(commit).state
+            if not is_manifest(packed):
+                return packed
+            if (stored := await self._states.load(self._access, self._names, session, handler.state, packed)) is not None:
+                return stored.state
+            packed = None
+
+
+def _refusal(text: str) -> bytes:
+    return describe_error(UsageError(text)).to_outcome()

@@ -1,0 +1,94 @@
+"""Reports a call that blocks its worker's event loop, so that the call's share stays with that worker, and the status names it.
+
+The worker's other shares move on, as those of any unresponsive worker do. The watchdog has a thread and connections of its own,
+because the worker's are blocked. Code that holds the global interpreter lock stops it too.
+
+It also answers the blocked worker's contests, so that calls can still be cancelled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+import time
+from functools import partial
+from typing import Final
+
+from trilogue.actors.net.connection import Refused
+from trilogue.actors.net.dialling import connect
+from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.client.client import parts_of
+from trilogue.durable.workers.call_tasks import session_of
+from trilogue.durable.workers.worker import HandlerWorker
+
+LOOK_S: Final = 0.75
+BLOCKED_S_MAX: Final = 600.0
+"""After this time a call counts as hung, and its share moves, so that the share's other sessions continue."""
+_watchdogs: set[Watchdog] = set()
+
+
+class Watchdog:
+    """Watches a worker that has started, until `stop` is called. Create it in the worker's event loop."""
+
+    def __init__(self, worker: HandlerWorker) -> None:
+        self._worker = worker
+        self._links = parts_of(worker.client).links
+        self._loop = asyncio.get_running_loop()
+        self._stopped = threading.Event()
+        self._name = self._links.routes.cluster, worker.slot.group, worker.slot.worker
+        _watchdogs.add(self)
+        threading.Thread(target=self._watch, name="trilogue-watchdog", daemon=True).start()
+
+    def stop(self) -> None:
+        """End the thread."""
+        _watchdogs.discard(self)
+        self._stopped.set()
+
+    def _watch(self) -> None:
+        has_run, asked_s = threading.Event(), 0.0
+        has_run.set()
+        while not self._stopped.wait(LOOK_S):
+            if (session := self._running_session()) is None:
+                continue
+            if has_run.is_set():
+                has_run.clear()
+                asked_s = time.monotonic()
+                with contextlib.suppress(RuntimeError):  # The loop is already closed.
+                    self._loop.call_soon_threadsafe(has_run.set)
+            else:
+                asyncio.run(self._stand_in(session, keeps_share=time.monotonic() - asked_s < BLOCKED_S_MAX))
+
+    def _running_session(self) -> str | None:
+        task = asyncio.current_task(self._loop)
+        return (task and session_of(task)) or self._worker.inline_session
+
+    async def _stand_in(self, session: str, *, keeps_share: bool) -> None:
+        """Visit each partition. A slow one must not delay the next report, because the share would then move."""
+        layout = self._links.known_layout
+        own = layout.log_of(session)
+        others = asyncio.gather(*(self._visit(log, None) for log in layout.logs if log != own))
+        await self._visit(own, session if keeps_share else None)
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(others, LOOK_S)
+
+    async def _visit(self, log: int, blocking: str | None) -> None:
+        routes, limits, slot = self._links.routes, self._links.limits, self._worker.slot
+        if (route := routes.writers.get(log)) is None:
+            return
+        with contextlib.suppress(Unavailable, NotAuthorized, ProtocolError, Refused):  # The worker then counts as silent.
+            connection = await connect(route.address, routes.trust, on_message=_ignore, on_closed=_ignore, limits=limits)
+            with contextlib.closing(connection):
+                request = partial(connection.request, timeout_ms=limits.ask_timeout_ms)  # It fails if the peer is too old.
+                if blocking is not None:
+                    await request(MessageType.BLOCKED, slot.group, slot.worker, blocking)
+                if questions := await request(MessageType.BEGUN, slot.group, slot.worker, []):
+                    # The SessionActor cannot tell the workers of one process apart.
+                    workers = [one._worker for one in [*_watchdogs] if one._name == self._name]
+                    answers = [answer for worker in workers for answer in worker.answers_to(questions)]
+                    await request(MessageType.BEGUN, slot.group, slot.worker, answers)
+
+
+def _ignore(*_: object) -> None:
+    pass

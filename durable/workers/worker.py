@@ -1,0 +1,935 @@
+"""The worker polls all partitions for new messages, and executes the ``dispatcher``'s effects for the shares that it owns.
+Rules:
+
+1. Handlers run in the worker's event loop: plain functions inline, async functions as tasks.
+   The calls of prompt sessions (``backlog``) run at once. Under load, others wait for their partition's turn (``turns``).
+2. Reads are retried until the system responds. Reads of the same kind are batched across sessions. Prompt sessions have
+   batches of their own.
+3. A stopping worker starts no new call. It waits up to `worker_end_ms` for running calls and their commits and sends. It then
+   abandons calls that are still running. Its shares move to other workers immediately. Only the sessions that it has
+   claimed must wait for it.
+4. Any internal error stops the worker. The next worker resumes from the stored state.
+5. After a division, the worker starts anew on each new partition, under a new claim token. Its former partitions lose all
+   shares, as in rule 3, but their running calls have no time limit. Their dispatchers keep the former names of the internal
+   sessions. Each remaining read and write gets the current name as it is executed. A task that needs the ended log just ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import logging
+import math
+import secrets
+import threading
+from collections import deque
+from collections.abc import Awaitable, Callable, Hashable, Iterable
+from concurrent.futures import Future
+from contextvars import copy_context
+from dataclasses import replace
+from functools import partial
+from itertools import chain, takewhile
+from operator import itemgetter
+from typing import Any, Final, Generic, TypeVar
+
+from trilogue.actors.net.connection import Connection, Refused
+from trilogue.actors.net.request_strategies import retry_until
+from trilogue.actors.protocol.delivery.contests import Begun
+from trilogue.actors.protocol.delivery.feeds import FeedOwnership, WorkerSlot
+from trilogue.actors.protocol.delivery.shares import ALL_SHARES, SHARES_SINCE
+from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, Unavailable
+from trilogue.actors.protocol.format.grants import GRANTS
+from trilogue.actors.protocol.format.records import Run, unpack_items
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.ids import sender_id_of
+from trilogue.actors.protocol.invariants import violated
+from trilogue.actors.protocol.layout import Layout
+from trilogue.actors.protocol.messages import Message
+from trilogue.actors.protocol.sequencing.conditional_writes import Written
+from trilogue.actors.runtime.clocks import wall_us
+from trilogue.actors.runtime.tasks import Tasks, Timer
+from trilogue.client.calls.one_way import OutgoingCall
+from trilogue.client.client import Client, parts_of
+from trilogue.client.commits.commits import WRITER, Claim, GroupSessionNames
+from trilogue.client.commits.forgetting import delete_past
+from trilogue.client.commits.partition_io import Partition, PartitionAccess, access_to, retry_forever
+from trilogue.client.commits.record_io import trim_spent, write_logs
+from trilogue.client.commits.state_io import write_chunks
+from trilogue.client.connection.routes import Divided
+from trilogue.client.parts import ClientParts
+from trilogue.client.reading.bulk import SeqRange
+from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER
+from trilogue.durable.bookkeeping.event_expiry import expire_events
+from trilogue.durable.bookkeeping.kept_outcomes import release_kept
+from trilogue.durable.bookkeeping.parked_list import retry_parked, review_parked
+from trilogue.durable.catalogue.publishing import check_class_names, publish_classes
+from trilogue.durable.handlers.group import Group
+from trilogue.durable.handlers.resources import Resources, opened
+from trilogue.durable.replay import loop_hooks
+from trilogue.durable.retries import is_expected, needs_newer_code
+from trilogue.durable.workers.call_outcomes import CallOutcomes
+from trilogue.durable.workers.call_tasks import Children, Isolation, RunningCalls, SuspensionPolicy
+from trilogue.durable.workers.contested import Contested
+from trilogue.durable.workers.dispatcher import Dispatcher
+from trilogue.durable.workers.effects import (
+    CallHandlerEffect,
+    CallResult,
+    CancelCallEffect,
+    CheckCommitEffect,
+    Claiming,
+    DelayEffect,
+    DeletePastEffect,
+    Effect,
+    HandledSession,
+    LoadAlarmsEffect,
+    LoadCheckpointEffect,
+    LoadCommitEffect,
+    LoadLogEffect,
+    LoadStateEffect,
+    ReadFramesEffect,
+    ReadMessagesEffect,
+    RebaseEffect,
+    ResumeCallEffect,
+    SearchMessagesEffect,
+    SendEffect,
+    SignalCallEffect,
+    TrimLogsEffect,
+    TrimSessionEffect,
+    WarnEffect,
+    WriteBookmarksEffect,
+    WriteCheckpointEffect,
+    WriteChunksEffect,
+    WriteCommitEffect,
+    WriteEffect,
+    WriteLogsEffect,
+)
+from trilogue.durable.workers.event_writers import EventWriters
+from trilogue.durable.workers.group_start import begin_group, retention_warnings
+from trilogue.durable.workers.group_version import GroupVersion, shares_and_version
+from trilogue.durable.workers.handler_call import HandlerCall, may_wait
+from trilogue.durable.workers.log_keeper import RECORD_LOGS_SINCE
+from trilogue.durable.workers.notices import Notices
+from trilogue.durable.workers.partition_progress import NEVER
+from trilogue.durable.workers.permits import Permits
+from trilogue.durable.workers.read_only_calls import ReadOnlyServer
+from trilogue.durable.workers.recovery import recover
+from trilogue.durable.workers.sends import OnWritten, Sends
+from trilogue.durable.workers.slots import Slots
+from trilogue.durable.workers.state_loader import StateLoader
+from trilogue.durable.workers.turns import BRIEF_COMMIT_BYTES_MAX, SHARED_TURN_MS, Turns
+
+logger = logging.getLogger("trilogue.client.handlers.worker")  # Programs configure the handlers' loggers by name.
+T = TypeVar("T")
+_Load = LoadCommitEffect | RebaseEffect
+_Read = ReadMessagesEffect | SearchMessagesEffect
+
+REVIEW_FIRST_S: Final = 15.0
+LONG_AWAIT_US: Final = 60_000_000  # Such an actor may have slept, so its caller's running time begins again.
+REVIEW_S: Final = 600.0
+_CLAIMS_FIRST: Final = Claiming.FIRST  # A global is faster to read than an enum's attribute.
+_live_tokens: set[bytes] = set()  # The claim tokens of this process's running workers.
+
+
+class HandlerWorker:
+    """One worker of a group, in the event loop of its open client."""
+
+    # These are set by `run`.
+    permits: Permits
+    outcomes: CallOutcomes
+    resources: Resources
+    turns: Turns
+
+    def __init__(self, group: Group, client: Client, slot: WorkerSlot) -> None:
+        self.group = group
+        self.client = client
+        self.slot = slot
+        self.tasks = Tasks(lambda _, error: None if isinstance(error, Divided) else self.stop(error))
+        self.stopped = asyncio.Event()
+        self.token = secrets.token_bytes(8)  # For new claims.
+        self.isolation = Isolation()
+        self.notices = Notices(group, slot.worker)
+        self.replaced_resources: Resources = {}  # The values that a test provides instead of setting them up.
+        self.states = StateLoader(self.tasks)
+        self.version = GroupVersion()
+        self.contested = Contested()
+        self.inline_session: str | None = None  # The session whose non-async handler is running.
+        self.trusts_claims_until_s = 0.0  # After a division, the other workers need time to reach the new partitions.
+        self._partitions: list[_PartitionWorker] = []  # Including those of former layouts that still have work.
+        self._error: BaseException | None = None
+        self._has_noted_outage = False
+
+    async def run(self, on_ready: Callable[[], object] = lambda: None) -> None:
+        """Run until `stop` is called or an operator stops the group.
+
+        Every message that is stored after `on_ready` is called will be handled.
+        """
+        self.group.prepare()
+        async with contextlib.AsyncExitStack() as stack:
+            if await self.unless_stopped(self._start(stack)):
+                await self._work(on_ready)
+        if self._error is not None:
+            raise self._error
+
+    async def unless_stopped(self, work: Awaitable[object]) -> bool:
+        """Await `work` and return True, or interrupt it and return False if the worker is stopped first."""
+        # The work stays in this task, because a resource may have to be torn down by the task that set it up.
+        stopping = asyncio.ensure_future(self.stopped.wait())
+        is_over = False
+        try:
+            async with asyncio.timeout(None) as limit:
+                stopping.add_done_callback(lambda _: None if is_over else limit.reschedule(0))
+                await work
+        except TimeoutError:
+            if not limit.expired():
+                raise
+        finally:
+            is_over = True
+            stopping.cancel()
+        return not limit.expired()
+
+    async def _start(self, stack: contextlib.AsyncExitStack) -> None:
+        """Set up the resources, and create the group. During an outage, wait for the system."""
+        client, group = self.client, self.group
+        patiently = partial(retry_until, math.inf, failed=self.note_outage)
+        await patiently(partial(check_class_names, client, group))  # Check first, so that a refused worker creates no group.
+        self.resources = await stack.enter_async_context(opened(group.resources, self.replaced_resources))
+        await patiently(partial(begin_group, client, group))
+        # Publish only after the group exists, because class names are freed only by removing their group.
+        await patiently(partial(publish_classes, client, group))
+        for warning in await patiently(partial(retention_warnings, client, group)):
+            logger.warning("%s", warning)
+
+    def note_outage(self, problem: object) -> None:
+        """Log, once, that the worker cannot start yet."""
+        if not self._has_noted_outage:
+            self._has_noted_outage = True
+            logger.warning("%s: the worker waits for the system: %s", self.group.name, problem)
+
+    async def _work(self, on_ready: Callable[[], object]) -> None:
+        group, parts = self.group, parts_of(self.client)
+        links = parts.links
+        layout = await links.layout()
+        self.permits = Permits(group, links, self.token, links.limits, self.tasks, self.notices.warn)
+        self.turns = Turns(links.limits.worker_turn_ms / 1000)
+        self.outcomes = self._new_outcomes(parts)
+        loop_hooks.install(asyncio.get_running_loop())
+        self.tasks.spawn(self._follow_divisions(parts, layout, self._start_partitions(parts, layout)), "trilogue-divisions")
+        try:
+            on_ready()
+            await self.stopped.wait()
+            if self._error is None:
+                await asyncio.gather(*(one.finish() for one in self._partitions))
+        finally:
+            for one in self._partitions:
+                _live_tokens.discard(one.token)
+                one.end()
+            ending = asyncio.ensure_future(self.tasks.end(ClientClosed("the worker has stopped")))
+            await asyncio.wait([ending], timeout=links.limits.settle_ms / 1000)  # a handler may ignore its cancellation
+            self.permits.declare_changes()  # Return the permits now, or they stay taken until their heartbeat times out.
+
+    def _start_partitions(self, parts: ClientParts, layout: Layout) -> list[_PartitionWorker]:
+        self.version.reset(layout.partitions)
+        started = [self._new_partition(PartitionAccess(parts, number, layout)) for number in range(layout.partitions)]
+        self._partitions += started
+        _live_tokens.add(self.token)
+        return started
+
+    async def _follow_divisions(self, parts: ClientParts, layout: Layout, partitions: list[_PartitionWorker]) -> None:
+        """Publish the notices in partition 0, and apply rule 5."""
+        while True:
+            first = PartitionAccess(parts, 0, layout)
+            publishing = self.tasks.spawn(self.notices.publish(first, first.names_of(self.group.name)), "trilogue-notices")
+            layout = await parts.links.after(layout)
+            publishing.cancel()
+            if self.stopped.is_set():
+                return
+            self.token = secrets.token_bytes(8)
+            self.trusts_claims_until_s = asyncio.get_running_loop().time() + parts.links.limits.feed_silent_ms / 1000
+            self.tasks.spawn(self._retire(partitions), "trilogue-retire")
+            partitions = self._start_partitions(parts, layout)
+
+    async def _retire(self, partitions: list[_PartitionWorker]) -> None:
+        await asyncio.gather(*(one.retire() for one in partitions))
+        for one in partitions:
+            _live_tokens.discard(one.token)
+            self._partitions.remove(one)
+
+    def stop(self, error: BaseException | None = None) -> None:
+        """Make the `run` method return. If `error` is given, make `run` raise it instead."""
+        self._error = self._error or error
+        self.stopped.set()
+
+    def answers_to(self, questions: Iterable[Any]) -> list[tuple[Any, ...]]:
+        """Note these contests, and return the items of the BEGUN request that answers them. Any thread may call this."""
+        answers: list[tuple[Any, ...]] = []
+        for ticket, session, number in questions:
+            self.contested.note(session, number)
+            answers += {(ticket, *one.begun_in(session)) for one in [*self._partitions]}
+        return answers
+
+    def on_contested(self, connection: Connection, questions: list[Any]) -> None:
+        """Handle a CONTESTED message."""
+        answers = self.answers_to(questions)
+
+        async def respond() -> None:
+            with contextlib.suppress(Unavailable, Refused):  # The next connection gets the questions again.
+                await connection.request(MessageType.BEGUN, self.slot.group, self.slot.worker, answers)
+
+        self.tasks.spawn(respond(), "trilogue-contest")
+
+    def _new_outcomes(self, parts: ClientParts) -> CallOutcomes:
+        """The worker of `trilogue.testing` overrides this."""
+        return CallOutcomes(parts)
+
+    def _new_partition(self, access: PartitionAccess) -> _PartitionWorker:
+        """Start the work on one partition. The worker of `trilogue.testing` overrides this."""
+        return _PartitionWorker(self, access)
+
+
+class _Batcher(Generic[T]):
+    """Passes items to `work` in batches, with the partition that has their sessions. `work` returns how many it has processed.
+
+    Items that arrive while `work` runs form the next batch. Each batch is sorted by session, which is the fastest order for a
+    store.
+    """
+
+    def __init__(
+        self,
+        host: _PartitionWorker,
+        work: Callable[[list[T], PartitionAccess, GroupSessionNames], Awaitable[int]],
+        at_once_max: int,
+    ) -> None:
+        self._host = host
+        self._work = work
+        self._at_once_max = at_once_max
+        self._waiting: list[tuple[str, T]] = []
+
+    def add(self, session: str, item: T) -> None:
+        if not self._waiting:
+            self._host.tasks.spawn(self._run(), "trilogue-reads")
+        self._waiting.append((session, item))
+
+    async def _run(self) -> None:
+        while count := len(self._waiting):
+            items = sorted(self._waiting, key=itemgetter(0))
+            while items:
+                first, _ = items[0]
+                del items[: await self._host.in_partition_of(first, partial(self._batch, items[: self._at_once_max]))]
+            del self._waiting[:count]
+
+    def _batch(self, items: list[tuple[str, T]], access: PartitionAccess, names: GroupSessionNames) -> Awaitable[int]:
+        here = takewhile(lambda one: names.has(one[0]), items) if self._host.is_divided else items
+        return self._work([item for _, item in here], access, names)
+
+
+class _PartitionWorker:
+    """A worker's I/O for one partition: it executes the dispatcher's effects, and is the `CallHost` of the handler calls."""
+
+    _dispatcher_class: Callable[..., Dispatcher] = Dispatcher
+    suspensions = SuspensionPolicy()
+
+    def __init__(self, worker: HandlerWorker, access: PartitionAccess) -> None:
+        self._worker = worker
+        self._names = names = access.names_of(worker.group.name)
+        self.tasks = worker.tasks
+        self.token = worker.token
+        self._access = access
+        self._routes = access.links.routes
+        self.limits = limits = self._access.limits
+        self._brief_limits = replace(limits, call_ms=min(limits.call_ms, SHARED_TURN_MS))
+        group = worker.group
+        self._dispatcher = self._dispatcher_class(
+            names,
+            group.patterns,
+            group.handler_of,
+            limits,
+            worker.slot.worker,
+            worker.token,
+            worker.states.cache,
+            may_log=lambda: worker.version.lowest >= SHARES_SINCE,
+            may_log_records=lambda: worker.version.lowest >= RECORD_LOGS_SINCE,
+            contested=worker.contested.numbers,
+        )
+        self.resources = worker.resources
+        self._loop = asyncio.get_running_loop()
+        self._context = copy_context()  # No call may inherit another call's context variables.
+        self._context.run(loop_hooks.Scope(None, self._plain_call_spawned).enter)
+        self._plain_handled: HandledSession | None = None  # The session whose non-async handler is running.
+        self._effects: deque[Effect] = deque()
+        self._later_calls: deque[CallHandlerEffect] = deque()  # Of sessions that are not prompt.
+        self._sends = Sends(self._send, self._written)
+        self._events = EventWriters(self, names)
+        self._turns = worker.turns
+        self._has_turn = False
+        self._is_scheduled = self._has_ended = False
+        self._is_in_loop = False  # True while the loop has a callback that will execute the effects.
+        self._progress = asyncio.Event()  # Set whenever effects have been executed.
+        self._timer = Timer(self._schedule)
+        self._calls = RunningCalls(self, self.tasks, worker.isolation)
+        self._owning: asyncio.Task[None] | None = None  # A task that runs while this worker owns any share.
+        self._counted = asyncio.Event()  # Set once `recover` has marked the gained shares.
+        self._checks = _Batcher(self, self._check, limits.records_sessions_max)
+        self._threads = Slots(limits.step_threads_max)
+        # These two are indexed by `HandledSession.is_prompt`.
+        self._loads = [_Batcher(self, self._load, limits.records_sessions_max) for _ in (False, True)]
+        self._reads = [_Batcher(self, self._read, limits.records_sessions_max) for _ in (False, True)]
+        self._trims = _Batcher(self, self._trim, limits.trims_at_once_max)
+        read_only = ReadOnlyServer(
+            group,
+            names,
+            self._access,
+            self.tasks,
+            self._dispatcher.cached_state,
+            worker.permits,
+            worker.resources,
+            worker.states,
+        )
+        access.links.link(access.log).on_asked = read_only.asked
+        access.links.link(access.log).on_contested = worker.on_contested
+        self._following = self.tasks.spawn(self._follow(), f"trilogue-feed-{names.partition}")
+
+    @property
+    def is_divided(self) -> bool:
+        """Whether a division has ended the partition's log."""
+        return self._routes.layout != self._access.layout
+
+    def _partition_of(self, session: str) -> Partition:
+        """Return the partition that has one of this partition's sessions now (rule 5)."""
+        if not self.is_divided:
+            return self._access, self._names
+        access = access_to(self._access.parts, session)
+        return access, access.names_of(self._names.group)
+
+    async def in_partition_of(self, session: str, work: Callable[[PartitionAccess, GroupSessionNames], Awaitable[T]]) -> T:
+        """Retry `work` in the session's current partition until the system responds."""
+        return await self._access.links.across(lambda _: retry_forever(partial(work, *self._partition_of(session))))
+
+    async def retire(self) -> None:
+        """After a division, let the running calls finish, and then end."""
+        self._following.cancel()
+        self._set_shares(0, 0)
+        while self._dispatcher.busy:
+            await self._until(lambda: not self._dispatcher.busy, self.limits.worker_end_ms)
+        self.end()
+
+    async def finish(self) -> None:
+        """Give up the partition, and wait for the running calls."""
+        names = self._names
+        leave = partial(self._access.links.ask, self._access.log, lambda _: None, MessageType.DISMISS, names.group, True)
+        self.tasks.spawn(retry_forever(leave), "trilogue-leave")
+        self._set_shares(0, 0)
+        await self._until(lambda: not self._dispatcher.busy, self.limits.worker_end_ms)
+        self._calls.abandon()
+        await self._until(lambda: not self._dispatcher.busy, self.limits.settle_ms)
+
+    def end(self) -> None:
+        """Stop executing effects."""
+        self._has_ended = True
+        self._timer.stop()
+        self._sends.clear()
+        self._events.close()
+        self._calls.close()
+
+    async def _until(self, condition: Callable[[], bool], ms: int) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(ms / 1000):
+                while not condition():
+                    self._progress.clear()
+                    await self._progress.wait()
+
+    # ------------------------------------------------------------------ the feed
+
+    async def _follow(self) -> None:
+        dispatcher, limits = self._dispatcher, self.limits
+        while True:
+            if dispatcher.shares and dispatcher.progress.feed_after is None:
+                await self._until(lambda: dispatcher.progress.feed_after is not None, limits.feed_tick_ms)
+            above = dispatcher.progress.feed_after
+            ownership, upto, pages, *more = await retry_forever(partial(self._poll_feed, above))
+            if ownership == FeedOwnership.END or self._worker.stopped.is_set():
+                self._worker.stop()
+                return
+            shares, version = shares_and_version(*more)
+            self._worker.version.report(self._names.partition, version)
+            self._set_shares(shares if ownership == FeedOwnership.ON else 0, upto)
+            if above is None or ownership == FeedOwnership.OFF:
+                continue
+            if pages is None:
+                self._now().consume_feed(above, upto, None)
+            else:
+                dispatcher.consume_feed(above, upto, chain.from_iterable(map(unpack_items, pages)), bool(pages))
+                self._context.run(self._run_effects)
+                # Send the queued writes now, so that the stores process them while the worker handles other partitions.
+                if not self._access.writes.send(self._access.log):
+                    await asyncio.sleep(0)  # Let async handlers commit before the next poll for messages.
+
+    def _set_shares(self, shares: int, upto: int) -> None:
+        dispatcher = self._now()
+        gained, lost = shares & ~dispatcher.shares, dispatcher.shares & ~shares
+        if self._owning is not None and (gained or not shares):
+            self._owning.cancel()
+        if gained:
+            self._counted.clear()
+            self._owning = self.tasks.spawn(self._own(gained, upto), "trilogue-partition")
+        elif not shares:
+            self._counted.set()
+        dispatcher.set_shares(shares)
+        if lost:
+            self._calls.shares_lost()
+
+    async def _own(self, gained: int, backlog_upto: int) -> None:
+        await recover(self._access, self._names, self._dispatcher, gained, backlog_upto, self._counted)
+        # This worker may have newer code. Look twice, because the former worker may still be parking a session.
+        for delay_s in (0, REVIEW_FIRST_S):
+            await asyncio.sleep(delay_s)
+            await retry_forever(partial(retry_parked, self._access, self._names, needs_newer_code))
+        while True:
+            with contextlib.suppress(TrilogueError):  # The next loop iteration tries again.
+                if self._dispatcher.shares & 1:  # One worker reviews the whole partition.
+                    await review_parked(self._access, self._names)
+                    await release_kept(self._access, self._names)
+                    await expire_events(self._access, self._names)
+            await asyncio.sleep(REVIEW_S)
+
+    async def _poll_feed(self, above: int | None) -> Any:
+        link, slot = self._access.links.link(self._access.log), self._worker.slot
+        may_have_shares = self._dispatcher.shares or self._loop.time() < self._worker.trusts_claims_until_s
+        if link.connection is None and (slot.place - link.partition) % slot.places and not may_have_shares:
+            await link.readable(self._access.links.deadline())
+            # After a failover, let the worker that owned the partition poll first.
+            await asyncio.sleep(self.limits.look_ms / 1000)
+        return await link.poll(self.limits.feed_wait_ms, MessageType.FEED, above, *slot, urgent=True)
+
+    # ------------------------------------------------------------------ effects
+
+    def _now(self) -> Dispatcher:
+        """Return the dispatcher with its clock updated, and schedule the execution of its effects."""
+        if not self._is_scheduled:
+            self._schedule()
+        return self._dispatcher
+
+    def _schedule(self) -> None:
+        self._dispatcher.now_us = self.now_us()
+        self._is_scheduled = True
+        if not self._is_in_loop:
+            self._is_in_loop = True
+            self._loop.call_soon(self._run_scheduled, context=self._context)
+
+    def _run_scheduled(self) -> None:
+        self._is_in_loop = False
+        self._run_effects()
+
+    def _take_turn(self) -> None:
+        self._dispatcher.now_us = self.now_us()
+        self._is_scheduled = self._has_turn = True
+        self._context.run(self._run_effects)
+        self._has_turn = False
+        self._access.writes.send(self._access.log)
+
+    def _run_effects(self) -> None:
+        if not self._is_scheduled or self._has_ended:
+            return
+        dispatcher = self._dispatcher
+        self._is_scheduled = False
+        try:
+            dispatcher.progress.tick()
+            if self._effects or dispatcher.effects:
+                self._do_new_effects()
+            if self._has_turn:
+                self._do_later_calls()
+        except Exception as error:
+            self._worker.stop(error)
+            return
+        self._progress.set()
+        due_us = dispatcher.progress.due_us
+        if self._later_calls or not due_us:
+            self._turns.request(self._take_turn)
+        if self._effects:
+            self._schedule()
+        elif 0 < due_us < NEVER:
+            wait_us = due_us - dispatcher.now_us if due_us > dispatcher.now_us else 0
+            self._timer.at(self._loop.time() + wait_us / 1e6 + 0.001)
+
+    def _do_new_effects(self) -> None:
+        """Execute effects for the time of one turn at most, and queue the calls that must wait for a turn."""
+        effects, clock, turns = self._effects, self._loop.time, self._turns
+        began_s, is_free = clock(), turns.is_free and not self._has_turn
+        effects.extend(self._dispatcher.effects)
+        self._dispatcher.effects.clear()
+        while effects:
+            effect = effects.popleft()
+            if type(effect) is CallHandlerEffect and not (effect.handled.is_prompt or is_free):
+                self._later_calls.append(effect)
+            else:
+                self._do_with_consequences(effect)
+                if clock() - began_s > turns.turn_s:
+                    turns.request(self._take_turn)
+                    return
+
+    def _do_later_calls(self) -> None:
+        while self._later_calls:
+            effect = self._later_calls.popleft()
+            if self._dispatcher.owns(effect.handled.session):
+                self._do_with_consequences(effect)
+            else:
+                self._now().call_reported(effect.handled, None)
+            if self._turns.is_over:
+                return
+
+    def _do_with_consequences(self, effect: Effect) -> None:
+        """Execute an effect, and then the effects that it causes, so that a call's commit leaves in the same turn."""
+        new = self._dispatcher.effects
+        self._do(effect)
+        while new:
+            effect = new.pop(0)
+            if type(effect) is CallHandlerEffect:
+                self._later_calls.append(effect)
+            else:
+                self._do(effect)
+
+    def _do(self, effect: Effect) -> None:
+        if isinstance(effect, WriteCommitEffect):
+            if (writer := self._events.by_session.get(effect.handled.session)) is None:
+                self._write_commit(effect)
+            else:
+                writer.then(partial(self._write_commit, effect))
+        elif isinstance(effect, CallHandlerEffect):
+            needs_task = (effect.handled.handler.is_async and may_wait(effect)) or effect.claiming is _CLAIMS_FIRST
+            if needs_task or not self._dispatcher.begin_call(effect):
+                self._turns.task_started()
+                self._dispatcher.call_detached(effect.handled)
+                self._calls.start(*self._worker.permits.for_effect(effect))
+            else:
+                self._call_at_once(effect)
+        elif isinstance(effect, SendEffect):
+            self._sends.post(effect)
+        elif isinstance(effect, _Load):
+            if isinstance(effect, LoadCommitEffect):
+                self._events.abandon(effect.handled.session)
+            self._loads[effect.handled.is_prompt].add(effect.handled.session, effect)
+        elif isinstance(effect, _Read):
+            self._reads[effect.handled.is_prompt].add(effect.handled.session, effect)
+        elif isinstance(effect, TrimSessionEffect):
+            self._trims.add(effect.session, effect)
+        elif isinstance(effect, ResumeCallEffect):
+            if not effect.waiter.done():
+                effect.waiter.set_result(effect.is_stored)
+        elif isinstance(effect, CancelCallEffect):
+            self._calls.cancel(effect.handled)
+        elif isinstance(effect, SignalCallEffect):
+            self._calls.signalled(effect.handled)
+        elif isinstance(effect, CheckCommitEffect):
+            self._checks.add(effect.handled.session, effect)
+        elif isinstance(effect, WriteCheckpointEffect):  # That of a former partition goes to its ended log, and fails.
+            notify = partial(self._written, effect)
+            self._access.writes.post(self._access.log, effect.session, WRITER, effect.number, [effect.body], notify)
+        elif isinstance(effect, WriteBookmarksEffect):
+            self.tasks.spawn(self._write_bookmarks(effect), "trilogue-bookmarks")
+        elif isinstance(effect, WarnEffect):
+            self.warn(*effect)
+        elif isinstance(effect, LoadStateEffect | WriteChunksEffect):
+            self.tasks.spawn(self._do_for_state(effect), "trilogue-state")
+        elif isinstance(effect, LoadLogEffect | WriteLogsEffect | TrimLogsEffect):
+            self.tasks.spawn(self._do_for_logs(effect), "trilogue-logs")
+        else:
+            self.tasks.spawn(self._do_async(effect), "trilogue-answer")
+
+    def _write_commit(self, write: WriteCommitEffect) -> None:
+        access, session = self._access, write.handled.name
+        if self.is_divided:
+            access, names = self._partition_of(write.handled.session)
+            session = names.renamed(session)
+        access.writes.post(access.log, session, WRITER, write.number, [write.body], partial(self._written, write))
+
+    def _send(self, send: SendEffect, notify: OnWritten) -> None:
+        session, sender_id, first_n, bodies, handled, _ = send
+        access = self._access
+        if self.is_divided:
+            access, names = self._partition_of(handled.session)
+            session = names.renamed(session)
+        access.writes.post(access.layout.log_of(session), session, sender_id, first_n, bodies, partial(notify, send))
+
+    async def _write_bookmarks(self, write: WriteBookmarksEffect) -> None:
+        sender_id = sender_id_of(BOOKMARK_SENDER, secrets.token_hex(16))
+        outcome = await retry_forever(
+            partial(self._access.write_run, self._names.alarms(write.span), sender_id, 1, write.bodies)
+        )
+        self._now().progress.bookmarks_written(write, not outcome.code)
+
+    def _written(self, write: WriteEffect, outcome: Written | TrilogueError) -> None:
+        try:
+            if isinstance(outcome, Written):
+                known = outcome
+            elif isinstance(outcome, Unavailable):
+                known = None
+            elif isinstance(outcome, Divided):
+                if not isinstance(write, WriteCheckpointEffect):
+                    self._now().write_diverted(write)
+                return
+            else:
+                raise outcome
+            if isinstance(write, WriteCommitEffect):
+                self._now().commit_written(write, known)
+            elif isinstance(write, SendEffect):
+                self._now().sent(write, known)
+                if known is not None and not known.code and write.session.startswith(GRANTS):
+                    self._access.parts.grants.written(write.session, known.number, len(write.bodies))
+            else:
+                self._now().checkpoint_written(write, known)
+        except Exception as error:
+            self._worker.stop(error)
+
+    async def _do_async(
+        self, effect: DelayEffect | DeletePastEffect | LoadCheckpointEffect | LoadAlarmsEffect | ReadFramesEffect
+    ) -> None:
+        if isinstance(effect, DelayEffect):
+            await asyncio.sleep(effect.ms / 1000)
+            self._now().delay_ended(effect.handled)
+        elif isinstance(effect, DeletePastEffect):
+            handled, cursor, number = effect
+            await self.in_partition_of(
+                handled.session, partial(delete_past, session=handled.session, cursor=cursor, number=number)
+            )
+            self._now().past_deleted(handled)
+        elif isinstance(effect, ReadFramesEffect):
+            upto, runs = await retry_forever(partial(self._access.frames, *effect))
+            self._now().frames_read(effect, upto, runs)
+        elif isinstance(effect, LoadCheckpointEffect):
+            [newest] = await retry_forever(partial(self._access.newest, [effect.session]))
+            self._now().progress.checkpoint_loaded(effect, *newest)
+        else:
+            span, alarms = await retry_forever(partial(self._access.alarms, self._names, *effect))
+            upto = await retry_forever(self._access.committed) if alarms and self._dispatcher.shares != ALL_SHARES else 0
+            self._now().progress.alarms_loaded(effect, span, alarms, upto)
+
+    async def _do_for_state(self, effect: LoadStateEffect | WriteChunksEffect) -> None:
+        handled = effect.handled
+        if isinstance(effect, LoadStateEffect):
+            load = partial(self._worker.states.load, session=handled.session, kind=handled.handler.state, packed=effect.packed)
+            stored = await self.in_partition_of(handled.session, load)
+            self._now().state_loaded(handled, stored)
+        else:
+            access, names = self._partition_of(handled.session)
+            chunks = effect.write.chunks or ()
+            seqs = await write_chunks(access, names, handled.session, effect.number, effect.last_seq, chunks, retry_forever)
+            self._now().chunks_written(effect, seqs)
+
+    async def _do_for_logs(self, effect: LoadLogEffect | WriteLogsEffect | TrimLogsEffect) -> None:
+        session = effect.handled.session
+        if isinstance(effect, LoadLogEffect):
+            load = partial(self._worker.states.load_log, session=session, commit=effect.commit)
+            commit = await self.in_partition_of(session, load)
+            self._now().log_loaded(effect, commit)
+        elif isinstance(effect, WriteLogsEffect):
+            commit = await write_logs(*self._partition_of(session), session, effect.number, effect.write, retry_forever)
+            self._now().logs_written(effect, commit)
+        else:
+            await self.in_partition_of(session, partial(trim_spent, session=session))
+            self._now().logs_trimmed(effect.handled)
+
+    def _commits_of(self, handled: HandledSession, names: GroupSessionNames) -> str:
+        return handled.name if names is self._names else names.renamed(handled.name)
+
+    async def _load(self, loads: list[_Load], access: PartitionAccess, names: GroupSessionNames) -> int:
+        heads = await access.heads(one.handled.session for one in loads if isinstance(one, LoadCommitEffect) and one.with_head)
+        newest = await access.newest([self._commits_of(one.handled, names) for one in loads])
+        await self._counted.wait()  # No handler may run before its share is marked as taken over.
+        for one, (number, body) in zip(loads, newest, strict=True):
+            if isinstance(one, RebaseEffect):
+                self._now().rebase(one, number, body)
+            else:
+                self._now().loaded(one.handled, number, body, heads.get(one.handled.session, 0))
+        return len(loads)
+
+    async def _check(self, checks: list[CheckCommitEffect], access: PartitionAccess, names: GroupSessionNames) -> int:
+        groups = await access.workers() if any(one.claim for one in checks) else {}
+        connected = {worker for workers in groups.values() for worker in workers}
+        commits = [self._commits_of(one.handled, names) for one in checks]
+        heads = await access.heads(commits)
+        for one, name in zip(checks, commits, strict=True):
+            self._now().checked(one, heads[name], one.claim is not None and self._is_alive(one.claim, connected))
+        return len(checks)
+
+    def _is_alive(self, claim: Claim, connected: set[str]) -> bool:
+        if claim.worker == self._worker.slot.worker:  # A restarted container has the same worker name, so compare the tokens.
+            return claim.token in _live_tokens
+        return claim.worker in connected or self._loop.time() < self._worker.trusts_claims_until_s
+
+    async def _read(self, reads: list[_Read], access: PartitionAccess, _: GroupSessionNames) -> int:
+        found = await access.read([SeqRange(one.handled.session, one.after, one.upto) for one in reads])
+        ranges = [one if runs else await self._to_end_of_trim(one) for one, runs in zip(reads, found, strict=False)]
+        gaps = (
+            one for one, runs in zip(ranges, found, strict=True) if isinstance(one, ReadMessagesEffect) and _has_gap(one, runs)
+        )
+        extents = await access.history.extents(one.handled.session for one in gaps)
+        for effect, runs in zip(ranges, found, strict=True):
+            if isinstance(effect, SearchMessagesEffect):
+                self._now().searched(effect, runs)
+            else:
+                extent = extents.get(effect.handled.session)
+                self._now().read(effect, runs, extent.deleted_upto if extent is not None else 0)
+        return len(found)
+
+    async def _to_end_of_trim(self, read: _Read) -> _Read:
+        """Extend a read that found only trimmed messages to the end of the trimmed range.
+
+        This avoids skipping millions of trimmed messages one page at a time.
+        """
+        try:
+            if read.upto < read.handled.head:
+                await self._access.parts.history.page(read.handled.session, read.upto, 1)
+        except HistoryTrimmed as trimmed:
+            return read._replace(upto=max(read.upto, min(trimmed.first_available - 1, read.handled.head)))
+        return read
+
+    async def _trim(self, trims: list[TrimSessionEffect], *_: object) -> int:
+        await asyncio.gather(*(self._access.history.trim(*one) for one in trims), return_exceptions=True)
+        return len(trims)
+
+    # ------------------------------------------------------------------ calls
+
+    def owns(self, handled: HandledSession) -> bool:
+        return self._dispatcher.owns(handled.session)
+
+    def new_call(self, effect: CallHandlerEffect) -> HandlerCall:
+        call = HandlerCall(effect, self, self._dispatcher.begin_message, self._events)
+        # A call that blocks the loop gets only the time of one turn, unless its party has the worker to itself. A large
+        # commit takes longer than such a turn, so more commits would only add to the delay.
+        handled = effect.handled
+        if self._turns.is_shared(handled.party_key) and not handled.yields and handled.commit_bytes <= BRIEF_COMMIT_BYTES_MAX:
+            call.limits = self._brief_limits
+        return call
+
+    def report(self, handled: HandledSession, result: CallResult | None) -> None:
+        self._report(self._now(), handled, result)
+
+    def begin_call(self, effect: CallHandlerEffect, *, has_claimed: bool = False) -> bool:
+        return self._dispatcher.begin_call(effect, has_claimed=has_claimed)
+
+    def begun_in(self, session: str) -> Begun:
+        return self._dispatcher.begun_in(session)
+
+    def call_permitted(self, handled: HandledSession) -> None:
+        self._dispatcher.call_permitted(handled, self.now_us())
+
+    def note_yielding(self, call: HandlerCall) -> None:
+        self._dispatcher.call_yielded(call.handled, not call.is_over)
+
+    def still_running(self, handled: HandledSession) -> None:
+        self._now().still_running(handled)
+
+    async def committed(self, handled: HandledSession) -> None:
+        number = handled.number
+        await self._until(lambda: handled.number != number or not handled.is_blocked, self.limits.settle_ms)
+
+    def _call_at_once(self, effect: CallHandlerEffect) -> None:
+        """Run a non-async handler inline, because creating a task would cost as much as all other work for the commit."""
+        began_s, self._plain_handled = self._loop.time(), effect.handled
+        self._worker.inline_session = effect.handled.session
+        try:
+            self.new_call(effect).run().send(None)
+        except StopIteration as end:
+            self._plain_handled = self._worker.inline_session = None
+            self._report(self._dispatcher, effect.handled, end.value)
+        else:
+            violated("the call of a non-async handler was suspended")
+        if (took_s := self._loop.time() - began_s) > self.limits.feed_tick_ms / 1000:
+            text = f"the handler of session {effect.handled.session!r} has blocked its worker for {took_s:.1f} s"
+            self.warn("slow", f"{text}: make the handler async, and do slow work in ctx.once")
+
+    def _plain_call_spawned(self, task: asyncio.Task[Any], module: str) -> None:
+        if self._plain_handled is not None:
+            children = Children(self, self._plain_handled)
+            children.add(task, module)
+            children.check_soon()
+
+    def _report(self, dispatcher: Dispatcher, handled: HandledSession, result: CallResult | None) -> None:
+        if result is not None and (failure := result.failure) is not None and handled.commit is not None:
+            is_stopped = result.waits is not None and result.waits.is_stopped
+            what = f"timer {failure.timer!r}" if failure.timer else f"message {failure.seq}"
+            if result.error is None and not is_stopped:
+                logger.warning("%s has failed at %s (see `trilogue handlers status`): %s", handled.sender, what, failure.reason)
+            elif result.error is not None and not is_expected(result.error):
+                logger.warning("%s has failed at %s, whose caller gets the error: %s", handled.sender, what, failure.reason)
+        dispatcher.call_reported(handled, result)
+
+    def warn(self, key: str, text: str) -> None:
+        self._worker.notices.warn(key, text)
+
+    def now_us(self) -> int:
+        return wall_us()
+
+    async def is_newest(self, handled: HandledSession) -> bool:
+        heads = await self.in_partition_of(
+            handled.session, lambda access, names: access.heads([self._commits_of(handled, names)])
+        )
+        return max(heads.values()) <= handled.number
+
+    async def work(self, session: str, step: str, function: Callable[[], Any]) -> Any:
+        handled = self._dispatcher.busy.get(session)
+        reserve = self._calls.reserve_of(handled)
+        async with self._calls.waiting(handled, is_step=True):
+            result = function() if inspect.iscoroutinefunction(function) else await self._in_thread(function, reserve)
+            return await result if inspect.isawaitable(result) else result
+
+    async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
+        self._now().call_awaits(handled)
+        began_us = self.now_us()
+        async with self._calls.waiting(handled, is_step=False):
+            outcome = await self._worker.outcomes.outcome_of(call, seq)
+        if self.now_us() - began_us >= LONG_AWAIT_US:
+            self.call_permitted(handled)
+        return outcome
+
+    async def stop_call(self, call: OutgoingCall, seq: int) -> None:
+        await self._worker.outcomes.stop(call, seq)
+
+    async def wait(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:
+        if not woken.done() and not 0 < due_us <= self.now_us():
+            self._now().call_awaits(handled)
+            async with self._calls.waiting(handled, is_step=False):
+                await self._until_woken(handled, woken, due_us)
+
+    async def _until_woken(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:
+        await asyncio.wait([woken], timeout=max(0, due_us - self.now_us()) / 1e6 + 0.001 if due_us else None)
+
+    async def _in_thread(self, function: Callable[[], Any], reserve: Hashable) -> Any:
+        """Run `function` in a daemon thread.
+
+        `asyncio.to_thread` is unsuitable: a hung step would keep the process from exiting, and a `StopIteration` would be lost.
+        """
+        outcome: Future[tuple[Any, BaseException | None]] = Future()
+        outcome.set_running_or_notify_cancel()
+
+        def run() -> None:
+            try:
+                outcome.set_result((function(), None))
+            except BaseException as error:
+                outcome.set_result((None, error))
+
+        await self._threads.acquire(reserve)
+        try:
+            threading.Thread(target=copy_context().run, args=(run,), name="trilogue-step", daemon=True).start()
+            result, error = await asyncio.wrap_future(outcome)
+        finally:
+            self._threads.release(reserve)
+        if error is not None:
+            raise error
+        return result
+
+    async def keep(self, handled: HandledSession, result: CallResult) -> bool:
+        stored: asyncio.Future[bool] = self._loop.create_future()
+        if self._has_ended:
+            return False
+        self._now().call_reported(handled, result._replace(waiter=stored))
+        return await stored
+
+    async def history(self, session: str, after: int, upto: int) -> list[Message]:
+        return await retry_forever(partial(self._access.parts.history.left, session, after, upto))
+
+
+def _has_gap(read: ReadMessagesEffect, runs: list[Run]) -> bool:
+    """Return whether the next message to handle is gone. `runs` is the result of the read."""
+    commit = read.handled.commit
+    return commit is not None and (not runs or runs[0].first_seq > commit.cursor + 1)

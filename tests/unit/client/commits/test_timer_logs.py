@@ -1,0 +1,86 @@
+"""Random changes to timers, through their stored form, against a plain list."""
+
+from random import Random
+
+import pytest
+
+from trilogue.actors.protocol.format.handler_sessions import LogKind
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.client.commits import record_logs, sorted_tree
+from trilogue.client.commits.commits import HandlerCommit, Parked, commit_of
+from trilogue.client.commits.record_logs import LogsWrite, RecordReader, unread_log, with_records
+from trilogue.durable.handlers import timer_table
+from trilogue.durable.handlers.timer_table import TimerTable
+
+
+class Chunks:
+    """The chunks of one log of timers."""
+
+    def __init__(self):
+        self.bodies, self.head = {}, 0
+
+    def write(self, commit):
+        write, seqs = LogsWrite(commit, DEFAULT_LIMITS), {}
+        for kind, append in write.appends.items():
+            for chunk in append.chunks or ():
+                self.head += 1
+                self.bodies[self.head] = chunk
+                seqs.setdefault(kind, []).append(self.head)
+        commit = write.stored(seqs)
+        before = commit.logs.spent.get(LogKind.TIMERS, 0) if commit.logs else 0
+        self.bodies = {seq: body for seq, body in self.bodies.items() if seq >= before}
+        return commit
+
+    def read(self, body):
+        commit = commit_of(body)
+        if not (unread := unread_log(commit)):
+            assert not self.bodies
+            return commit
+        kind, manifest = unread
+        reader = RecordReader(manifest)
+        for chunk in self.bodies.values():
+            reader.add(chunk)
+        assert reader.finish()
+        return with_records(commit, kind, reader.records)
+
+
+def change(dice, table, model, grows):
+    name = f"{dice.choice(['', '', '!'])}t{dice.randrange(30)}" + dice.choice(["", "", "\neve"])
+    if grows:
+        timer = dice.randrange(1, 5), dice.randbytes(dice.randrange(40))
+        table.set(name, *timer)
+        return [*(one for one in model if one[0] != name), (name, timer)]
+    if dice.random() < 0.2:
+        table.drop_variants(name)
+        return [one for one in model if not one[0].startswith(f"{name}\n")]
+    name, _ = dice.choice(model or [(name, None)])
+    assert table.drop(name) == bool(model)
+    return [one for one in model if one[0] != name]
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_timers_keep_their_contents_and_order_in_every_form(seed, monkeypatch):
+    monkeypatch.setattr(sorted_tree, "NODE_ITEMS_MAX", 4)
+    monkeypatch.setattr(timer_table, "INLINE_TIMERS_BYTES_MAX", 400)
+    monkeypatch.setattr(record_logs, "SLACK_BYTES", 500)
+    dice, chunks, commit, model, forms = Random(seed), Chunks(), HandlerCommit(0), [], []
+    for turn in range(400):
+        table = TimerTable(commit.timers, may_log=True)
+        if model:
+            name, (due_us, _) = model[at := dice.randrange(len(model))]
+            table.set(name, due_us, b"kept", keeps_place=True)
+            model[at] = name, (due_us, b"kept")
+        for _ in range(dice.randrange(5)):
+            model = change(dice, table, model, grows=dice.random() < (0.2 if turn // 100 % 2 else 0.9))
+        table.finish_event()
+        table.set("of an event that fails", 0, b"")
+        commit = chunks.write(commit._replace(timers=table.finished()))
+        if model and dice.random() < 0.1:  # An operator skips a timer without reading the log.
+            name, _ = model.pop(dice.randrange(len(model)))
+            skipped = commit_of(commit.packed())._replace(parked=Parked("", 0, 0, name)).skipped()
+            commit = chunks.read(chunks.write(skipped).packed())
+        for one in commit, chunks.read(commit.packed()):
+            assert [(name, tuple(timer)) for name, timer in one.timers.items()] == model
+            assert not model or one.first_timer() == min(model, key=lambda one: (one[1][0], one[0][0] != "!"))[0]
+        forms.append(bool(chunks.bodies))
+    assert forms[99::100] == [True, False, True, False]

@@ -231,8 +231,8 @@ class Gateway:
     """The gateway that `up --http` runs on a machine. `policy` holds the further fields of `GatewayOptions`."""
 
     def __init__(self, system: str, data: str, host: str, port: int, keys: list[str], origins: list[str], *policy: Any) -> None:
-        from trilogue.cluster.gateway.standalone import GatewayOptions, serve
         from trilogue.cluster.locate import locate
+        from trilogue.gateway.standalone import GatewayOptions, serve
 
         begin_logs(data, system, "gateway")
         self._url: asyncio.Future[str] = asyncio.get_running_loop().create_future()

@@ -7,6 +7,7 @@ COPY --chown=ray:users actors /tmp/trilogue/actors
 COPY --chown=ray:users client /tmp/trilogue/client
 COPY --chown=ray:users cluster /tmp/trilogue/cluster
 COPY --chown=ray:users durable /tmp/trilogue/durable
+COPY --chown=ray:users gateway /tmp/trilogue/gateway
 COPY --chown=ray:users testing /tmp/trilogue/testing
 COPY --chown=ray:users bench /tmp/trilogue/bench
 

@@ -29,7 +29,7 @@ from trilogue.cluster.on_ray.launcher import launch
 from trilogue.cluster.terminal import shell_word
 
 if TYPE_CHECKING:
-    from trilogue.cluster.gateway.standalone import GatewayOptions
+    from trilogue.gateway.standalone import GatewayOptions
 
 LOOK_S: Final = 0.1
 SPARE_PORTS: Final = 20
@@ -72,7 +72,7 @@ def _serve(system: LocatedSystem, options: GatewayOptions, spare_ports: int, sta
 
 @contextlib.contextmanager
 def _serving(system: LocatedSystem, options: GatewayOptions) -> Iterator[str]:
-    from trilogue.cluster.gateway.standalone import serve
+    from trilogue.gateway.standalone import serve
 
     url: Future[str] = Future()
     with contextlib.closing(LoopThread("trilogue-gateway", asyncio.new_event_loop(), lambda: None)) as thread:

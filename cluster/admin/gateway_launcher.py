@@ -17,7 +17,7 @@ from trilogue.cluster.locate import wait_for
 
 # The gateway's module needs the `http` extra. At run time it is imported only after a check that the extra is installed.
 if TYPE_CHECKING:
-    from trilogue.cluster.gateway.standalone import GatewayOptions
+    from trilogue.gateway.standalone import GatewayOptions
 
 
 def is_installed() -> bool:
@@ -38,11 +38,11 @@ def parse_gateway_options(
     """Validate and return a gateway's options. `listen` is PORT or HOST:PORT. Raises `UsageError`."""
     if not is_installed():
         raise UsageError(f"the gateway needs more packages: {install_advice('http')}")
-    from trilogue.cluster.gateway.authentication import TokenPolicy
-    from trilogue.cluster.gateway.https import Certificate
-    from trilogue.cluster.gateway.server import check_host
-    from trilogue.cluster.gateway.signing_keys import read_key
-    from trilogue.cluster.gateway.standalone import GatewayOptions
+    from trilogue.gateway.authentication import TokenPolicy
+    from trilogue.gateway.https import Certificate
+    from trilogue.gateway.server import check_host
+    from trilogue.gateway.signing_keys import read_key
+    from trilogue.gateway.standalone import GatewayOptions
 
     host, port = split_listen(listen if ":" in listen else f"{LOOPBACK[0]}:{listen}", "the gateway's address")
     check_host(host, bool([*map(read_key, keys or ())]))
@@ -118,7 +118,7 @@ def replace_gateway_actor(run: RunFile, options: GatewayOptions | None) -> str:
 
 
 def _free_port(options: GatewayOptions) -> int:
-    from trilogue.cluster.gateway.server import bind
+    from trilogue.gateway.server import bind
 
     try:
         with bind(options.host, options.port) as listener:

@@ -281,7 +281,7 @@ def gateway(
 
     options = parse_gateway_options(f"{listen}:{port}", key, origin, audience, issuer, leeway, certificate, certificate_key)
     system = locate(address, data)
-    from trilogue.cluster.gateway.standalone import serve  # The `http` extra was checked during option parsing.
+    from trilogue.gateway.standalone import serve  # The `http` extra was checked during option parsing.
 
     handler = logging.StreamHandler()
     handler.addFilter(escape_record)  # The errors of uvicorn and asyncio may quote a request too.

@@ -149,7 +149,7 @@ def test_the_packed_client_runs_the_node_example_outside_the_checkout(messenger:
     npm = (programs / "npm", "--offline", "--no-audit", "--no-fund", "--no-update-notifier", "--cache", tmp_path / "cache")
     (tmp_path / "package.json").write_text("{}")
     (tmp_path / "tea.mjs").write_text((messenger.folder / "tea.mjs").read_text())
-    tarball = run(*npm, "pack", ROOT / "cluster/gateway/javascript").split()[-1]
+    tarball = run(*npm, "pack", ROOT / "gateway/javascript").split()[-1]
     run(*npm, "install", f"./{tarball}")
     assert (tmp_path / "node_modules/trilogue/trilogue.d.ts").is_file()
     assert run(programs / "node", "tea.mjs") == FILES["Output"]

@@ -15,7 +15,7 @@ import uvloop
 
 from trilogue.client import DEFAULT_LIMITS, Limits
 from trilogue.cluster.gateway import server
-from trilogue.cluster.gateway.https import Certificate
+from trilogue.gateway.https import Certificate
 from web_certificates import trusting, write_certificate
 
 PATIENCE_S = 120

@@ -33,9 +33,9 @@ for name; do
             tests/integration/test_handlers_on_ray.py tests/integration/test_launch.py tests/integration/test_ray_jobs.py \
             tests/integration/test_in_process.py ;;
         lowest-extras) check "$name" "${OLDEST_PYTHON:-python3.11}" lowest-direct "[http,agents,data]" \
-            tests/unit/cluster/gateway/test_gateway.py tests/integration/test_agents.py ;;
+            tests/unit/gateway/test_gateway.py tests/integration/test_agents.py ;;
         newest-python) check "$name" "${NEWEST_PYTHON:-python3.13}" highest "[http,agents,data]" \
-            tests/unit/cluster/gateway/test_gateway.py tests/integration/test_agents.py ;;
+            tests/unit/gateway/test_gateway.py tests/integration/test_agents.py ;;
         *) echo "unknown environment $name: give lowest, lowest-extras or newest-python" >&2; exit 2 ;;
     esac
 done

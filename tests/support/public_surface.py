@@ -159,7 +159,7 @@ def _choices(command: Any, parameter: str) -> list[str]:
 
 def _routes() -> Iterator[str]:
     from trilogue.cluster.gateway import Gateway
-    from trilogue.cluster.gateway.static_files import static_file
+    from trilogue.gateway.static_files import static_file
 
     for path, methods in Gateway()._routes.items():
         if not path.startswith("/console/api/"):  # These routes are private to the console's page.

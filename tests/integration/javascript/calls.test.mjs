@@ -4,14 +4,14 @@ import assert from "node:assert/strict"
 import { readFileSync } from "node:fs"
 import { test } from "node:test"
 
-import { connect } from "../../../cluster/gateway/javascript/trilogue.js"
+import { connect } from "../../../gateway/javascript/trilogue.js"
 
 const url = process.env.GATEWAY_URL
 
 test("the manual's first example prints its message", async t => {
   const manual = readFileSync(new URL("../../../docs/javascript.md", import.meta.url), "utf8")
   const code = manual.match(/```js\n(.*?)```/s)[1]
-    .replace("http://127.0.0.1:4437/trilogue.js", import.meta.resolve("../../../cluster/gateway/javascript/trilogue.js"))
+    .replace("http://127.0.0.1:4437/trilogue.js", import.meta.resolve("../../../gateway/javascript/trilogue.js"))
     .replace("http://127.0.0.1:4437", url)
   const printed = new Promise(resolve => t.mock.method(console, "log", (...values) => resolve(values)))
   const { client } = await import(`data:text/javascript,${encodeURIComponent(`${code}\nexport { client }`)}`)

@@ -6,7 +6,7 @@ import { readFileSync } from "node:fs"
 import { test } from "node:test"
 import { setTimeout as sleep } from "node:timers/promises"
 
-import { connect } from "../../../cluster/gateway/javascript/trilogue.js"
+import { connect } from "../../../gateway/javascript/trilogue.js"
 import { sqliteStorage } from "../../support/javascript/sqlite_storage.mjs"
 
 const { GATEWAY_URL: url, SECRET, SCRATCH } = process.env

@@ -5,7 +5,7 @@ import { createHmac } from "node:crypto"
 import { writeFileSync } from "node:fs"
 import { test } from "node:test"
 
-import { connect } from "../../../cluster/gateway/javascript/trilogue.js"
+import { connect } from "../../../gateway/javascript/trilogue.js"
 
 const { GATEWAY_URL: url, SECRET, SEEN_FILE } = process.env
 const MEMBER = { read: ["*"], write: ["*"] }

@@ -52,7 +52,7 @@ def test_two_tabs_of_another_origin_import_the_client_and_use_it(gateway: LocalG
 
 
 def test_npm_packs_the_modules_that_the_gateway_serves(gateway: LocalGateway, tmp_path: Path) -> None:
-    folder = HERE.parents[2] / "cluster/gateway/javascript"
+    folder = HERE.parents[2] / "gateway/javascript"
     command = [sys.executable, NODE.with_name("npm"), "pack", "--dry-run", "--json", "--offline", "--cache", tmp_path, folder]
     [package] = json.loads(subprocess.run(command, capture_output=True, check=True).stdout)
     with gateway.http() as http:

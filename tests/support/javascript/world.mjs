@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict"
 
-import { connect } from "../../../cluster/gateway/javascript/trilogue.js"
+import { connect } from "../../../gateway/javascript/trilogue.js"
 import { FakeGateway } from "./fake_gateway.mjs"
 import { sqliteStorage } from "./sqlite_storage.mjs"
 

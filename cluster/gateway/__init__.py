@@ -1,8 +1,0 @@
-"""Serves sessions over HTTP with the Durable Streams protocol (docs/http.md), a chat page and the console.
-
-Needs the `http` extra.
-"""
-
-from trilogue.cluster.gateway.routing import Gateway
-
-__all__ = ["Gateway"]

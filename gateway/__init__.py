@@ -1,0 +1,8 @@
+"""Serves sessions over HTTP with the Durable Streams protocol (docs/http.md), a chat page and the console.
+
+Needs the `http` extra.
+"""
+
+from trilogue.gateway.routing import Gateway
+
+__all__ = ["Gateway"]

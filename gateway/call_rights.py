@@ -1,0 +1,77 @@
+"""Decides whether a member may stop or signal a stored call (docs/security.md#calls-to-actors). Rules:
+
+1. A member's *own* call is one whose message has the member as its sender. A nameless client's calls have no owner.
+2. With the right to write, a member may stop its own call, and send it the signals that `caller_may_signal` lists.
+3. With the right to trim, a member may stop and signal anybody's call.
+4. No member may stop or signal a call of an internal method.
+5. Once a call's message is gone, its journal's copy counts. Without a copy, the call has no owner, and may be internal.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import NamedTuple
+
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.globs import matcher
+from trilogue.actors.protocol.ids import sender_of
+from trilogue.actors.protocol.rights import Rights
+from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted
+from trilogue.client.calls.call_messages import unpack_call
+from trilogue.client.calls.caller import DEFAULT_SENDER
+from trilogue.client.commits.commits import GroupSessionNames
+from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
+from trilogue.client.commits.record_io import journal_of
+from trilogue.client.commits.signals import STOP
+from trilogue.client.parts import ClientParts
+from trilogue.durable.catalogue.entries import ClassDescription
+from trilogue.durable.workers.long_calls import kept_message
+from trilogue.gateway.responses import BadRequest
+
+
+class CallOrigin(NamedTuple):
+    """Who has made a call, and to which method. Either is "" if it is not known."""
+
+    owner: str = ""
+    method: str = ""
+
+
+async def origin_of(parts: ClientParts, group: str, session: str, seq: int) -> CallOrigin | None:
+    """Return the origin of a call, or None if the call has ended and its message is gone. Raises `Unavailable`."""
+    for message in await parts.history.left(session, seq - 1, seq):
+        if message.edit != "erased":
+            return _origin(message.sender_id, message.body, getattr(message, "packed_headers", b""))
+    return await with_partition_for(parts, group, session, partial(_kept_origin, session, seq))
+
+
+async def _kept_origin(session: str, seq: int, access: PartitionAccess, names: GroupSessionNames) -> CallOrigin | None:
+    _, commit = await access.newest_commit(names, session)
+    if seq != commit.cursor + 1:
+        return None if seq <= commit.cursor else CallOrigin()
+    if (logged := await journal_of(access, names, session, commit)) is None:
+        raise Unavailable(f"a worker has changed the journal of {session!r} concurrently: try again")
+    kept = kept_message(commit, logged)
+    return CallOrigin() if kept is None else _origin(kept.sender_id, kept.body, kept.headers)
+
+
+def _origin(sender_id: str, body: bytes, packed_headers: bytes) -> CallOrigin:
+    if (call := unpack_call(body)) is None:
+        return CallOrigin()
+    sender = sender_of(sender_id)
+    is_nameless = sender == DEFAULT_SENDER and not is_restricted(sender_id, packed_headers)
+    return CallOrigin("" if is_nameless else sender, call.method)
+
+
+def check_may_signal(rights: Rights, session: str, described: ClassDescription, origin: CallOrigin, name: str) -> None:
+    """Raise `BadRequest` unless the member may send this signal, or `STOP`. It must have the right to write or to trim."""
+    verb, method = "stop" if name == STOP else "signal", described.methods.get(origin.method)
+    label, may_trim = f"{described.name}.{origin.method:.255}", rights.may("trim")(session)
+    if not may_trim and origin.owner != rights.name:
+        raise BadRequest(403, f"this is not a call of {rights.name}: to {verb} it, a token needs the right to trim")
+    if method is not None and method.is_internal:
+        raise BadRequest(403, f"{label} is internal: a member cannot {verb} its calls")
+    if not origin.method and any(one.is_internal for one in described.methods.values()):
+        raise BadRequest(403, f"this call's message is gone, and its method may be internal: {verb} it from Python")
+    if not may_trim and name != STOP and not (method and matcher(tuple(method.caller_signals))(name)):
+        advice = "list the name in @caller_may_signal, or use a token with the right to trim"
+        raise BadRequest(403, f"{label} does not let its caller send the signal {name!r}: {advice}")

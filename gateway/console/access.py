@@ -1,0 +1,42 @@
+"""What a member may see and do in the console. No I/O. Rules:
+
+1. The right to read a session shows its messages, and an actor's calls with their outcomes and events.
+2. States, schedules, steps, waits, signals and tracebacks also need the right to read the actor's commits, which contain them.
+3. The system's health needs the right to watch.
+4. An *operator* of a session may watch the system, and may trim that session. Such a token could delete the calls anyway.
+5. A browser may use the console's routes only from the console's own origin, even if the gateway allows others.
+"""
+
+from __future__ import annotations
+
+from trilogue.actors.protocol.ids import HIDDEN, partition_of
+from trilogue.actors.protocol.rights import Rights
+from trilogue.client.commits.commits import GroupSessionNames
+from trilogue.gateway.responses import BadRequest
+
+
+def may_read_commits(rights: Rights, has_keys: bool, group: str, session: str, partitions: int) -> bool:
+    """Apply rule 2. A gateway without keys serves only its own machine, and hides nothing."""
+    name = GroupSessionNames(group, partition_of(session, partitions), partitions).commits(session)
+    return not has_keys or bool(rights.may("read")(name))
+
+
+def is_operator(rights: Rights, session: str) -> bool:
+    """Apply rule 4."""
+    return rights.watch and not session.startswith(HIDDEN) and bool(rights.may("trim")(session))
+
+
+def check_may_watch(rights: Rights) -> None:
+    """Apply rule 3. Raises `BadRequest`."""
+    if not rights.watch:
+        raise BadRequest(403, f"the token of {rights.name} may not watch the system: ask for a token with that right")
+
+
+def check_same_origin(headers: dict[bytes, bytes]) -> None:
+    """Apply rule 5. Browsers send Sec-Fetch-Site only to HTTPS and loopback, and otherwise at least the Origin of a POST."""
+    if (site := headers.get(b"sec-fetch-site")) is not None:
+        is_own = site in (b"same-origin", b"none")
+    else:
+        is_own = b"origin" not in headers or headers[b"origin"].partition(b"://")[2] == headers.get(b"host")
+    if not is_own:
+        raise BadRequest(403, "the console accepts no requests from other sites: open it at the gateway's own address")

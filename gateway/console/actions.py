@@ -1,0 +1,68 @@
+"""Parses and applies an operator's action in the console."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple, cast
+
+from trilogue.actors.protocol.ids import check_session
+from trilogue.client import Client
+from trilogue.client.client import parts_of
+from trilogue.client.commits.cancelling import cancel_call, cancel_timer
+from trilogue.client.commits.commits import check_group
+from trilogue.client.connection.queries import SEQ_MAX
+from trilogue.durable.management import operator_commands
+from trilogue.gateway.responses import JSON, BadRequest, Request, too_large, value_of
+
+BODY_BYTES_MAX: Final = 8 << 10
+_RESPONSES: Final = {
+    "retry": ("The call is being retried.", "Nothing is failing any more."),
+    "skip": ("The call is skipped.", "That call has already ended, or is not failing, hung or suspended."),
+    "pause": ("The actor is paused.", "The actor already waits for an operator."),
+    "resume": ("The actor has resumed.", "The actor is not paused."),
+    "cancel": ("The call is cancelled.", "The call has already begun."),
+    "stop": ("The call is stopped. It may still be compensating.", "The call has already ended."),
+    "unschedule": ("The schedule is cancelled.", "The schedule no longer exists."),
+}
+"""For each action: what to say if it has changed something, and if it has not."""
+_CANCELLATIONS: Final = "cancel", "stop"
+
+
+class Action(NamedTuple):
+    """An action on one session. `seq` is 0 for a scheduled call, and `key` names a timer."""
+
+    action: str
+    session: str
+    group: str
+    seq: int
+    key: str
+
+
+def action_of(request: Request) -> Action:
+    """Parse the body of a request. Raises `BadRequest` or `UsageError`."""
+    # A page of another site cannot send this type without the browser asking the gateway first.
+    if request.headers.get(b"content-type", b"").partition(b";")[0].strip().lower() != JSON.encode():
+        raise BadRequest(415, f"an action's Content-Type must be {JSON}")
+    if len(request.body) > BODY_BYTES_MAX:
+        raise too_large(BODY_BYTES_MAX)
+    match value_of(request.body):
+        case {"action": str(action), "session": str(session), "group": str(group), **more} if action in _RESPONSES:
+            seq, key = more.get("seq") or 0, more.get("key") or ""
+            if type(seq) is int and (action in _CANCELLATIONS) <= seq <= SEQ_MAX and type(key) is str:
+                return Action(action, check_session(session), check_group(group), seq, key)
+    raise BadRequest(400, f"give the session, its group, an action among {', '.join(_RESPONSES)}, and the seq of a call")
+
+
+async def apply(client: Client, wanted: Action) -> dict[str, object]:
+    """Apply an action, and return the response. Raises `UsageError`, `VersionMismatch` or `Unavailable`."""
+    action, session, group, seq, key = wanted
+    if group not in await operator_commands.groups(client):
+        raise BadRequest(404, f"there is no app {group}")
+    if action in _CANCELLATIONS:
+        has_changed = await cancel_call(parts_of(client), group, session, seq, running=action == "stop")
+    elif action == "unschedule":
+        has_changed = await cancel_timer(parts_of(client), group, session, key)
+    else:
+        order = cast(operator_commands.Order, action)
+        has_changed = await operator_commands.order(client, group, session, order, seq if order == "skip" else None)
+    changed, same = _RESPONSES[action]
+    return {"changed": has_changed, "detail": changed if has_changed else same}

@@ -1,0 +1,207 @@
+"""The routes under `/console/api/`. Rights are checked before anything is looked up, as on the public routes."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final
+
+from trilogue.actors.protocol.errors import Overloaded, UsageError, VersionMismatch
+from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client import Client
+from trilogue.client.calls.call_messages import session_of
+from trilogue.client.client import parts_of
+from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
+from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions, with_partition_for
+from trilogue.client.commits.state_io import current_state
+from trilogue.client.commits.state_log import manifest_of
+from trilogue.client.parts import ClientParts
+from trilogue.durable.bookkeeping.parked_list import commits_of
+from trilogue.durable.catalogue.entries import Catalogue
+from trilogue.durable.management.timeline.reading import read_page, read_past
+from trilogue.gateway.actor_calls import ActorRoutes
+from trilogue.gateway.authentication import AdmittedRequest
+from trilogue.gateway.console import access, actions, call_events, views
+from trilogue.gateway.console.system_view import SystemView
+from trilogue.gateway.heavy_work import INLINE_S_MAX, HeavyWork
+from trilogue.gateway.responses import BadRequest, HttpResponse, json_response, problem, query_of
+
+PAGE_ENTRIES: Final = 50
+PAGE_ENTRIES_MAX: Final = 200
+STATE_BYTES_MAX: Final = 256 << 10
+"""A state whose change log is larger is loaded only on request, because a page polls for it."""
+LARGE_STATE_BYTES_MAX: Final = 128 << 20
+_DECODING_S: Final = 4 * INLINE_S_MAX
+Route = Callable[[AdmittedRequest], Awaitable[HttpResponse]]
+
+
+class ConsoleRoutes:
+    """Serves the console's data through an open client."""
+
+    def __init__(self, client: Client, tasks: Tasks, work: HeavyWork, actors: ActorRoutes, has_keys: bool) -> None:
+        self._client = client
+        self._parts = parts_of(client)
+        self._work = work
+        self._actors = actors
+        self._has_keys = has_keys
+        self._system = SystemView(client, tasks, has_keys)
+        self._large_state = asyncio.Lock()
+        self._reads: dict[str, Route] = {
+            "me": self._me,
+            "system": self._health,
+            "doctor": self._findings,
+            "classes": self._classes,
+            "marks": self._marks,
+            "timeline": self._timeline,
+            "events": self._events,
+            "state": self._state,
+            "messages": self._messages,
+        }
+
+    async def serve(self, call: AdmittedRequest) -> HttpResponse:
+        """Respond to a request, whose name is the rest of its path."""
+        request = call.request
+        access.check_same_origin(request.headers)
+        routes = self._reads if request.method == "GET" else {"action": self._act}
+        if request.name not in routes:
+            return problem(404, "nothing is here: reload the console")
+        return await routes[request.name](call)
+
+    async def _me(self, call: AdmittedRequest) -> HttpResponse:
+        return json_response({"name": call.rights.name, "tokens": self._has_keys, "watch": call.rights.watch})
+
+    async def _health(self, call: AdmittedRequest) -> HttpResponse:
+        access.check_may_watch(call.rights)
+        return json_response(await self._system.health(call.rights, await self._actors.class_names()))
+
+    async def _findings(self, call: AdmittedRequest) -> HttpResponse:
+        access.check_may_watch(call.rights)
+        found = await self._system.findings()
+        if "*" not in call.rights.read:  # These findings name actors.
+            found["findings"] = [one for one in found["findings"] if one["topic"] != "handlers"]
+        return json_response(found)
+
+    async def _classes(self, call: AdmittedRequest) -> HttpResponse:
+        catalogue = await self._actors.current_catalogue()
+        uncached = Catalogue(catalogue.number, catalogue.entries)
+        rights = await call.access.rights_by_class(catalogue.entries)
+        return await self._decode(call, views.classes_response, uncached, rights, self._has_keys)
+
+    async def _marks(self, call: AdmittedRequest) -> HttpResponse:
+        """Respond with the statuses that the list of actors shows. The parameter `id` repeats."""
+        query = query_of(call.request, ("class", "id"))
+        class_name, ids = dict(query).get("class", ""), {value for name, value in query if name == "id"}
+        if not 0 < len(ids) <= PAGE_ENTRIES:
+            raise BadRequest(400, f"give 1 to {PAGE_ENTRIES} ids")
+        sessions = [session_of(class_name, one) for one in ids]
+        await call.access.require("read", sessions)
+        return json_response({"marks": await _read_marks(self._parts, await self._actors.group_of(class_name), sessions)})
+
+    async def _timeline(self, call: AdmittedRequest) -> HttpResponse:
+        query = dict(query_of(call.request, ("class", "id", "before", "limit")))
+        group, session = await self._actor_of(call, query)
+        limit = _limit_of(query)
+        past = await read_past(self._parts, group, session, _number_of(query, "before"), limit)
+        rights = self._may_read_commits(call, group, session), access.is_operator(call.rights, session)
+        return await self._decode(call, views.timeline_response, past, limit, *rights)
+
+    async def _events(self, call: AdmittedRequest) -> HttpResponse:
+        query = dict(query_of(call.request, ("class", "id", "seq", "after")))
+        group, session = await self._actor_of(call, query)
+        if not (seq := _number_of(query, "seq")):
+            raise BadRequest(400, "give the seq of a call")
+        read = partial(call_events.read_records, session, seq, _number_of(query, "after"))
+        page = await with_partition_for(self._parts, group, session, read)
+        if not page.bodies:
+            return call_events.events_response(page, seq)
+        return await self._decode(call, call_events.events_response, page, seq)
+
+    async def _state(self, call: AdmittedRequest) -> HttpResponse:
+        query = dict(query_of(call.request, ("class", "id", "large")))
+        group, session = await self._actor_of(call, query)
+        if not self._may_read_commits(call, group, session):
+            raise BadRequest(403, f"the token of {call.rights.name} may not read states: they are in $trilogue/commits/*")
+        if query.get("large") != "true":
+            found = await with_partition_for(self._parts, group, session, partial(_read_state, session, STATE_BYTES_MAX))
+        else:
+            async with self._large_state:
+                read = partial(_read_state, session, LARGE_STATE_BYTES_MAX)
+                found = await with_partition_for(self._parts, group, session, read)
+        return await self._decode(call, views.state_response, *found)
+
+    async def _messages(self, call: AdmittedRequest) -> HttpResponse:
+        query = dict(query_of(call.request, ("session", "before", "after", "limit")))
+        session, limit = query.get("session", ""), _limit_of(query)
+        await call.access.require("read", [session])
+        before, after = _number_of(query, "before"), _number_of(query, "after")
+        page = await read_page(self._parts.history, session, limit, before=before, after=after)
+        class_name, _, actor_id = session.partition("/")
+        is_actor = bool(actor_id) and class_name in await self._actors.class_names()
+        if not page.messages:
+            return views.messages_response(page, limit, is_actor)
+        return await self._decode(call, views.messages_response, page, limit, is_actor)
+
+    async def _act(self, call: AdmittedRequest) -> HttpResponse:
+        action = actions.action_of(call.request)
+        if not access.is_operator(call.rights, action.session):
+            text = "an action needs the rights to watch the system and to trim the session"
+            return problem(403, f"the token of {call.rights.name} is not an operator's: {text}")
+        try:
+            return json_response(await actions.apply(self._client, action))
+        except (UsageError, Overloaded, VersionMismatch) as error:
+            return problem(409, str(error))
+
+    async def _actor_of(self, call: AdmittedRequest, query: dict[str, str]) -> tuple[str, str]:
+        """Return the group and the session of the actor that the query names, if the member may read it."""
+        class_name = query.get("class", "")
+        session = session_of(class_name, query.get("id", ""))
+        await call.access.require("read", [session])
+        return await self._actors.group_of(class_name), session
+
+    def _may_read_commits(self, call: AdmittedRequest, group: str, session: str) -> bool:
+        partitions = self._parts.links.known_layout.partitions
+        return access.may_read_commits(call.rights, self._has_keys, group, session, partitions)
+
+    async def _decode(self, call: AdmittedRequest, view: Callable[..., HttpResponse], *arguments: Any) -> HttpResponse:
+        return await self._work.run(call, _DECODING_S, view, *arguments)
+
+
+async def _read_state(session: str, bytes_max: int, partition: PartitionAccess, names: GroupSessionNames) -> tuple[Any, ...]:
+    """Return the arguments of `state_response`."""
+    _, commit = await partition.newest_commit(names, session)
+    if manifest_of(commit.state).cost_bytes > bytes_max:
+        return views.version_of(commit.state), _stored_bytes(commit.state), None, False
+    commit, state = await current_state(partition, names, session, commit)
+    return views.version_of(commit.state), _stored_bytes(commit.state), *views.abridged(state)
+
+
+def _stored_bytes(state_field: bytes) -> int:
+    """Return the size of a state with its change log, which is the only size that is known without loading it."""
+    return manifest_of(state_field).cost_bytes or len(state_field)
+
+
+async def _read_marks(parts: ClientParts, group: str, sessions: list[str]) -> dict[str, str]:
+    """Return {session: status} for those of the sessions that are parked, paused or failing."""
+
+    async def read(partitions: list[Partition]) -> list[dict[str, HandlerCommit]]:
+        shares = [(access, names, [*filter(names.has, sessions)]) for access, names in partitions]
+        return await asyncio.gather(*(commits_of(access, names, own) for access, names, own in shares if own))
+
+    return {
+        session: "paused" if commit.parked.is_paused else "parked" if commit.needs_operator else "failing"
+        for commits in await with_all_partitions(parts, group, read)
+        for session, commit in commits.items()
+        if commit.parked is not None
+    }
+
+
+def _number_of(query: dict[str, str], name: str) -> int | None:
+    if name in query and not re.fullmatch("[0-9]{1,18}", query[name]):
+        raise BadRequest(400, f"{name} must be a whole number")
+    return int(query[name]) if name in query else None
+
+
+def _limit_of(query: dict[str, str]) -> int:
+    return min(_number_of(query, "limit") or PAGE_ENTRIES, PAGE_ENTRIES_MAX)

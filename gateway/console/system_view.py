@@ -1,0 +1,193 @@
+"""The console's view of the whole system. Rules:
+
+1. All viewers of a gateway share one snapshot, which is refreshed only while someone asks for it.
+2. A refresh that is slow, as with a large backlog, continues in the background, and viewers get the previous snapshot. It is
+   followed by a rest of `REST_FACTOR` times its duration, so that watching an overloaded system adds little to its load.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections import deque
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from typing import Any, Final, Generic, TypeVar
+
+from trilogue.actors.protocol.errors import TrilogueError, Unavailable
+from trilogue.actors.protocol.rights import Rights
+from trilogue.actors.release import RELEASE
+from trilogue.actors.runtime.clocks import wall_us
+from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client import Client
+from trilogue.client.client import parts_of
+from trilogue.cluster.health.doctor import Finding, examine_system
+from trilogue.cluster.health.problems import problems_in_words
+from trilogue.cluster.locate import LocatedSystem
+from trilogue.cluster.metrics.activity import total_activity
+from trilogue.cluster.status import gather, record_in
+from trilogue.cluster.status_types import SystemStatus
+from trilogue.durable.management import group_status, operator_commands
+from trilogue.durable.management.group_status import GroupStatus
+from trilogue.durable.management.timeline.building import error_in
+from trilogue.gateway.console.access import is_operator, may_read_commits
+
+T = TypeVar("T")
+FRESH_S: Final = 1.0
+FINDINGS_FRESH_S: Final = 60.0
+PATIENCE_S: Final = 0.5
+REST_FACTOR: Final = 4
+SAMPLE_GAP_S_MAX: Final = 15.0
+SAMPLES_AGE_MS_MAX: Final = 300_000
+PARKED_READ_MAX: Final = 500
+ATTENTION_MAX: Final = 100
+ERROR_CHARACTERS_MAX: Final = 300
+_WORST_FIRST: Final = ("parked", "hung", "failing", "paused")
+
+
+class _Snapshot(Generic[T]):
+    """The newest result of `read` (rules 1 and 2)."""
+
+    def __init__(self, name: str, read: Callable[[], Awaitable[T]], fresh_s: float, tasks: Tasks) -> None:
+        self._name = name
+        self._read = read
+        self._fresh_s = fresh_s
+        self._tasks = tasks
+        self._clock = asyncio.get_running_loop().time
+        self._due_s = -math.inf
+        self._value: T | None = None
+        self._error: TrilogueError | None = None
+        self.at_ms = 0
+
+    async def get(self, first_wait_s: float | None) -> T:
+        """Return the snapshot. Raises `Unavailable` if the last refresh has failed, or the first one takes too long."""
+        if (late_s := self._clock() - self._due_s) >= 0:
+            if late_s > SAMPLE_GAP_S_MAX:  # Nobody has watched for a while.
+                self._value = None
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(first_wait_s if self._value is None else PATIENCE_S):
+                    await self._tasks.share(self._name, self._refresh)
+        if self._error is not None or self._value is None:
+            raise Unavailable(f"{self._name} is not known: {self._error or 'it takes long to read'}")
+        return self._value
+
+    async def _refresh(self) -> None:
+        began_s = self._clock()
+        try:
+            self._value = await self._read()
+        except TrilogueError as error:
+            self._error = error
+            self._due_s = self._clock() + FRESH_S
+        else:
+            self._error = None
+            self._due_s = self._clock() + max(self._fresh_s, min(SAMPLE_GAP_S_MAX, REST_FACTOR * (self._clock() - began_s)))
+            self.at_ms = wall_us() // 1000
+
+
+class SystemView:
+    """Serves the system's health through a gateway's client."""
+
+    def __init__(self, client: Client, tasks: Tasks, has_keys: bool) -> None:
+        self._client = client
+        self._has_keys = has_keys
+        self._routes = parts_of(client).links.routes
+        self._clock = asyncio.get_running_loop().time
+        self._status = _Snapshot("the system's status", self._read_status, FRESH_S, tasks)
+        self._groups = _Snapshot("the workers' status", self._read_groups, FRESH_S, tasks)
+        self._findings = _Snapshot[list[Finding]](
+            "the examination", lambda: examine_system(self._system()), FINDINGS_FRESH_S, tasks
+        )
+        self._previous: tuple[float, SystemStatus] | None = None
+        self._samples: deque[dict[str, Any]] = deque(maxlen=math.ceil(SAMPLES_AGE_MS_MAX / 1000 / FRESH_S))
+
+    async def findings(self) -> dict[str, Any]:
+        """Return the findings of `trilogue doctor`, those that need a fix first."""
+        found = sorted(await self._findings.get(None), key=lambda one: not one.advice)
+        return {"at_ms": self._findings.at_ms, "findings": [one._asdict() for one in found]}
+
+    async def health(self, rights: Rights, classes: Collection[str]) -> dict[str, Any]:
+        """Return the system's health. It names only the sessions that the member may read."""
+        status, groups = await asyncio.gather(self._status.get(None), self._groups_if_known())
+        may_read, record = rights.may("read"), record_in(status)
+        troubled = [one for group in groups or () for one in _troubled(group) if may_read(one["session"])]
+        troubled.sort(key=lambda one: (_WORST_FIRST.index(one["status"]), -one["for_s"]))
+        partitions = len(status["partitions"]) or 1
+        return {
+            "at_ms": self._status.at_ms,
+            "name": record.label if record is not None else status["cluster"],
+            "version": RELEASE,
+            "copies": status["protects_against"],
+            **({"last_backup": status["last_backup"]} if "last_backup" in status else {}),
+            "problems": problems_in_words(status),
+            "partitions": status["partitions"],
+            "stores": status["stores"],
+            "silent_stores": [name for name in status["missing"] if name.startswith("store-")],
+            "activity": [one for one in self._samples if one["at_ms"] > self._status.at_ms - SAMPLES_AGE_MS_MAX],
+            "groups": None if groups is None else [_group(one, rights) for one in groups],
+            "attention": [_for_member(one, rights, self._has_keys, classes, partitions) for one in troubled[:ATTENTION_MAX]],
+            "attention_more": len(troubled[ATTENTION_MAX:]) + sum(one.get("parked_more", 0) for one in groups or ()),
+        }
+
+    def _system(self) -> LocatedSystem:
+        trust, known = self._routes.trust, self._previous[1]["addresses"] if self._previous else []
+        return LocatedSystem(
+            [*dict.fromkeys([*known, *self._routes.addresses])], trust.token, None, trust.token_file, trust.tls
+        )
+
+    async def _read_status(self) -> SystemStatus:
+        status = await gather(self._system())
+        now_s = self._clock()
+        then_s, earlier = self._previous or (-math.inf, status)
+        if 0 < now_s - then_s <= SAMPLE_GAP_S_MAX:
+            total = total_activity(earlier["actors"], status["actors"], now_s - then_s)
+            waits = {"p50_s": total.p50_s or None, "p99_s": total.p99_s or None}
+            self._samples.append({"at_ms": wall_us() // 1000, "per_s": total.in_per_s, **waits})
+        self._previous = now_s, status
+        return status
+
+    async def _read_groups(self) -> list[GroupStatus]:
+        names = await operator_commands.groups(self._client)
+        return [await group_status.status(self._client, name, parked_max=PARKED_READ_MAX) for name in names]
+
+    async def _groups_if_known(self) -> list[GroupStatus] | None:
+        with contextlib.suppress(Unavailable):
+            return await self._groups.get(2 * PATIENCE_S)
+        return None
+
+
+def _group(status: GroupStatus, rights: Rights) -> dict[str, Any]:
+    """A warning may name any session, so it needs the right to read all."""
+    behind = status["behind"]
+    return {
+        "group": status["group"],
+        "workers": status["workers"],
+        "behind": behind if rights.may("read")(behind["oldest"]) else {**behind, "oldest": ""},
+        "warnings": status["warnings"] if "*" in rights.read else [],
+    }
+
+
+def _troubled(status: GroupStatus) -> Iterator[dict[str, Any]]:
+    hung = {one["session"] for one in status["hung"]}
+    for running in status["hung"]:
+        yield {**running, "group": status["group"], "status": "hung", "attempts": 0, "reason": ""}
+    for parked in status["parked"]:
+        if parked["session"] not in hung:
+            state = "paused" if parked["paused"] else "parked" if parked["retry_in_s"] is None else "failing"
+            yield {**parked, "group": status["group"], "status": state}
+
+
+def _for_member(
+    troubled: dict[str, Any], rights: Rights, has_keys: bool, classes: Collection[str], partitions: int
+) -> dict[str, Any]:
+    session = troubled["session"]
+    class_name, _, actor_id = session.partition("/")
+    is_actor = bool(actor_id) and class_name in classes
+    error = error_in(troubled["reason"]) if may_read_commits(rights, has_keys, troubled["group"], session, partitions) else None
+    text = "" if error is None else f"{error['type']}: {error['message']}".removeprefix("CallFailed: ").removesuffix(": ")
+    return {
+        **{key: troubled[key] for key in ("session", "group", "status", "seq", "for_s", "waiting", "attempts")},
+        "class": class_name if is_actor else None,
+        "id": actor_id if is_actor else None,
+        "error": text[:ERROR_CHARACTERS_MAX],
+        "may_operate": is_operator(rights, session),
+    }

@@ -1,0 +1,140 @@
+"""Builds the console's responses about actors and sessions. Pure.
+
+A few stored bytes can decode to a large value, so the gateway runs these functions in a child process (``heavy_work``).
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+from hashlib import blake2b
+from itertools import accumulate, islice, takewhile
+from typing import Any, Final
+
+from trilogue.actors.protocol.globs import Automaton
+from trilogue.actors.protocol.messages import Message
+from trilogue.actors.protocol.rights import Rights
+from trilogue.client.calls.call_messages import unpack_call
+from trilogue.client.commits.commits import pack
+from trilogue.client.values.collections.references import SplitState, State
+from trilogue.client.values.collections.stored import EMPTY_DICT, EMPTY_LIST, PUT, SPLICE, Stored, StoredList
+from trilogue.durable.catalogue.entries import Catalogue
+from trilogue.durable.management.timeline.building import Entry, timeline_of
+from trilogue.durable.management.timeline.reading import ActorPast, Page
+from trilogue.durable.management.timeline.values import summary_of, value_of
+from trilogue.gateway.responses import HttpResponse, json_response
+
+VALUE_BYTES_MAX: Final = 4 << 10
+LARGE_VALUE_BYTES_MAX: Final = 2 << 20
+"""The bound on the values of a page with a single entry, and on a state."""
+ITEMS_SHOWN_MAX: Final = 50
+ITEMS_SHOWN_BYTES_MAX: Final = 512 << 10
+
+
+def classes_response(catalogue: Catalogue, rights: Rights, is_restricted: bool) -> HttpResponse:
+    """List the classes of which the member may read some actor."""
+    readable, classes = Automaton(rights.read), []
+    for name in catalogue.names:
+        if readable.may_continue(f"{name}/"):
+            one = catalogue.described(name)
+            methods = {key: it._asdict() for key, it in one.methods.items() if not (is_restricted and it.is_internal)}
+            classes.append({**one._asdict(), "methods": methods})
+    return json_response({"classes": classes})
+
+
+def version_of(state_field: bytes) -> str:
+    """Return a text that changes whenever a commit's state does."""
+    return blake2b(state_field, digest_size=8).hexdigest()
+
+
+def timeline_response(past: ActorPast, limit: int, has_internals: bool, may_operate: bool) -> HttpResponse:
+    """Return a page of an actor's timeline. Without `has_internals`, it lacks what only the commits contain."""
+    timeline = timeline_of(past, _value_bytes_max(limit))
+    if not has_internals:
+        timeline["entries"] = [_without_internals(one) for one in timeline["entries"] if one["seq"] is not None]
+        timeline["schedules"] = []
+        timeline["schedules_more"] = 0
+        timeline["reason"] = ""
+    class_name, _, actor_id = past.page.session.partition("/")
+    more = {"class": class_name, "id": actor_id, "has_internals": has_internals, "may_operate": may_operate}
+    more |= {"is_sleeping": past.sleep.wait is not None}
+    return json_response({**timeline, **more, "state_version": version_of(past.commits[-1].state) if has_internals else ""})
+
+
+def _without_internals(entry: Entry) -> Entry:
+    """Keep an error only if it is the call's outcome, which its caller can fetch too."""
+    error = entry["error"] if entry["is_answered"] and entry["result"] is None else None
+    shown: Entry = {**entry, "steps": [], "wait": None, "signals": [], "error": error and {**error, "traceback": ""}}
+    return {**shown, "method": None, "arguments": {}, "detail": "", "caller": ""} if entry["kind"] == "deleted" else shown
+
+
+def _value_bytes_max(limit: int) -> int:
+    return LARGE_VALUE_BYTES_MAX if limit == 1 else VALUE_BYTES_MAX
+
+
+def abridged(state: State) -> tuple[State, bool]:
+    """Return the state with only the last items of its collections, and whether any were left out."""
+    if isinstance(state, bytes):
+        return state, False
+    bytes_max = ITEMS_SHOWN_BYTES_MAX // len(state.collections)
+    ends = {number: _end_of(stored, bytes_max) for number, stored in state.collections.items()}
+    return SplitState(state.root, {number: end for number, (end, _) in ends.items()}), any(left for _, left in ends.values())
+
+
+def _end_of(stored: Stored, bytes_max: int) -> tuple[Stored, int]:
+    """Return the last items after a note that counts the others, and that count."""
+    last: list[Any]
+    if isinstance(stored, StoredList):
+        length = stored.items.length
+        last = [(item,) for item in stored.items.between(max(0, length - ITEMS_SHOWN_MAX), length)][::-1]
+    else:
+        length = stored.length
+        last = [
+            *islice((entry for page in reversed(stored.pages.values()) for entry in reversed(page.values())), ITEMS_SHOWN_MAX)
+        ]
+    count = len([*takewhile(bytes_max.__ge__, accumulate(sum(map(len, item)) for item in last))])
+    shown, left = last[:count][::-1], length - count
+    note = pack(f"… {left:,} earlier items")
+    if isinstance(stored, StoredList):
+        return EMPTY_LIST.edited([(SPLICE, 0, 0, [note] * bool(left) + [item for (item,) in shown])]), left
+    entries = [(note, pack(None))] * bool(left) + shown
+    return EMPTY_DICT.edited([(PUT, [(serial, *entry) for serial, entry in enumerate(entries)])]), left
+
+
+def state_response(version: str, size_bytes: int, state: State | None, is_abridged: bool) -> HttpResponse:
+    """Return an actor's state. `state` is None if it was too large to load, and empty if the actor has none."""
+    value = {"omitted_bytes": size_bytes} if state is None else value_of(state, LARGE_VALUE_BYTES_MAX) if state else None
+    return json_response({"version": version, "size_bytes": size_bytes, "state": value, "abridged": is_abridged})
+
+
+def messages_response(page: Page, limit: int, is_actor: bool) -> HttpResponse:
+    """Return a page of a session's messages."""
+    class_name, _, actor_id = page.session.partition("/")
+    return json_response(
+        {
+            "session": page.session,
+            "first_seq": page.first_seq,
+            "last_seq": page.last_seq,
+            "class": class_name if is_actor else None,
+            "id": actor_id if is_actor else None,
+            "messages": [_message(one, _value_bytes_max(limit)) for one in page.messages],
+        }
+    )
+
+
+def _message(message: Message, bytes_max: int) -> dict[str, Any]:
+    facts = {"seq": message.seq, "at_ms": message.stored_at_us // 1000, "sender": message.sender, "edit": message.edit}
+    content = _content(message, bytes_max)
+    is_cut = len(message.body) > bytes_max and "call" not in content
+    return {**facts, "headers": message.headers, "size_bytes": len(message.body), "is_cut": is_cut, **content}
+
+
+def _content(message: Message, bytes_max: int) -> dict[str, Any]:
+    body = message.body
+    if "/" in message.session and (call := unpack_call(body)) is not None:
+        return {"call": summary_of(call, bytes_max)}
+    with contextlib.suppress(UnicodeDecodeError):
+        text = body.decode()
+        value = value_of(text, bytes_max) if len(body) <= bytes_max and text.lstrip().startswith(("{", "[", '"')) else {}
+        return value if "json" in value else {"text": body[:bytes_max].decode(errors="ignore")}
+    return {"base64": base64.b64encode(body[:bytes_max]).decode()}

@@ -1,0 +1,66 @@
+"""Reads the headers that proxies add, to build the URLs that a client sees. No I/O. Rules:
+
+1. Anybody can send these headers, so they shape only the response to their own request. Malformed values are ignored.
+2. In a chain of proxies, the first value is that of the proxy nearest to the client.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+from urllib.parse import quote
+
+from trilogue.gateway.responses import Scope
+
+PROXY_HEADERS: Final = frozenset(
+    (
+        b"forwarded",
+        b"via",
+        b"x-real-ip",
+        b"x-client-ip",
+        b"true-client-ip",
+        b"cf-connecting-ip",
+        b"fastly-client-ip",
+        b"fly-client-ip",
+        b"x-cluster-client-ip",
+        b"x-original-forwarded-for",
+        b"x-envoy-external-address",
+    )
+)
+"""Headers that indicate a proxy, in addition to all that start with X-Forwarded."""
+_HOST: Final = re.compile(r"(?:[\w.~-]+|\[[0-9a-fA-F:.]+\])(?P<port>:[0-9]{1,5})?", re.ASCII)
+_PREFIX: Final = re.compile(r"(?:/[\w.~%!$&'()*+=:@-]+)+", re.ASCII)
+
+
+def is_proxied(headers: dict[bytes, bytes]) -> bool:
+    """Return whether a request has a header that proxies add."""
+    return any(name in PROXY_HEADERS or name.startswith(b"x-forwarded") for name in headers)
+
+
+def root_path_of(scope: Scope) -> str:
+    """Return the percent-encoded path at which the client reaches the gateway, without a final slash."""
+    mounted = quote(str(scope.get("root_path", "")).rstrip("/"))
+    prefix = _first(scope, b"x-forwarded-prefix").rstrip("/")
+    is_included = f"{mounted}/".startswith(f"{prefix}/")  # The server may have been given the prefix as its root path.
+    return mounted if is_included or not _PREFIX.fullmatch(prefix) else prefix + mounted
+
+
+def origin_of(scope: Scope) -> str:
+    """Return the scheme and host that the client has used, or "" if they are unknown, which leaves a URL relative."""
+    pairs = (pair.partition("=") for pair in _first(scope, b"forwarded").split(";"))
+    forwarded = {name.strip().lower(): value.strip(' \t"') for name, _, value in pairs}
+    if is_proxied(dict(scope["headers"])):
+        scheme = (forwarded.get("proto") or _first(scope, b"x-forwarded-proto")).lower()
+    else:
+        scheme = scope.get("scheme", "http")
+    host = _HOST.fullmatch(forwarded.get("host") or _first(scope, b"x-forwarded-host") or _first(scope, b"host"))
+    if host is None or scheme not in ("http", "https"):
+        return ""
+    port = _first(scope, b"x-forwarded-port")
+    needs_port = not host["port"] and re.fullmatch("[0-9]{1,5}", port) and port not in ("80", "443")
+    return f"{scheme}://{host[0]}:{port}" if needs_port else f"{scheme}://{host[0]}"
+
+
+def _first(scope: Scope, wanted: bytes) -> str:
+    value: bytes = next((value for name, value in scope["headers"] if name == wanted), b"")
+    return value.partition(b",")[0].strip().decode("latin-1")

@@ -1,0 +1,778 @@
+"""The gateway's ASGI application: HTTP routes on top of one client. Rules:
+
+1. The gateway holds no state that another gateway would need. A write gets its response only after it is committed (G1).
+2. Checks run in this order: token, the member's limits, body, rights (``access``). All of them precede any request about a
+   session, so a refusal does not reveal whether a session exists.
+3. At most `http_bodies_bytes_max` of request bodies are held in memory. Further requests wait before their body is read.
+4. After a 503, a write may have been applied. After any other error status, the write was not applied (G8). Calls to actors
+   have their own rules (``actor_calls``).
+5. A request whose connection has closed no longer counts as a connection of its member. If it is queued or only reads, it
+   ends. A write that has begun is completed.
+6. A restore from a backup ends the gateway's client. The gateway then ends its live reads, and replaces the client and all that
+   it has cached. Requests get a 503 meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import random
+import signal
+import socket
+import threading
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Final
+from urllib.parse import parse_qsl, quote
+
+from trilogue.actors.protocol.errors import (
+    ClientClosed,
+    HistoryTrimmed,
+    InvalidArguments,
+    MessageTooLarge,
+    NotAuthorized,
+    SessionClosed,
+    TrilogueError,
+    Unavailable,
+    Unsent,
+    UsageError,
+    VersionMismatch,
+)
+from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE
+from trilogue.actors.protocol.format.records import messages_of
+from trilogue.actors.protocol.ids import POSITIONS, check_session
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
+from trilogue.actors.protocol.replication.disk_space import full_disk_in
+from trilogue.actors.protocol.retention_policy import policy_as_json
+from trilogue.actors.protocol.rights import Rights
+from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, Mutation, MutationOutcome, MutationResult
+from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client import Client
+from trilogue.client.client import parts_of
+from trilogue.client.direct.mutation_requests import BATCHES_NEED_UPGRADE
+from trilogue.client.outbox.outbox import check_size
+from trilogue.cluster.config.settings import LOOPBACK
+from trilogue.cluster.metrics.gateway_reports import STOPPED, Reporter
+from trilogue.cluster.status_types import GatewayReport
+from trilogue.gateway import batches, call_events, listing, proxies, responses, streams, traces
+from trilogue.gateway.access import Access, MemberRights
+from trilogue.gateway.actor_calls import ActorRoutes
+from trilogue.gateway.authentication import Admission, AdmittedRequest, Members, TokenPolicy
+from trilogue.gateway.call_routes import CallRoutes
+from trilogue.gateway.console.access import check_may_watch
+from trilogue.gateway.console.routes import ConsoleRoutes
+from trilogue.gateway.disconnects import EARLY_BODY_BYTES_MAX, DisconnectWatch
+from trilogue.gateway.following import PatternResponse, follow_query_of
+from trilogue.gateway.grant_cache import GrantCache
+from trilogue.gateway.grant_routes import serve_grants
+from trilogue.gateway.heavy_work import INLINE_S_MAX, HeavyWork
+from trilogue.gateway.live import FollowedSession, Live, LiveReader
+from trilogue.gateway.responses import (
+    RETRY_SOON,
+    BadRequest,
+    Header,
+    HttpResponse,
+    ProblemType,
+    Receive,
+    Request,
+    Scope,
+    Send,
+    json_response,
+    problem,
+)
+from trilogue.gateway.session_search import find_page
+from trilogue.gateway.signals import SignalRoute
+from trilogue.gateway.static_files import static_file
+from trilogue.gateway.streams import FIRST, NOW, StreamPage, StreamReadQuery
+from trilogue.gateway.sync.events import problem_event
+from trilogue.gateway.sync.hub import SyncHub
+
+logger = logging.getLogger("trilogue.cluster.gateway.routing")  # Programs configure this logger by name.
+
+
+NO_SNIFF: Final = b"x-content-type-options", b"nosniff"
+PREFLIGHT: Final = (
+    (b"access-control-allow-methods", b"GET, HEAD, POST, PUT, DELETE"),
+    (b"access-control-allow-headers", b"*, authorization"),
+    (b"access-control-max-age", b"7200"),
+)
+CONSOLE_API: Final = "/console/api/"
+LIST_HEADERS: Final = frozenset((b"content-encoding", b"prefer"))
+"""Headers that may be repeated. Their values are joined into one list."""
+POSITION_S: Final = 5e-6
+"""The estimated time to check one read position."""
+RENEWAL_RETRY_S: Final = 1.0
+STOPPING_S: Final = 120
+"""For this many seconds after a stop signal, the gateway keeps ending streams, because the server may still accept new ones."""
+
+
+Route = Callable[[AdmittedRequest], Awaitable[HttpResponse | None]]
+"""A route handler. It returns None if it has already sent the response."""
+
+
+class Gateway:
+    """An ASGI application that serves sessions and actors.
+
+    Run it with `uvicorn.run(Gateway(keys=["jwt.key"]), lifespan="on")`, or inside FastAPI or Ray Serve.
+
+    Args:
+        keys: Files with the keys that verify tokens, reread when they change. Without keys, only this machine is served.
+        origins: Further web origins whose pages may use the gateway, or "*" for all.
+        client: A factory, called with `limits=`, that returns a client with the system's own token.
+        limits: The gateway's limits and timeouts.
+        audiences: If given, a token's `aud` must be one of these.
+        issuers: If given, a token's `iss` must be one of these.
+        leeway_s: Seconds of tolerance for both `nbf` and `exp`. By default a token may be 60 s early, but never late.
+    """
+
+    def __init__(
+        self,
+        *,
+        keys: Sequence[str | Path] = (),
+        origins: Sequence[str] = (),
+        client: Callable[..., Client] = Client,
+        limits: Limits = DEFAULT_LIMITS,
+        audiences: Sequence[str] = (),
+        issuers: Sequence[str] = (),
+        leeway_s: float | None = None,
+    ) -> None:
+        self._keys = keys
+        self._make_client = client
+        self._limits = limits
+        self._origins = {origin.rstrip("/").encode() for origin in origins}
+        self._policy = TokenPolicy(_listed(audiences), _listed(issuers), leeway_s)
+        self._open_in: asyncio.AbstractEventLoop | None = None
+        self._opening: asyncio.Task[None] | None = None
+        self._renewing: asyncio.Task[None] | None = None
+        self._counts = Counter[str]()
+        self._gaps: set[int] = set()  # hashes of recent requests that were refused for skipping a Producer-Seq
+        changes: dict[str, Route] = dict.fromkeys(("POST", "PUT", "DELETE"), self._change)
+        self._routes: dict[str, dict[str, Route]] = {
+            "stream/": {"GET": self._get, "HEAD": self._get, **changes},
+            "batch/": {"POST": self._batch},
+            "message/": {"PUT": self._edit, "DELETE": self._edit},
+            "sessions": {"GET": self._sessions},
+            "follow": {"GET": self._follow},
+            "sync": {"GET": self._sync},
+            "signal/": {"POST": lambda call: self._signals.post(call)},
+            "unread": {"GET": self._unread},
+            "read": {"POST": self._read},
+            "retention": {"GET": self._retention},
+            "me": {"GET": self._me},
+            "grants/": dict.fromkeys(("GET", "POST"), lambda call: serve_grants(call, self._parts.grants, self._work, limits)),
+            "actor/": dict.fromkeys(("GET", "POST"), lambda call: self._actors.call(call)),
+            "result/": {"GET": self._result, "POST": lambda call: self._calls.post(call)},
+            "openapi.json": {"GET": lambda call: self._actors.document(call)},
+            CONSOLE_API: dict.fromkeys(("GET", "POST"), lambda call: self._console.serve(call)),
+        }
+
+    async def open(self, url: str = "") -> None:
+        """Read the keys and connect to the system. `url` appears in `trilogue status`. Raises the errors of `Client.open`.
+
+        An ASGI server calls this at startup. A mounted app gets no startup event, so its first request calls this method.
+        """
+        limits = self._limits
+        self._members, self._admission = Members(self._keys, limits, self._policy), Admission(limits)
+        client = await self._open_client()
+        self._work = HeavyWork(self._members.has_keys)
+        self._serve_with(client, url)
+
+    async def _open_client(self) -> Client:
+        limits = self._limits
+        client = await self._make_client(limits=replace(limits, request_timeout_ms=limits.http_answer_ms // 3)).open()
+        try:
+            parts_of(client).links.routes.trust.need_all_rights("be a gateway")
+        except NotAuthorized:
+            await client.close()
+            raise
+        return client
+
+    def _serve_with(self, client: Client, url: str) -> None:
+        """Build all that depends on the client."""
+        limits = self._limits
+        self._client, self._parts = client, parts_of(client)
+        self._parts.links.routes.restores.listeners.append(partial(self._on_restored, url))
+        self._tasks = Tasks(lambda name, error: logger.error("%s has ended", name, exc_info=error))
+        self._live = Live(self._client, self._parts.mutations, self._tasks, limits)
+        self._grants = GrantCache(self._parts.links, self._parts.grants, self._tasks, limits.http_answer_ms / 1000)
+        self._signals: SignalRoute = SignalRoute(self._parts.links)
+        self._hub = SyncHub(self._client, self._open_client)
+        self._actors: ActorRoutes = ActorRoutes(self._client, self._tasks, self._work, limits, self._members.has_keys)
+        self._calls: CallRoutes = CallRoutes(self._parts, self._actors, self._work, self._members.has_keys)
+        self._console: ConsoleRoutes = ConsoleRoutes(
+            self._client, self._tasks, self._work, self._actors, self._members.has_keys
+        )
+        self._loop = self._open_in = asyncio.get_running_loop()
+        self._reporter = Reporter(self._parts.links.routes, limits, partial(self._status, url))
+        self._tasks.spawn(self._maintain(), "the gateway's maintenance")
+        self._tasks.spawn(self._reporter.run(), "the gateway's reports")
+
+    def _on_restored(self, url: str) -> None:
+        if self._open_in is not None:
+            self._live.end_readers()
+            self._renewing = asyncio.create_task(self._renew_client(url))
+
+    async def _renew_client(self, url: str) -> None:
+        """Apply rule 6."""
+        await self._hub.close()
+        await self._tasks.end(Unavailable("the system was restored from a backup"))
+        with contextlib.suppress(Unsent):
+            await self._client.close()
+        while True:
+            try:
+                client = await self._open_client()
+            except TrilogueError as error:
+                logger.warning("the gateway cannot connect to the restored system yet: %s", error)
+                await asyncio.sleep(RENEWAL_RETRY_S)
+            else:
+                self._live.end_readers()
+                self._serve_with(client, url)
+                return
+
+    def end_streams(self) -> None:
+        """End all requests that are waiting for messages, results or admission, because they would delay a shutdown."""
+        if self._open_in is not None:
+            self._live.end_readers()
+            self._actors.end_waits()
+            self._admission.end_waits()
+
+    async def close(self) -> None:
+        """Close all streams and disconnect from the system. Does nothing if the gateway is not open."""
+        if self._open_in is None:
+            return
+        self.end_streams()
+        self._open_in = None
+        if self._renewing is not None:
+            self._renewing.cancel()
+            await asyncio.wait([self._renewing])
+            self._renewing = None
+        client, reporter, work = self._client, self._reporter, self._work
+        await self._hub.close()
+        await self._tasks.end(ClientClosed("this gateway is shutting down"))
+        await work.close()
+        await reporter.report(STOPPED)
+        with contextlib.suppress(Unsent):  # If calls remain unsent, their HTTP requests have already received a 503.
+            await client.close()
+
+    async def _open_on_demand(self) -> None:
+        """Open the gateway once for all concurrent requests. After a failure, the next request tries again."""
+        if self._opening is None or self._opening.done() or self._opening.get_loop() is not asyncio.get_running_loop():
+            self._opening = asyncio.create_task(self._open_in_server())
+        try:
+            await asyncio.shield(self._opening)
+        except TrilogueError as error:
+            raise Unavailable(f"the gateway cannot start: {error}") from None
+
+    async def _open_in_server(self) -> None:
+        """Open the gateway inside another program's server.
+
+        Such a server waits for all requests before it sends the lifespan's shutdown event, and an event stream can last for an
+        hour. So the gateway ends its streams as soon as a stop signal arrives, and then calls the server's own signal handler.
+        """
+        if self._open_in is not asyncio.get_running_loop():
+            await self.open()
+        if threading.current_thread() is threading.main_thread():
+            for number in (signal.SIGINT, signal.SIGTERM):
+                if callable(handler := signal.getsignal(number)):
+                    signal.signal(number, partial(self._on_signal, handler))
+
+    def _on_signal(self, handler: Callable[..., object], *arguments: object) -> None:
+        if self._open_in is not None and not self._open_in.is_closed():
+            self._open_in.call_soon_threadsafe(lambda: self._tasks.spawn(self._keep_ending_streams(), "the end of streams"))
+        handler(*arguments)
+
+    async def _keep_ending_streams(self) -> None:
+        for _ in range(STOPPING_S):
+            self.end_streams()
+            await asyncio.sleep(1)
+
+    async def _maintain(self) -> None:
+        while True:
+            await self._live.wake_and_expire()
+            self._admission.drop_idle_accounts()
+            self._gaps.clear()
+
+    @property
+    def _session_count(self) -> int:
+        return self._live.session_count + self._hub.room_count
+
+    def _status(self, url: str) -> GatewayReport:
+        place = url.partition("://")[2] or f"pid-{os.getpid()}"
+        name = f"{socket.gethostname()}/{place}"
+        return {
+            "name": name,
+            "url": url,
+            "readers": self._live.reader_count,
+            "sessions": self._session_count,
+            "requests": self._counts["requests"],
+            "delayed": self._admission.delayed,
+            "refused": self._counts["refused"],
+            "failed": self._counts["failed"],
+        }
+
+    # ------------------------------------------------------------------ dispatch
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] != "http":
+            if scope["type"] == "lifespan":
+                await self._lifespan(receive, send)
+            else:
+                await send({"type": "websocket.close"})
+            return
+        headers = dict(scope["headers"])
+        for listed in headers.keys() & LIST_HEADERS:
+            headers[listed] = b",".join(text for name, text in scope["headers"] if name == listed)
+        if b"message-headers" in headers:  # Join repeated headers, so that they fail validation instead of being dropped.
+            headers[b"message-headers"] = b",".join(text for name, text in scope["headers"] if name == b"message-headers")
+        self._counts["requests"] += 1
+        try:
+            response = await self._dispatch(scope, headers, receive, send)
+        except BadRequest as bad:
+            response = bad.response
+        except TrilogueError as error:
+            response = _error_response(error)
+        if response is not None:
+            status, own, body = streams.for_producer(response) if b"producer-id" in headers else response
+            if status >= 400:
+                self._counts["refused" if status < 500 else "failed"] += 1
+            size = [] if status in (204, 304) or scope["method"] == "HEAD" else [(b"content-length", b"%d" % len(body))]
+            all_headers = [*own, *size, *self._added_headers(headers)]
+            await send({"type": "http.response.start", "status": status, "headers": all_headers})
+            await send({"type": "http.response.body", "body": body if size else b""})
+
+    async def _lifespan(self, receive: Receive, send: Send) -> None:
+        await receive()
+        try:
+            await self._open_in_server()
+        except TrilogueError as error:
+            await send({"type": "lifespan.startup.failed", "message": str(error)})
+            raise
+        await send({"type": "lifespan.startup.complete"})
+        await receive()
+        await self.close()
+        await send({"type": "lifespan.shutdown.complete"})
+
+    def _added_headers(self, headers: dict[bytes, bytes]) -> Sequence[Header]:
+        """Return the headers added to every response, including CORS headers if the request's origin is allowed."""
+        if not self._origins or not self._origins & {b"*", origin := headers.get(b"origin", b"*")}:
+            return (NO_SNIFF,)
+        cors = (b"access-control-allow-origin", origin), (b"access-control-expose-headers", b"*"), (b"vary", b"origin")
+        return NO_SNIFF, *cors
+
+    async def _dispatch(self, scope: Scope, headers: dict[bytes, bytes], receive: Receive, send: Send) -> HttpResponse | None:
+        method, path = scope["method"], scope["path"].removeprefix(scope.get("root_path", "").rstrip("/"))
+        if method == "OPTIONS":
+            return HttpResponse(204, PREFLIGHT)
+        if self._open_in is not asyncio.get_running_loop():
+            await self._open_on_demand()
+        route, name = _route_of(path)
+        if (methods := self._routes.get(route)) is None:
+            return await self._public(method, path)
+        if method not in methods:
+            return problem(405, f"use {' or '.join(methods)}", (b"allow", ", ".join(methods).encode()))
+        if not self._members.has_keys and proxies.is_proxied(headers):
+            return problem(403, "a gateway without a key serves no requests that come through a proxy: give it --key")
+        if not self._members.has_keys and not self._is_local(scope, headers):
+            return problem(403, "a gateway without a key serves only its own machine and origin: give it --key or --origin")
+        rights = self._members.rights_of(headers, time.time())
+        streams.check_not_reserved(name)
+        if scope["query_string"].count(b"&") >= responses.QUERY_PARAMETERS_MAX:
+            return problem(400, f"a query has {responses.QUERY_PARAMETERS_MAX} parameters at most")
+        request = Request(method, name, scope["query_string"], headers)
+        connection = DisconnectWatch(receive)
+        try:
+            return await self._admit(methods[method], request, rights, scope, connection, send)
+        finally:
+            connection.stop()
+
+    async def _admit(
+        self, route: Route, request: Request, rights: MemberRights, scope: Scope, connection: DisconnectWatch, send: Send
+    ) -> HttpResponse | None:
+        """Wait until the member's limits admit the request, then read the body and call the route."""
+        headers, bytes_max = request.headers, self._limits.body_bytes_max
+        length, encoding = headers.get(b"content-length", b""), responses.encoding_of(headers)
+        declared = int(length) if length.isdigit() else None
+        if declared is not None and declared > bytes_max:
+            raise responses.too_large(bytes_max)
+        is_read = request.method in ("GET", "HEAD")
+        if declared is None and is_read and b"transfer-encoding" not in headers:
+            declared = 0
+        is_stream = route == self._sync or (route == self._result and request.name.endswith(call_events.SUFFIX))
+        is_live = is_stream or (is_read and "live" in dict(parse_qsl(request.query.decode("latin-1"))))
+        reserved = bytes_max if declared is None or encoding else declared
+        if declared is not None and declared <= EARLY_BODY_BYTES_MAX:
+            connection.start()
+        async with connection.cancelling():
+            ticket = await self._admission.enter(rights, is_live=is_live, body_bytes=reserved)
+        access = Access(rights, self._grants)
+        try:
+            body = await _read_body(headers, connection.receive, declared, bytes_max)
+            connection.start()
+            admitted = AdmittedRequest(request, rights, ticket.account, scope, connection, send, access)
+            try:
+                decoding_s = responses.decoding_s(body, encoding)
+                body = await self._work.run(admitted, decoding_s, responses.decoded, body, encoding, bytes_max)
+            except BadRequest:
+                self._admission.received(ticket, rights, bytes_max)  # Charge the maximum size for an undecodable body.
+                raise
+            self._admission.received(ticket, rights, len(body))
+            admitted = admitted._replace(request=request._replace(body=body))
+            with connection.calling(partial(self._admission.disconnected, ticket)):
+                # A live read may have begun its response, so it ends by itself (`_live_reader`).
+                async with connection.cancelling() if is_read and not is_live else contextlib.nullcontext():
+                    response = await route(admitted)
+            if response is not None and is_read:
+                access.check_unchanged()
+            if response is not None and response.body:
+                ticket.account.budget.spend(rights, self._loop.time(), size_bytes=len(response.body))
+            return response
+        finally:
+            access.close()
+            self._admission.leave(ticket)
+
+    def _is_local(self, scope: Scope, headers: dict[bytes, bytes]) -> bool:
+        """Return whether the request is local and from an allowed origin. Check the Host header too, against DNS rebinding."""
+        host, origin = headers.get(b"host", b""), headers.get(b"origin")
+        name = (host if host.endswith(b"]") else host.rsplit(b":", 1)[0]).strip(b"[]").decode("latin-1")
+        is_own = origin is None or origin.partition(b"://")[2] == host or bool(self._origins & {b"*", origin})
+        return is_own and name in LOOPBACK and (scope.get("client") or ("",))[0] in LOOPBACK
+
+    async def _public(self, method: str, path: str) -> HttpResponse:
+        if path == "/healthz":
+            links = self._parts.links
+            for log in (await links.layout()).logs:
+                links.link(log)
+            standing = self._client.state.standing
+            health = {"system": standing, "readers": self._live.reader_count, "sessions": self._session_count}
+            return json_response(health, 503 if standing == "offline" else 200)
+        found = static_file(path) if method in ("GET", "HEAD") else None
+        return found or problem(404, "nothing is here: use /v1/stream/SESSION or /v1/actor/CLASS/ID/METHOD")
+
+    # ------------------------------------------------------------------ writing
+
+    async def _change(self, call: AdmittedRequest) -> HttpResponse:
+        mutation, producer = await self._work.run(call, streams.change_s(call.request), streams.change_of, call.request)
+        response = await self._mutate(call, traces.with_trace(mutation, call.request, self._limits), producer)
+        if response.status != 201:
+            return response
+        # The protocol's conformance suite demands an absolute URL.
+        location = f"{proxies.origin_of(call.scope)}{proxies.root_path_of(call.scope)}/v1/stream/{quote(mutation.session)}"
+        return HttpResponse(201, [*response.headers, (b"location", location.encode())])
+
+    async def _batch(self, call: AdmittedRequest) -> HttpResponse:
+        estimate_s = 2 * responses.parsing_s(call.request.body)
+        mutation, producer = await self._work.run(call, estimate_s, batches.batch_of, call.request, self._limits)
+        return await self._mutate(call, traces.with_trace(mutation, call.request, self._limits), producer)
+
+    async def _edit(self, call: AdmittedRequest) -> HttpResponse:
+        mutation = await self._work.run(call, streams.change_s(call.request), streams.edit_of, call.request)
+        may_trim = bool(call.rights.may("trim")(mutation.session))
+        return await self._mutate(call, mutation._replace(of_anyone=may_trim), "")
+
+    async def _mutate(self, call: AdmittedRequest, mutation: Mutation, producer: str) -> HttpResponse:
+        rights = call.rights
+        await call.access.check(mutation._replace(closes=False))
+        if mutation.headers:
+            check_size(mutation.size_bytes, self._limits)
+        if mutation.session.startswith(POSITIONS):
+            return problem(403, "positions are changed by POST /v1/read")
+        await self._actors.check_change(rights, mutation)
+        call.access.check_unchanged()
+        if mutation.action == CREATE:
+            created = await self._parts.mutations.create(mutation, rights.name)
+            if created.outcome != MutationOutcome.OVERTAKEN:
+                return streams.changed(mutation, created)
+        if mutation.closes and not rights.may("trim")(mutation.session):
+            life = (
+                await self._parts.mutations.created_life(mutation.session, rights.name) if mutation.action == APPEND else None
+            )
+            if life is None:
+                return problem(403, f"{rights.name} has not created this session: closing it needs the right to trim")
+            mutation = mutation._replace(life=life)
+        result = await self._submit(mutation, rights.name, producer)
+        stored_type = result.properties.content_type
+        if result.outcome == MutationOutcome.OTHER_TYPE and streams.fits_type(mutation.content_type, stored_type):
+            result = await self._submit(mutation._replace(content_type=stored_type), rights.name, producer)
+        if result.outcome == MutationOutcome.GAP:
+            await self._delay_repeated_gap(hash((rights.name, mutation.session, producer, mutation.n, result.last_n)))
+        if mutation.batch:
+            return batches.stored(mutation, result)
+        return streams.MISSING if result.outcome == MutationOutcome.OTHER_LIFE else streams.changed(mutation, result, producer)
+
+    async def _submit(self, mutation: Mutation, sender: str, producer: str) -> MutationResult:
+        mutations = self._parts.mutations
+        return await (mutations.of_producer(mutation, sender, producer) if producer else mutations.once(mutation, sender))
+
+    async def _delay_repeated_gap(self, gap: int) -> None:
+        """Slow down a producer that repeats the same out-of-order Producer-Seq, as it may after a session is recreated."""
+        if gap in self._gaps:
+            await asyncio.sleep(self._limits.http_repeated_gap_ms / 1000)
+        elif len(self._gaps) < self._limits.http_connections_max:
+            self._gaps.add(gap)
+
+    # ------------------------------------------------------------------ members
+
+    async def _me(self, call: AdmittedRequest) -> HttpResponse:
+        return json_response({"name": call.rights.name, "tokens": self._members.has_keys})
+
+    async def _retention(self, call: AdmittedRequest) -> HttpResponse:
+        check_may_watch(call.rights)
+        return json_response(policy_as_json(await self._client.retention()))
+
+    async def _unread(self, call: AdmittedRequest) -> HttpResponse:
+        await call.access.refresh()
+        counts = await self._parts.positions.unread(call.rights.name, partial(call.access.may, "read"))
+        self._charge(call, len(counts))
+        return json_response(counts)
+
+    def _charge(self, call: AdmittedRequest, sessions: int) -> None:
+        call.account.budget.spend(call.rights, self._loop.time(), requests=sessions // self._limits.http_request_sessions_max)
+
+    async def _read(self, call: AdmittedRequest) -> HttpResponse:
+        body, most = call.request.body, self._limits.heads_sessions_max
+        estimate_s = responses.parsing_s(body) + min(body.count(b":"), most) * POSITION_S
+        positions, unmatched = await self._work.run(call, estimate_s, _positions_of, body, call.rights, most)
+        await call.access.require("read", unmatched)
+        self._charge(call, len(positions))
+        await self._parts.positions.read(call.rights.name, positions)
+        return HttpResponse(204)
+
+    # ------------------------------------------------------------------ reading
+
+    async def _sessions(self, call: AdmittedRequest) -> HttpResponse:
+        query, limits = listing.listing_query_of(call.request, call.rights), self._limits
+        try:
+            async with asyncio.timeout(limits.http_answer_ms / 1000):
+                charge = partial(self._charge, call, limits.records_sessions_max)
+                page = await find_page(self._parts.links, query, call.access, charge)
+        except TimeoutError:
+            return problem(503, "the search has taken too long: give a prefix, or a pattern that starts with more text")
+        self._charge(call, len(page))
+        return listing.listed(query, page)
+
+    async def _get(self, call: AdmittedRequest) -> HttpResponse | None:
+        request, session = call.request, call.request.name
+        await call.access.require("read", [session])
+        query, state = streams.read_query_of(request, self._limits), await self._parts.mutations.look(session)
+        query = streams.in_restore(query, streams.restore_number(self._parts.links.routes.restores.restore_id))
+        if not state.exists:
+            return streams.MISSING
+        if request.method == "HEAD":
+            return streams.described(state)
+        if query.view == "edits":
+            bulk = self._parts.bulk
+            edits, more = await bulk.with_stores_of(session, partial(bulk.edits, after=(session, query.revision)))
+            _, resume_after = more or (session, None)
+            estimate_s = streams.encoding_s(state, (one.body or b"" for one in edits), query.view)
+            return await self._work.run(call, estimate_s, streams.edits_read, state, edits, resume_after)
+        if query.after > state.head:
+            return problem(400, "this offset is past the session's end: begin again with offset=-1")
+        if query.live == "sse":
+            page = await self._first_page(session, query, state)
+            call.access.check_unchanged()
+            await self._send_events(call, query, page)
+            return None
+        page = await self._first_page(session, query, state)
+        if query.live and not page.messages and not page.is_end:
+            page = await self._poll(call, query, page)
+        if page.state.properties.life != state.properties.life:
+            return streams.MISSING
+        cursor = streams.cursor_of(query, time.time(), random.random())
+        estimate_s = streams.encoding_s(page.state, (one.body for one in page.messages), query.view)
+        return await self._work.run(call, estimate_s, streams.read, request, query, page, cursor)
+
+    async def _first_page(self, session: str, query: StreamReadQuery, state: MutationResult) -> StreamPage:
+        after = {FIRST: state.properties.after, NOW: state.head}.get(query.after, query.after)
+        if query.since is not None:
+            position = (await self._parts.history.seek([session], query.since))[session]
+            after = min(max(after, position.start(0)), state.head)
+        while True:
+            try:
+                return await self._page(session, state, after, query.limit)
+            except HistoryTrimmed as trimmed:
+                if query.after != FIRST:
+                    raise
+                after = trimmed.first_available - 1
+
+    async def _page(
+        self, session: str, state: MutationResult, after: int, limit: int, followed: FollowedSession | None = None
+    ) -> StreamPage:
+        """Return the messages after `after`, up to `state.head`. Readers at the same offset share one read."""
+        if (limit := min(limit, state.head - after)) <= 0:
+            return StreamPage(state, after)
+        if followed is None or not (messages := followed.after(after, limit)):
+            read = partial(self._parts.history.page, session, after, limit, self._limits.page_bytes_max)
+            runs, _ = await self._tasks.share(f"{after} {limit} {state.properties.revision} {session}", read)
+            messages = [message for run in runs for message in messages_of(run)]
+        return StreamPage(state, after + len(messages), messages)
+
+    @contextlib.contextmanager
+    def _live_reader(self, call: AdmittedRequest, seconds: float) -> Iterator[LiveReader]:
+        """Register a live reader that ends after `seconds`, or when it loses its token, its access or its connection."""
+        reader = LiveReader()
+        timer = self._loop.call_later(min(seconds, call.rights.expires_s - time.time()), reader.end)
+        try:
+            with self._live.registered(reader), call.connection.calling(reader.end), call.access.ending(reader.end):
+                yield reader
+        finally:
+            timer.cancel()
+
+    async def _poll(self, call: AdmittedRequest, query: StreamReadQuery, page: StreamPage) -> StreamPage:
+        with (
+            self._live_reader(call, self._limits.long_poll_ms / 1000) as reader,
+            self._live.reading(call.request.name, page.state, reader) as followed,
+        ):
+            while not reader.is_over and not followed.has_news(page):
+                await reader.wait()
+            call.access.check_unchanged()
+            return await self._page(call.request.name, followed.state, page.upto, query.limit, followed)
+
+    async def _send_events(self, call: AdmittedRequest, query: StreamReadQuery, page: StreamPage) -> None:
+        """Stream server-sent events. On an error the stream just closes; the client gets the error when it reconnects."""
+        send = call.send
+        budget = call.account.budget
+        first = page.state.properties
+        cursor = streams.cursor_of(query, time.time(), random.random())
+        headers = [*streams.events_headers(page.state, query.view), *self._added_headers(call.request.headers)]
+        await send({"type": "http.response.start", "status": 200, "headers": headers})
+        with (
+            self._live_reader(call, self._limits.sse_ms / 1000) as reader,
+            self._live.reading(call.request.name, page.state, reader) as followed,
+            contextlib.suppress(TrilogueError, BadRequest),
+        ):
+            while (page.state.properties.life, page.state.properties.content_type) == (first.life, first.content_type):
+                events = streams.with_restore(await self._data_event(call, followed, page, query.view), query.restore)
+                events += streams.control_event(page, cursor, query.restore)
+                await send({"type": "http.response.body", "body": events, "more_body": True})
+                budget.spend(call.rights, self._loop.time(), size_bytes=len(events))
+                page, events = StreamPage(page.state, page.upto), b""  # Free the messages while waiting.
+                await reader.pause(budget.wait_s(self._loop.time()))
+                while not (reader.is_over or page.is_end or followed.has_news(page)):
+                    await reader.wait()
+                    if not followed.has_news(page):
+                        await send({"type": "http.response.body", "body": b":\n\n", "more_body": True})
+                if reader.is_over or page.is_end:
+                    break
+                page = await self._page(call.request.name, followed.state, page.upto, query.limit, followed)
+        await send({"type": "http.response.body", "body": b""})
+
+    async def _data_event(self, call: AdmittedRequest, followed: FollowedSession, page: StreamPage, view: str) -> bytes:
+        if not page.messages:
+            return b""
+        if (event := followed.cached_event(page, view)) is not None:
+            return event
+        estimate_s = streams.encoding_s(page.state, (one.body for one in page.messages), view, is_event=True)
+        if estimate_s <= INLINE_S_MAX:
+            return await self._work.run(call, estimate_s, followed.event, page, view)
+        key = call.request.name, view, page.upto, len(page.messages), page.state.properties.revision
+        return await self._work.run(call, estimate_s, streams.data_event, page, view, key=key)
+
+    async def _follow(self, call: AdmittedRequest) -> HttpResponse | None:
+        query, budget = follow_query_of(call.request, self._limits), call.account.budget
+        response = PatternResponse(self._client, query, call, self._limits)
+
+        async def send(event: bytes) -> None:
+            await call.send({"type": "http.response.body", "body": event, "more_body": True})
+            budget.spend(call.rights, self._loop.time(), size_bytes=len(event))
+            await reader.pause(budget.wait_s(self._loop.time()))
+
+        async with response.reading():
+            if not query.is_live:
+                return await response.page()
+            headers = [*streams.EVENTS_HEADERS, *self._added_headers(call.request.headers)]
+            await call.send({"type": "http.response.start", "status": 200, "headers": headers})
+            with self._live_reader(call, self._limits.sse_ms / 1000) as reader:
+                await response.send_events(reader, send)
+        await call.send({"type": "http.response.body", "body": b""})
+        return None
+
+    async def _result(self, call: AdmittedRequest) -> HttpResponse | None:
+        if not call.request.name.endswith(call_events.SUFFIX):
+            return await self._actors.result(call)
+        restore = streams.restore_number(self._parts.links.routes.restores.restore_id)
+        source = await self._calls.events(call, restore)
+        headers = [*streams.EVENTS_HEADERS, *self._added_headers(call.request.headers)]
+        with self._live_reader(call, self._limits.sse_ms / 1000) as reader:
+            await call.send({"type": "http.response.start", "status": 200, "headers": headers})
+            await call_events.send_events(call, source, reader, restore)
+        return None
+
+    async def _sync(self, call: AdmittedRequest) -> None:
+        hub = self._hub
+        await hub.prepare(call)
+        headers = [*streams.EVENTS_HEADERS, *self._added_headers(call.request.headers)]
+        with self._live_reader(call, self._limits.sse_ms / 1000) as reader:
+            await call.send({"type": "http.response.start", "status": 200, "headers": headers})
+            error = await hub.serve(call, reader)
+        refusal = error and (error.response if isinstance(error, BadRequest) else _error_response(error))
+        await call.send({"type": "http.response.body", "body": problem_event(refusal) if refusal else b""})
+
+
+def _route_of(path: str) -> tuple[str, str]:
+    """Split a path into the key of its route and the rest."""
+    if path.startswith(CONSOLE_API):
+        return CONSOLE_API, path.removeprefix(CONSOLE_API)
+    word, slash, name = path.removeprefix("/v1/").partition("/")
+    return word + slash, name
+
+
+def _listed(values: Sequence[str]) -> list[str]:
+    """Return the values as a list. A single string counts as one value."""
+    return [values] if isinstance(values, str) else [*values]
+
+
+def _positions_of(body: bytes, rights: Rights, sessions_max: int) -> tuple[dict[str, int | None], list[str]]:
+    """Parse the body of `POST /v1/read`. Also return the sessions that no pattern of the token allows. Raises `BadRequest`."""
+    positions, may_read = responses.value_of(body), rights.may("read")
+    if not isinstance(positions, dict) or len(positions) > sessions_max:
+        raise BadRequest(400, f'send up to {sessions_max} sessions with the last seq that was read in each: {{"kitchen": 17}}')
+    for session, seq in positions.items():
+        if isinstance(seq, list | dict):
+            raise BadRequest(400, f"the seq of {session!r:.100} must be a whole number or null")
+    return positions, [
+        session for session, seq in positions.items() if seq is not None and not may_read(check_session(session))
+    ]
+
+
+async def _read_body(headers: dict[bytes, bytes], receive: Receive, declared: int | None, bytes_max: int) -> bytes:
+    body, is_more = bytearray(), True
+    while is_more:
+        event = await receive()
+        if event["type"] != "http.request":
+            raise BadRequest(400, "the request has ended before its body was complete")
+        body += event.get("body", b"")
+        if len(body) > bytes_max:
+            raise responses.too_large(bytes_max)
+        is_more = event.get("more_body", False)
+    if not body and b"upgrade" in headers and (declared or b"transfer-encoding" in headers):
+        advice = 'omit that header, or run uvicorn with http="h11"'
+        raise BadRequest(400, f"the server has dropped the body because of Upgrade: {advice}")
+    return bytes(body)
+
+
+def _error_response(error: TrilogueError) -> HttpResponse:
+    if isinstance(error, HistoryTrimmed):
+        return streams.gone(error.first_available)
+    if isinstance(error, MessageTooLarge):
+        return problem(413, str(error))
+    if isinstance(error, VersionMismatch) and str(error) in (HEADERS_NEED_UPGRADE, BATCHES_NEED_UPGRADE):
+        return problem(501, str(error), kind=ProblemType.UPGRADE_NEEDED)
+    if isinstance(error, InvalidArguments):
+        return problem(400, str(error), kind=ProblemType.INVALID_ARGUMENTS)
+    if isinstance(error, SessionClosed):
+        return problem(400, str(error), kind=ProblemType.SESSION_CLOSED)
+    if isinstance(error, UsageError):
+        return problem(400, str(error))
+    if isinstance(error, VersionMismatch):
+        logger.warning("a request is refused: %s", error)
+        detail = "a part of the system is too old for this request: finish its upgrade first"
+        return problem(501, detail, kind=ProblemType.UPGRADE_NEEDED)
+    logger.warning("a request has failed: %s", error)  # The error may contain internal addresses, so it is only logged.
+    cause = full_disk_in(str(error)) or "the system does not answer"
+    return problem(503, f"{cause}. A message may be stored: send it again, with the same number", RETRY_SOON)

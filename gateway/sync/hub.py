@@ -1,0 +1,110 @@
+"""Serves a gateway's sync streams, and does their periodic work. Rules:
+
+1. A stream begins at once, and survives takeovers and divisions. It ends when the gateway has lost the whole system, so that
+   its client can try another gateway.
+2. The search for trims has a fixed rate, so its cost does not grow with the number of rooms.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+from collections.abc import Awaitable, Callable
+from itertools import count
+from typing import Final
+
+from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.actors.protocol.ids import POSITIONS, check_session
+from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client import Client
+from trilogue.client.client import parts_of
+from trilogue.gateway.authentication import AdmittedRequest
+from trilogue.gateway.live import LiveReader
+from trilogue.gateway.responses import RETRY_SOON, BadRequest, query_of
+from trilogue.gateway.sync import events
+from trilogue.gateway.sync.output import Flusher
+from trilogue.gateway.sync.rooms import Rooms
+from trilogue.gateway.sync.stream import SyncStream, Turns
+
+logger = logging.getLogger("trilogue.cluster.gateway.sync.hub")  # Programs configure this logger by name.
+
+OFFLINE_TICKS_MAX: Final = 16
+TICK_S: Final = 0.5
+CHECKED_ROOMS_PER_TICK: Final = 50
+CHECK_ROUND_TICKS_MIN: Final = 10
+_OFFLINE: Final = "the gateway cannot reach the system: try again"
+
+
+class SyncHub:
+    """The sync streams that use one client. `open_client` returns further clients."""
+
+    def __init__(self, client: Client, open_client: Callable[[], Awaitable[Client]]) -> None:
+        self._client = client
+        self._links = parts_of(client).links
+        self._tasks = Tasks(lambda name, error: logger.error("%s has ended", name, exc_info=error))
+        self._clock = asyncio.get_running_loop().time
+        self._rooms = Rooms(parts_of(client), open_client, self._tasks, self._clock)
+        self._flusher = Flusher()
+        self._turns = Turns()
+        self._streams: set[SyncStream] = set()
+        self._is_ticking = False
+        self._is_closed = False
+
+    @property
+    def room_count(self) -> int:
+        """The number of followed rooms."""
+        return len(self._rooms)
+
+    async def prepare(self, call: AdmittedRequest) -> None:
+        """Check a request before its response begins. Raises `BadRequest` or `TrilogueError`."""
+        query_of(call.request, ["live"])
+        check_session(POSITIONS + call.rights.name)
+        await self._links.layout()
+        await call.access.refresh()
+        if self._is_offline:
+            raise BadRequest(503, _OFFLINE, RETRY_SOON)
+
+    async def serve(self, call: AdmittedRequest, reader: LiveReader) -> BadRequest | TrilogueError | None:
+        """Send events until `reader` ends. Return the error that has ended it, if any."""
+        if self._is_closed:
+            return None
+        if not self._is_ticking:
+            self._is_ticking = True
+            self._tasks.spawn(self._tick(), "the maintenance of sync streams")
+        stream = SyncStream(call, reader, self._rooms, self._flusher, self._turns)
+        self._streams.add(stream)
+        try:
+            await stream.run(events.event(b"hello", {"member": call.rights.name, "system": self._system}))
+        finally:
+            self._streams.discard(stream)
+        return stream.error
+
+    async def close(self) -> None:
+        """End all background work. The caller ends the streams' readers."""
+        self._is_closed = True
+        await self._rooms.close()
+
+    @property
+    def _is_offline(self) -> bool:
+        return self._is_closed or self._client.state.standing == "offline"
+
+    @property
+    def _system(self) -> str:
+        routes = self._links.routes
+        return hashlib.sha256(f"{routes.cluster} {routes.restores.restore_id or ''}".encode()).hexdigest()[:16]
+
+    async def _tick(self) -> None:
+        offline_ticks = 0
+        for tick in count():
+            await asyncio.sleep(TICK_S)
+            now_s = self._clock()
+            offline_ticks = offline_ticks + 1 if self._is_offline else 0
+            for stream in self._streams:
+                if offline_ticks > OFFLINE_TICKS_MAX:
+                    stream.fail(BadRequest(503, _OFFLINE))
+                stream.output.keep_alive(now_s)
+            self._rooms.drop_unused()
+            if tick % CHECK_ROUND_TICKS_MIN == 0:
+                self._rooms.begin_checks()
+            self._rooms.check_some(CHECKED_ROOMS_PER_TICK)

@@ -1,0 +1,313 @@
+"""What a gateway knows about one room, and each stream's `Place` in it. No I/O. Rules:
+
+1. A room's fields describe it up to `head`. Each counted place has the unread count at that seq, so a new message only adds to
+   it.
+2. A message is unread if it follows the member's position, is from another sender, and is neither erased nor trimmed. To count,
+   the room keeps the senders of its newest messages. A count that needs more of them than its depth is a lower bound.
+3. A new revision may mean an edit, or that the session was deleted and begun again. The messages after it are therefore *held*
+   until ``loading`` has looked. If there are too many, or some are missing, the room is reset and each place gets a row.
+4. An event is encoded once, for all places.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+from functools import lru_cache
+from typing import Final, Protocol
+
+from trilogue.actors.protocol.delivery.fan_out import cost_of_messages
+from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.actors.protocol.format.records import NO_PROPERTIES, Properties
+from trilogue.actors.protocol.messages import Edit, Message
+from trilogue.client.connection.links import Signal
+from trilogue.gateway.responses import json_of
+from trilogue.gateway.sync import events
+
+COUNTED_MESSAGES_MAX: Final = 1_000
+IDLE_SENDERS_MAX: Final = 32
+_ROW: Final = (
+    b'{"session":%b,"first_seq":%d,"last_seq":%d,"revision":%d,"life":%d,"position":%d,"unread":%d,%b"write":%b,"last":%b}'
+)
+
+
+class Outlet(Protocol):
+    """A member's stream, as its rooms see it."""
+
+    member: str
+    depth: int  # The number of a room's newest messages among which unread ones are counted.
+
+    def offer(self, place: Place, event: bytes | None, suffix: bytes = b"") -> None:
+        """Send an event to a current place. Send a row instead if `event` is None, or if the reader is slow."""
+
+    def offer_signal(self, event: bytes) -> None:
+        """Send a signal, unless the reader is slow."""
+
+    def outdated(self, place: Place) -> None:
+        """Send nothing about the place until it is `counted`."""
+
+    def counted(self, place: Place, has_changed: bool) -> None:
+        """Handle the place's new count."""
+
+    def fail(self, error: TrilogueError) -> None:
+        """End the stream."""
+
+
+class Place:
+    """One stream's state in one room. While it `is_current`, the client has been told everything up to the room's head."""
+
+    __slots__ = ("is_capped", "is_current", "is_shown", "joined_at", "next_position", "outlet", "position", "room", "unread")
+
+    def __init__(self, outlet: Outlet, room: Room, joined_at: int) -> None:
+        self.outlet = outlet
+        self.room = room
+        self.joined_at = joined_at  # A moment (``loading``). The first row must reflect all trims before it.
+        self.position = 0  # The read position for which `unread` is counted.
+        self.next_position = 0  # The newest known read position.
+        self.unread = 0
+        self.is_capped = False
+        self.is_current = False
+        self.is_shown = False
+
+    def row(self, may_write: bool) -> bytes:
+        """Encode the place's row."""
+        room = self.room
+        first_seq = min(room.first_seq, room.head + 1)
+        numbers = first_seq, room.head, room.properties.revision, room.properties.life, self.position, self.unread
+        flags = b'"unread_capped":true,' if self.is_capped else b""
+        flags += b'"closed":true,' if room.properties.closed else b""
+        flags += b'"deleted":true,' if room.is_deleted else b""
+        last = room.last if first_seq <= room.head else events.NO_MESSAGE
+        return _ROW % (json_of(room.name), *numbers, flags, b"true" if may_write else b"false", last)
+
+
+@lru_cache(maxsize=16_384)
+def _shared(sender: str) -> str:
+    """Return one object for equal names. `sys.intern` may never free them."""
+    return sender
+
+
+def senders_of(messages: Iterable[Message]) -> list[str | None]:
+    """Return each message's sender, or None if it is erased."""
+    return [None if one.edit == "erased" else _shared(one.sender) for one in messages]
+
+
+class Room:
+    """One session (a `Watcher`). It calls `schedule(room, is_urgent)` when it needs ``loading``."""
+
+    __slots__ = (
+        "_held",
+        "_held_bytes",
+        "_schedule",
+        "changed_at",
+        "checked_at",
+        "first_seq",
+        "head",
+        "heard",
+        "is_loaded",
+        "is_subscribed",
+        "last",
+        "last_at_us",
+        "name",
+        "places",
+        "properties",
+        "senders",
+        "waiting",
+    )
+
+    def __init__(self, name: str, schedule: Callable[[Room, bool], None]) -> None:
+        self.name = name
+        self.heard: int | None = None
+        self.is_subscribed = False
+        self.is_loaded = False
+        self.properties = NO_PROPERTIES
+        self.first_seq = 1
+        self.head = 0
+        self.last = events.NO_MESSAGE
+        self.last_at_us = 0
+        self.senders: list[str | None] = []  # Of the messages up to `head`.
+        self.places: dict[Place, None] = {}
+        self.waiting: dict[Place, None] = {}  # The places that need a count.
+        self.checked_at = 0  # The moment at which `first_seq` was requested.
+        self.changed_at: int | None = None  # `heard` at the first revision that has not been looked at.
+        self._held: list[Message] | None = []  # None unless messages are being held.
+        self._held_bytes = 0
+        self._schedule = schedule
+
+    @property
+    def is_deleted(self) -> bool:
+        """Whether the session was deleted, and has not begun again."""
+        return self.properties.life > 0 and not self.properties.exists_at(self.head)
+
+    # ------------------------------------------------------------------ called by ``subscriptions``
+
+    def subscribed(self) -> None:
+        self.is_subscribed = True
+        self.hold()
+        self._schedule(self, False)
+
+    def changed(self) -> None:
+        self.hold()
+        self._schedule(self, True)
+
+    def delivered(self, messages: list[Message]) -> None:
+        if self._held is None:
+            new = messages if messages[0].seq > self.head else [one for one in messages if one.seq > self.head]
+            if not new or self._append(new, new[-1].seq):
+                return
+            self.hold()
+        assert self._held is not None
+        if self._held_bytes > events.EVENT_BYTES_MAX:
+            self._held = []
+            self._held_bytes = 0
+        self._held += messages
+        self._held_bytes += cost_of_messages(messages)
+        if self.is_loaded and self.changed_at is not None:
+            self._schedule(self, True)
+
+    def signalled(self, signal: Signal) -> None:
+        event = events.signal_event(signal)
+        for place in self.places:
+            if place.is_shown:
+                place.outlet.offer_signal(event)
+
+    # ------------------------------------------------------------------ called by streams
+
+    def recount(self, place: Place) -> int:
+        """Count the place's unread messages, now or later. Return how many messages must be read for that."""
+        missing = self.missing_for(place)
+        if self._held is None and self.checked_at > place.joined_at and not missing:
+            self.waiting.pop(place, None)
+            self.count(place)
+        else:
+            self.waiting[place] = None
+            self._schedule(self, place.is_current)
+        return missing
+
+    def leave(self, place: Place) -> None:
+        del self.places[place]
+        self.waiting.pop(place, None)
+
+    # ------------------------------------------------------------------ called by ``loading``
+
+    def missing_for(self, place: Place) -> int:
+        """Return how many more senders a count for the place needs."""
+        return max(0, min(self._available_after(place.next_position), place.outlet.depth) - len(self.senders))
+
+    def count(self, place: Place) -> None:
+        """Count with the known senders (rule 2)."""
+        outlet = place.outlet
+        before = place.position, place.unread, place.is_capped
+        place.position = place.next_position
+        available = self._available_after(place.position)
+        senders = self.senders[max(0, len(self.senders) - min(available, outlet.depth)) :]
+        place.unread = len(senders) - senders.count(outlet.member) - senders.count(None)
+        place.is_capped = len(senders) < available
+        outlet.counted(place, before != (place.position, place.unread, place.is_capped))
+
+    def hold(self) -> None:
+        """Hold all further messages until the session has been looked at again (rule 3)."""
+        if self._held is None:
+            self._held = []
+        if self.changed_at is None:
+            self.changed_at = self.heard or 0
+
+    def pass_held(self) -> bool:
+        """Send the held messages that precede any unexamined revision. Return False if some are missing."""
+        assert self._held is not None
+        upto = (self.heard or 0) if self.changed_at is None else self.changed_at
+        if upto > self.head and not self._append([one for one in self._held if self.head < one.seq <= upto], upto):
+            return False
+        self._held = [one for one in self._held if one.seq > self.head]
+        self._held_bytes = cost_of_messages(self._held)
+        return True
+
+    def stop_holding(self) -> None:
+        """Send the held messages, and hold no more, unless the session must be looked at again."""
+        if not self.pass_held():
+            self.hold()
+        elif self.changed_at is None:
+            self._held = None
+
+    def reset(self, properties: Properties, head: int, last: Message | None) -> None:
+        """Continue from this state. `last` is the message `head`, if that is available."""
+        self.is_loaded = True
+        self.properties = properties
+        self.head = head
+        self.first_seq = max(self.first_seq, properties.after + 1, head + 1 if last is None else 1)
+        self.senders = senders_of([last] if last else [])
+        self._set_last(last)
+        self._outdate()
+
+    def trimmed(self, first_seq: int) -> None:
+        """Note the first available seq."""
+        if first_seq > self.first_seq:
+            self.first_seq = first_seq
+            if first_seq > self.head:
+                self._set_last(None)
+            self._outdate()
+
+    def edited(self, properties: Properties, edits: list[Edit], last: Message | None) -> None:
+        """Apply edits of messages up to `head`. `last` is the new form of the message `head`, if that is among them."""
+        event = events.edits_event(self.name, self.properties.revision, properties, edits)
+        self.properties = properties
+        if last is not None:
+            self._set_last(last)
+        erased = [one.seq for one in edits if one.body is None]
+        for seq in erased:
+            if self.head - seq < len(self.senders):
+                self.senders[seq - self.head - 1] = None
+        newest_erased = max(erased, default=0)
+        for place in self.places:
+            if place.is_current:
+                place.outlet.offer(place, event)
+            is_affected = place.position < newest_erased and place.unread
+            if last is not None or (is_affected and not place.is_current):
+                place.outlet.outdated(place)
+                self.waiting[place] = None
+            elif is_affected:
+                self.waiting[place] = None
+
+    def forget_senders(self) -> None:
+        """Free the senders that only a rare count needs."""
+        del self.senders[:-IDLE_SENDERS_MAX]
+
+    # ------------------------------------------------------------------ internals
+
+    def _available_after(self, position: int) -> int:
+        return max(0, self.head - max(position, self.first_seq - 1))
+
+    def _set_last(self, message: Message | None, whole: bytes | None = None) -> None:
+        self.last = events.NO_MESSAGE if message is None else events.preview(self.properties, message, whole)
+        self.last_at_us = 0 if message is None else message.stored_at_us
+
+    def _outdate(self) -> None:
+        for place in self.places:
+            place.outlet.outdated(place)
+        self.waiting |= self.places
+
+    def _append(self, messages: list[Message], upto: int) -> bool:
+        """Add the messages from `head` + 1 to `upto`, and offer them to the places. Return False if some are missing."""
+        before = self.head
+        if len(messages) != upto - before:
+            return False
+        listed = events.encoded(self.properties, messages)
+        prefix = None if listed is None or self.is_deleted else events.messages_prefix(self.name, listed)
+        senders = senders_of(messages)
+        self.head = upto
+        self._set_last(messages[-1], listed if len(messages) == 1 else None)
+        self.senders += senders
+        del self.senders[:-COUNTED_MESSAGES_MAX]
+        sent_by = Counter(senders)
+        visible = len(senders) - sent_by[None]
+        read_before = max(before, self.first_seq - 1)
+        for place in self.places:
+            outlet = place.outlet
+            if place.position <= before == read_before:
+                place.unread += visible - sent_by.get(outlet.member, 0)
+            else:  # The position or a trim has overtaken this delivery.
+                unread = senders[max(place.position, read_before) - before :]
+                place.unread += len(unread) - unread.count(outlet.member) - unread.count(None)
+            if place.is_current:
+                outlet.offer(place, prefix, events.unread_suffix(place.unread, place.is_capped))
+        return True

@@ -1,0 +1,120 @@
+"""The rooms and read positions that a gateway's streams share. Rules:
+
+1. Each is followed once, however many streams use it, and for a while after the last one, because clients reconnect.
+2. The places of all streams are bounded, and so are those of one member.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client import Client
+from trilogue.client.parts import ClientParts
+from trilogue.gateway.responses import BadRequest
+from trilogue.gateway.sync.loading import Loader
+from trilogue.gateway.sync.positions import FollowedPositions, PositionListener
+from trilogue.gateway.sync.room import Outlet, Place, Room
+from trilogue.gateway.sync.subscriptions import Subscriptions
+
+PLACES_MAX: Final = 2_000_000
+MEMBER_PLACES_MAX: Final = 200_000
+UNUSED_S: Final = 30.0
+UNUSED_SESSIONS_MAX: Final = 200_000
+
+
+class Rooms:
+    """Creates, shares and drops a gateway's `Room` and `FollowedPositions` objects."""
+
+    def __init__(
+        self, parts: ClientParts, open_client: Callable[[], Awaitable[Client]], tasks: Tasks, clock: Callable[[], float]
+    ) -> None:
+        self._parts = parts
+        self._tasks = tasks
+        self._clock = clock
+        self._subscriptions = Subscriptions(parts.links, open_client, tasks)
+        self._loader = Loader(parts, tasks)
+        self._schedule = self._loader.schedule  # One bound method for all rooms.
+        self._rooms: dict[str, Room] = {}
+        self._members: dict[str, FollowedPositions] = {}
+        self._unused = OrderedDict[Room | FollowedPositions, float]()  # The time of the last use, oldest first.
+        self._to_check: list[Room] = []
+        self._places = 0
+
+    def __len__(self) -> int:
+        return len(self._rooms)
+
+    def now(self) -> int:
+        """Return a new moment (``loading``)."""
+        return next(self._loader.moments)
+
+    def follow(self, member: str, stream: PositionListener) -> FollowedPositions:
+        """Report the member's positions to a stream until `unfollow`, beginning with a fresh read."""
+        if (positions := self._members.get(member)) is None:
+            positions = FollowedPositions(member, self._parts.positions, self._tasks, self._loader.moments)
+            self._members[member] = positions
+            self._subscriptions.add(positions)
+        self._unused.pop(positions, None)
+        positions.streams.add(stream)
+        positions.refresh()
+        return positions
+
+    def unfollow(self, positions: FollowedPositions, stream: PositionListener) -> None:
+        positions.streams.remove(stream)
+        if not positions.streams:
+            self._unused[positions] = self._clock()
+
+    def join(self, outlet: Outlet, session: str, moment: int) -> Place:
+        """Give a stream that follows its positions a place in a room. Raises `BadRequest` (rule 2)."""
+        positions = self._members[outlet.member]
+        if positions.places >= MEMBER_PLACES_MAX:
+            raise BadRequest(429, f"the streams of {outlet.member} have {MEMBER_PLACES_MAX} rooms in all: close some streams")
+        if self._places >= PLACES_MAX:
+            raise BadRequest(429, "this gateway's streams have too many rooms: try again")
+        if (room := self._rooms.get(session)) is None:
+            room = self._rooms[session] = Room(session, self._schedule)
+            self._subscriptions.add(room)
+        self._unused.pop(room, None)
+        positions.places += 1
+        self._places += 1
+        place = Place(outlet, room, moment)
+        room.places[place] = None
+        return place
+
+    def leave(self, place: Place) -> None:
+        self._members[place.outlet.member].places -= 1
+        self._places -= 1
+        place.room.leave(place)
+        if not place.room.places:
+            self._unused[place.room] = self._clock()
+
+    def drop_unused(self) -> None:
+        """Apply rule 1."""
+        oldest_s = self._clock() - UNUSED_S
+        while self._unused and (next(iter(self._unused.values())) <= oldest_s or len(self._unused) > UNUSED_SESSIONS_MAX):
+            unused, _ = self._unused.popitem(last=False)
+            self._subscriptions.remove(unused.name)
+            if isinstance(unused, Room):
+                self._loader.forget(self._rooms.pop(unused.name))
+            else:
+                del self._members[unused.member]
+
+    def begin_checks(self) -> None:
+        """Begin another round of `check_some`, unless one is in progress."""
+        self._to_check = self._to_check or [*self._rooms.values()]
+        self._subscriptions.place_again()
+
+    def check_some(self, count: int) -> None:
+        """Look for trims in the next `count` rooms of the round."""
+        for room in self._to_check[-count:]:
+            if room.places:
+                self._loader.check(room)
+        del self._to_check[-count:]
+
+    async def close(self) -> None:
+        """End all background work."""
+        for room in self._rooms.values():
+            self._loader.forget(room)
+        await self._subscriptions.close()

@@ -1,0 +1,240 @@
+"""One member's response to `GET /v1/sync`. Rules:
+
+1. The member's rooms are the readable sessions in which it has a grant or a read position. Losing one takes effect at once.
+2. The stream opens with all rows, newest first. Deep counts wait until the order is known, so that recent rooms come early.
+3. A slow reader holds a bounded queue of events. Beyond that, a room only becomes *due* for a row, which is encoded when it can
+   be sent. Due rooms take turns, so a busy room starves no other.
+4. The stream's task waits only for its socket and its rate limits, never for the system, so it always sends its keep-alives.
+5. Only a few streams take a step of their opening in each loop iteration. Otherwise thousands that reconnect at once would
+   block the loop until the gateway's grants lapse, which would end them again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Collection
+from itertools import islice
+from typing import Final
+
+from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.actors.protocol.ids import HIDDEN
+from trilogue.gateway.authentication import AdmittedRequest
+from trilogue.gateway.live import LiveReader
+from trilogue.gateway.responses import BadRequest
+from trilogue.gateway.sync import events
+from trilogue.gateway.sync.output import Flusher, Output
+from trilogue.gateway.sync.room import COUNTED_MESSAGES_MAX, Place
+from trilogue.gateway.sync.rooms import Rooms
+
+EVENT_ROWS_MAX: Final = 100
+JOINING_ROOMS_MAX: Final = 500
+TURNS_PER_ITERATION_MAX: Final = 8
+QUEUE_BYTES_MAX: Final = 256 * 1024
+SIGNALS_QUEUE_BYTES_MAX: Final = 16 * 1024
+COUNTED_MESSAGES_MIN: Final = 100
+STREAM_COUNTED_MESSAGES_MAX: Final = 300_000
+"""A stream's rooms share this many messages as the depth of their counts."""
+REQUEST_ROOMS: Final = 100
+"""This many joined rooms count as one request, and so do `COUNTED_MESSAGES_MAX` messages that are read for counts."""
+
+
+class Turns:
+    """The queue of one gateway's opening streams (rule 5)."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._waiting: deque[tuple[asyncio.Future[None], LiveReader]] = deque()
+
+    def ask(self, reader: LiveReader) -> asyncio.Future[None]:
+        """Return a future that completes when it is the caller's turn. `reader` is then woken."""
+        if not self._waiting:
+            self._loop.call_soon(self._give)
+        turn: asyncio.Future[None] = self._loop.create_future()
+        self._waiting.append((turn, reader))
+        return turn
+
+    def _give(self) -> None:
+        for _ in range(min(len(self._waiting), TURNS_PER_ITERATION_MAX)):
+            turn, reader = self._waiting.popleft()
+            turn.set_result(None)
+            reader.wake()
+        if self._waiting:
+            self._loop.call_soon(self._give)
+
+
+class SyncStream:
+    """An `Outlet` and a `PositionListener`. The response must have begun. `error` says why it has ended early, if it has."""
+
+    def __init__(self, call: AdmittedRequest, reader: LiveReader, rooms: Rooms, flusher: Flusher, turns: Turns) -> None:
+        self.member = call.rights.name
+        self.depth = COUNTED_MESSAGES_MAX
+        self.error: BadRequest | TrilogueError | None = None
+        self.output = Output(call, reader, flusher)
+        self._access = call.access
+        self._reader = reader
+        self._rooms = rooms
+        self._turns = turns
+        self._places: dict[str, Place] = {}
+        self._due: dict[Place, None] = {}
+        self._has_rooms = False  # Whether the opening has listed the rooms, so that later changes must be applied.
+        self._is_ready = False
+        self._opened_at = rooms.now()
+        self._positions = rooms.follow(self.member, self)
+
+    async def run(self, hello: bytes) -> None:
+        """Send events until the reader ends."""
+        try:
+            with self._access.watching(self._access_changed):
+                self.output.add(hello)
+                await self._open()
+                await self._until(lambda: False)
+        finally:
+            for place in self._places.values():
+                self._rooms.leave(place)
+            self._places.clear()
+            self._due.clear()
+            self._rooms.unfollow(self._positions, self)
+
+    # ------------------------------------------------------------------ called by rooms and positions
+
+    def offer(self, place: Place, event: bytes | None, suffix: bytes = b"") -> None:
+        if event is None or self.output.queued_bytes > QUEUE_BYTES_MAX:
+            self._make_due(place)
+        else:
+            self.output.add(event, suffix)
+
+    def offer_signal(self, event: bytes) -> None:
+        if self.output.queued_bytes <= SIGNALS_QUEUE_BYTES_MAX:
+            self.output.add(event)
+
+    def outdated(self, place: Place) -> None:
+        place.is_current = False
+        self._due.pop(place, None)
+
+    def counted(self, place: Place, has_changed: bool) -> None:
+        if not place.is_current:
+            self._make_due(place)
+        elif has_changed:
+            prefix = events.read_prefix(place.room.name, place.position)
+            self.offer(place, prefix, events.unread_suffix(place.unread, place.is_capped))
+
+    def moved(self, sessions: Collection[str] | None) -> None:
+        if self._has_rooms:
+            self._update({*self._places, *self._positions.known.sessions()} if sessions is None else sessions)
+        self._reader.wake()
+
+    def fail(self, error: BadRequest | TrilogueError) -> None:
+        self.error = self.error or error
+        self._reader.end()
+
+    # ------------------------------------------------------------------ the member's rooms
+
+    def _is_room(self, session: str) -> bool:
+        is_joined = session in self._access.granted or self._positions.known.has(session)
+        return is_joined and not session.startswith(HIDDEN) and self._access.may("read", session)
+
+    def _access_changed(self, sessions: Collection[str]) -> None:
+        if self._has_rooms:
+            for place in filter(None, map(self._places.get, sessions)):
+                if place.is_current:
+                    self._make_due(place)
+            self._update(sessions)
+
+    def _update(self, sessions: Collection[str]) -> None:
+        """Join, leave or recount each of these sessions, as needed (rule 1)."""
+        moment = self._rooms.now() if self._is_ready else self._opened_at
+        for session in sessions:
+            place = self._places.get(session)
+            if not self._is_room(session):
+                if place is not None:
+                    self._leave(place)
+            elif place is None:
+                self._join(session, moment)
+            elif place.next_position != (position := self._positions.known.of(session)):
+                place.next_position = position
+                self._recount(place)
+
+    def _join(self, session: str, moment: int) -> None:
+        try:
+            place = self._rooms.join(self, session, moment)
+        except BadRequest as error:
+            self.fail(error)
+            return
+        self._places[place.room.name] = place
+        place.next_position = self._positions.known.of(session)
+        self.output.unpaid_requests += 1 / REQUEST_ROOMS
+        self._recount(place)
+
+    def _leave(self, place: Place) -> None:
+        del self._places[place.room.name]
+        self.outdated(place)
+        self._rooms.leave(place)
+        if place.is_shown:
+            self.output.add(events.event(b"removed", {"session": place.room.name}))
+        self._reader.wake()
+
+    def _recount(self, place: Place) -> None:
+        self.output.unpaid_requests += place.room.recount(place) / COUNTED_MESSAGES_MAX
+
+    def _make_due(self, place: Place) -> None:
+        place.is_current = False
+        self._due[place] = None
+        self._reader.wake()
+
+    # ------------------------------------------------------------------ opening
+
+    async def _open(self) -> None:
+        """Apply rule 2."""
+        await self._until(lambda: self._positions.loaded_at > self._opened_at)
+        sessions = [*filter(self._is_room, {*self._access.granted, *self._positions.known.sessions()})]
+        self._has_rooms = True
+        depth = max(COUNTED_MESSAGES_MIN, min(COUNTED_MESSAGES_MAX, STREAM_COUNTED_MESSAGES_MAX // max(len(sessions), 1)))
+        self.depth = depth if len(sessions) <= EVENT_ROWS_MAX else 1
+        for at in range(0, len(sessions), JOINING_ROOMS_MAX):
+            if await self._take_turn():
+                self._update(some := sessions[at : at + JOINING_ROOMS_MAX])
+                await self._until_due([*filter(None, map(self._places.get, some))])
+        is_shallow, self.depth = self.depth < depth, depth
+        places = sorted(self._places.values(), key=lambda place: (-place.room.last_at_us, place.room.name))
+        for at in range(0, len(places), EVENT_ROWS_MAX):
+            batch = places[at : at + EVENT_ROWS_MAX]
+            for place in batch:
+                if is_shallow and place.is_capped and place in place.room.places and not self._reader.is_over:
+                    self.outdated(place)
+                    self._recount(place)
+            await self._take_turn()
+            await self._until_due(batch)
+            self._enqueue_rows([place for place in batch if place in self._due])
+        self.output.add(events.READY)
+        self._due = {**self._due}  # A dict keeps its largest size.
+        self._is_ready = True
+
+    async def _take_turn(self) -> bool:
+        """Send events until the opening may take its next step (rule 5). Return False if the reader has ended instead."""
+        if not self._reader.is_over:
+            turn = self._turns.ask(self._reader)
+            await self._until(turn.done)
+        return not self._reader.is_over
+
+    async def _until_due(self, places: list[Place]) -> None:
+        """Send events until each of these places is due or has been left."""
+        await self._until(lambda: all(place in self._due or place not in place.room.places for place in reversed(places)))
+
+    # ------------------------------------------------------------------ sending
+
+    def _enqueue_rows(self, places: list[Place]) -> None:
+        for place in places:
+            del self._due[place]
+            place.is_current = place.is_shown = True
+        if places:
+            self.output.add(events.rooms_event([place.row(self._access.may("write", place.room.name)) for place in places]))
+
+    async def _until(self, is_done: Callable[[], bool]) -> None:
+        """Send events until `is_done()`, or until the reader ends. What is queued at the start is sent in any case."""
+        must_send = self.output.queued_bytes > 0
+        while not self._reader.is_over and (must_send or not is_done()):
+            if self._due and self._is_ready:
+                self._enqueue_rows([*islice(self._due, EVENT_ROWS_MAX)])
+            must_send = False
+            await self.output.write_or_wait()

@@ -1,0 +1,135 @@
+"""`POST /v1/signal/SESSION`, up to the clients that subscribe to the session."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import tempfile
+from collections import Counter
+from collections.abc import AsyncIterator, Callable
+from functools import partial
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from asgi import AsgiRequest
+from in_process_system import TOKEN, System, in_system
+from local_system.gateway import SECRET, token_of
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.net.handshake import VERSION
+from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
+from trilogue.actors.session import readers
+from trilogue.client import Client, Forbidden, Rights, new_token
+from trilogue.client.client import parts_of
+from trilogue.client.connection.links import Signal
+from trilogue.client.connection.signals import send_signal
+from trilogue.cluster.gateway import Gateway
+from trilogue.gateway.signals import SIGNALS_AT_ONCE, SIGNALS_PER_S
+
+
+@contextlib.asynccontextmanager
+async def posting(system: System) -> AsyncIterator[Callable[..., AsgiRequest]]:
+    """Yield a function that posts to a gateway, as ann unless it is told otherwise."""
+    with tempfile.NamedTemporaryFile("w") as key:
+        print(SECRET, file=key, flush=True)
+        gateway = Gateway(client=system.new_client, keys=[key.name])
+        await gateway.open()
+    yield partial(AsgiRequest, gateway, "POST", authorization=bearer("ann"))
+    await gateway.close()
+
+
+def bearer(name: str, write: str = "room*") -> str:
+    return f"Bearer {token_of(name, 7200, read=['*'], write=[write])}"
+
+
+@contextlib.asynccontextmanager
+async def listening(client: Client, session: str = "room") -> AsyncIterator[list[Signal]]:
+    """Yield the signals that the client gets. It subscribes twice."""
+    async with client, client.subscribe(session), client.subscribe(session):
+        parts_of(client).links.on_signal = (got := list[Signal]()).append
+        yield got
+
+
+def journal_bytes(system: System) -> dict[Any, bytes]:
+    return {path: path.read_bytes() for path in system.root.rglob("*") if path.is_file()}
+
+
+@in_system
+async def test_a_signal_reaches_each_subscribed_client_once_and_is_not_stored(system: System) -> None:
+    async with (
+        posting(system) as post,
+        listening(system.new_client()) as first,
+        listening(system.new_client()) as second,
+        listening(system.new_client(), "room-2") as bystander,
+    ):
+        await asyncio.sleep(2)
+        before = journal_bytes(system)
+        assert (await post("signal/room", b'{\r\n"sender": "bob\\n"\n}\n')).status == 204
+        await asyncio.sleep(1)
+        assert journal_bytes(system) == before != {}
+    assert (first, bystander) == (second, [])
+    [(session, sender, value)] = first
+    assert (session, sender, json.loads(value), len(value.splitlines())) == ("room", "ann", {"sender": "bob\n"}, 1)
+
+
+@in_system
+async def test_bad_signals_are_refused_and_reach_nobody(system: System) -> None:
+    async with posting(system) as post, listening(system.new_client()) as got:
+        for status, path, value, headers in (
+            (403, "room", 1, {"authorization": bearer("eve", write="other")}),
+            (403, "room", 1, {"trilogue_sender": "bob"}),
+            (401, "room", 1, {"authorization": ""}),
+            (403, "~read/ann", 1, {}),
+            (400, "", 1, {}),
+            (400, "room", b"", {}),
+            (400, "room", b'1,"sender":"bob"', {}),
+            (413, "room", "x" * 1023, {}),
+        ):
+            assert (await post(f"signal/{path}", value, **headers)).status == status, (path, value, headers)
+        assert (await post("signal/room", "x" * 1022)).status == 204
+        await asyncio.sleep(1)
+    assert [len(one.value) for one in got] == [1024]
+
+
+@in_system
+async def test_each_member_has_its_own_rate_for_all_rooms(system: System) -> None:
+    async with posting(system) as post:
+        for allowed in (SIGNALS_AT_ONCE, SIGNALS_PER_S):
+            responses = await asyncio.gather(*(post(f"signal/room-{k}", 1) for k in range(50)))
+            assert Counter(one.status for one in responses) == {204: allowed, 429: 50 - allowed}
+            assert (await post("signal/room", 1, authorization=bearer("bob"))).status == 204
+            await asyncio.sleep(1)
+
+
+@in_system
+async def test_a_restricted_token_neither_sends_nor_gets_signals(system: System) -> None:
+    eve = Client(address=",".join(system.known.addresses), token=new_token(TOKEN, Rights("eve", ["*"], ["*"])))
+    async with posting(system) as post, listening(eve) as got:
+        with pytest.raises(Forbidden):
+            await send_signal(parts_of(eve).links, Signal("room", "ann", b"1"))
+        assert (await post("signal/room", 1)).status == 204
+        await asyncio.sleep(1)
+    assert got == []
+
+
+@pytest.mark.parametrize("reader", ["slow", "old"])
+@in_system
+async def test_a_signal_is_dropped_for_a_slow_or_old_reader(system: System, reader: str) -> None:
+    with mock.patch.object(readers, "SubscribedEvent", side_effect=readers.SubscribedEvent) as subscribed:
+        async with posting(system) as post, listening(system.new_client()) as got:
+            connection: Connection = subscribed.call_args.args[0]
+            with mock.patch.object(connection, *(("writable", False) if reader == "slow" else ("version", 9))):
+                assert (await post("signal/room", 1)).status == 204
+            await post("signal/room", 2)
+            await asyncio.sleep(1)
+    assert [one.value for one in got] == [b"2"]
+
+
+@in_system
+async def test_a_signal_for_an_older_writer_asks_for_the_upgrade(system: System) -> None:
+    async with posting(system) as post:
+        with mock.patch.dict(SINCE, {MessageType.SIGNAL: VERSION + 1}):
+            response = await post("signal/room", 1)
+    assert (response.status, response.json["type"].endswith("upgrade-needed")) == (501, True)

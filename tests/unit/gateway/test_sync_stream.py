@@ -1,0 +1,358 @@
+"""`GET /v1/sync`, tested on a whole system in one event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import random
+import tempfile
+from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from asgi import AsgiRequest
+from in_process_system import TOKEN, System, in_system
+from local_system.gateway import SECRET, token_of
+from sizes import sizes
+from sync_events import SyncView
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.client import DEFAULT_LIMITS
+from trilogue.client.client import parts_of
+from trilogue.cluster import locate
+from trilogue.cluster.gateway import Gateway
+from trilogue.gateway.sync import rooms
+
+
+def bearer(member: str, **rights: Any) -> dict[str, str]:
+    return {"authorization": f"Bearer {token_of(member, **rights)}"}
+
+
+class Stream(SyncView):
+    def __init__(self, request: AsgiRequest) -> None:
+        super().__init__()
+        self.request = request
+
+    async def until(self, is_done: Callable[[], object]) -> Stream:
+        for _ in range(3_000):
+            data, self.request.body = self.request.body, b""
+            self.feed(data)
+            if is_done():
+                return self
+            await asyncio.sleep(0.01)
+        raise AssertionError(self.events[-5:])
+
+    async def shows(self, field: str, **values: Any) -> None:
+        await self.until(lambda: self.field(field) == values)
+
+
+class Chat:
+    def __init__(self, gateway: Gateway) -> None:
+        self.gateway = gateway
+
+    def request(self, member: str, method: str, path: str, value: Any = b"", **rights: Any) -> AsgiRequest:
+        return AsgiRequest(self.gateway, method, path, value, **bearer(member, **rights))
+
+    async def do(self, member: str, method: str, path: str, value: Any = b"") -> AsgiRequest:
+        response = await self.request(member, method, path, value, trim=["*"], requests_per_s=10**6)
+        assert response.status < 300, response.body
+        return response
+
+    async def say(self, member: str, room: str, text: str = "hi") -> None:
+        await self.do(member, "PUT", f"stream/{room}")
+        await self.do(member, "POST", f"stream/{room}", {"text": text})
+
+    async def read(self, member: str, **positions: int | None) -> None:
+        await self.do(member, "POST", "read", positions)
+
+    async def open(self, member: str, **rights: Any) -> Stream:
+        stream = Stream(self.request(member, "GET", "sync", **rights))
+        return await stream.until(lambda: stream.is_ready)
+
+
+@contextlib.asynccontextmanager
+async def chatting(system: System, **options: Any) -> AsyncIterator[Chat]:
+    with tempfile.NamedTemporaryFile("w") as key:
+        print(SECRET, file=key, flush=True)
+        gateway = Gateway(client=system.new_client, keys=[key.name], **options)
+        await gateway.open()
+    yield Chat(gateway)
+    await gateway.close()
+
+
+async def total(system: System, name: str) -> int:
+    return sum([(await locate.ask(address, TOKEN, MessageType.STATUS))[name] for address in system.known.addresses])
+
+
+@in_system
+async def test_the_stream_opens_with_the_readable_rooms_newest_first(system: System) -> None:
+    async with chatting(system) as chat:
+        for member, room in ("bob", "r1"), ("bob", "r2"), ("ann", "r2"), ("bob", "r3"), ("bob", "r1"), ("bob", "secret"):
+            await chat.say(member, room, f"in {room}")
+            await asyncio.sleep(0.01)
+        await chat.read("ann", r1=1, r2=0, r4=0, secret=0)
+        stream = await chat.open("ann", read=["r*"], write=["r2"])
+        assert [name for name, _ in stream.events] == ["hello", "rooms", "ready"]
+        assert stream.request.headers["x-accel-buffering"] == "no"
+        assert stream.of("hello")[0]["member"] == "ann"
+        [last] = (await chat.do("ann", "GET", "stream/r1?view=messages&offset=0000000000000001")).json
+        numbers = {"first_seq": 1, "last_seq": 2, "revision": 1, "life": 0, "position": 1, "unread": 1}
+        assert stream.rows["r1"] == {"session": "r1", **numbers, "write": False, "last": last}
+        assert [*stream.field("unread").items()] == [("r1", 1), ("r2", 1), ("r4", 0)]
+        assert (stream.rows["r2"]["write"], stream.rows["r4"]["last"]) == (True, None)
+        assert (await chat.do("ann", "GET", "unread")).json["r2"] == 2
+        assert (await chat.request("ann", "GET", "sync?offset=-1")).status == 400
+
+
+@in_system
+async def test_own_messages_never_count_on_any_device_or_gateway(system: System) -> None:
+    async with chatting(system) as one, chatting(system) as other:
+        await one.read("alice", r=0)
+        phone, laptop = await one.open("alice"), await other.open("alice")
+        await one.say("bob", "r")
+        await other.say("alice", "r")
+        await system.client.send("r", b'{"text":\n"from Python, as alice"}')
+        await one.say("bob", "r")
+        for stream in phone, laptop, await one.open("alice"):
+            await stream.shows("last_seq", r=4)
+            assert stream.field("unread") == {"r": 2}
+        await one.read("alice", r=2)
+        await laptop.shows("position", r=2)
+        assert laptop.of("read") == [{"session": "r", "position": 2, "unread": 1}]
+    async with chatting(system) as restarted:
+        assert (await restarted.open("alice")).field("unread") == {"r": 1}
+
+
+@in_system
+async def test_edits_trims_and_deletions_change_the_preview_and_the_count(system: System) -> None:
+    async with chatting(system) as chat:
+        for _ in range(4):
+            await chat.say("bob", "r")
+        await chat.read("ann", r=0)
+        stream = await chat.open("ann")
+        await chat.do("bob", "PUT", "message/r/2", {"text": "better"})
+        await stream.shows("revision", r=2)
+        edit = {"seq": 2, "edit": "replaced", "values": [{"text": "better"}]}
+        assert stream.events[-1] == ("edits", {"session": "r", "since": 1, "revision": 2, "edits": [edit]})
+        await chat.do("bob", "DELETE", "message/r/3")
+        await stream.shows("unread", r=3)
+        await chat.do("bob", "DELETE", "message/r/4")
+        await stream.shows("unread", r=2)
+        assert stream.rows["r"]["last"]["values"] == []
+        await system.client.trim("r", before=2)
+        assert (await chat.open("ann")).field("first_seq") == {"r": 2}
+        await system.client.trim("r", before=5)
+        await stream.shows("last", r=None)
+        await chat.say("bob", "r")
+        await chat.do("bob", "DELETE", "stream/r")
+        await stream.shows("deleted", r=True)
+        await system.client.send("r", b'"again"')
+        await stream.shows("deleted", r=None)
+        assert [stream.rows["r"][name] for name in ("life", "first_seq", "last_seq", "unread")] == [1, 6, 6, 1]
+        await AsgiRequest(chat.gateway, "POST", "stream/r", stream_closed="true", **bearer("bob", trim=["*"]))
+        await stream.shows("closed", r=True)
+
+
+@in_system
+async def test_joins_and_removals_follow_grants_and_positions(system: System) -> None:
+    async with chatting(system) as chat:
+        await system.client.grant("ann", "*", write=False)
+        await chat.say("bob", "team")
+        stream = await chat.open("ann", read=["open"], write=[], grants=True)
+        await system.client.grant("ann", "team", write=False)
+        await chat.read("ann", open=0, team=1)
+        await stream.shows("position", **{"*": 0}, team=1, open=0)
+        await system.client.grant("ann", "team")
+        await stream.shows("write", **{"*": False}, team=True, open=False)
+        await chat.do("bob", "POST", "signal/team", {"typing": True})
+        await stream.until(lambda: stream.of("signal") == [{"session": "team", "sender": "bob", "value": {"typing": True}}])
+        await system.client.revoke("ann", "team")
+        await chat.read("ann", open=None)
+        await stream.shows("write", **{"*": False})
+        await chat.say("bob", "team", "after her removal")
+        await chat.do("bob", "POST", "signal/team", {"typing": False})
+        await chat.say("bob", "*")
+        await stream.shows("last_seq", **{"*": 1})
+        assert stream.seqs("team") == []
+
+
+@in_system
+async def test_a_count_far_behind_is_marked_as_a_lower_bound(system: System) -> None:
+    async with chatting(system) as chat:
+        await asyncio.gather(*(system.client.send("long", b"1") for _ in range(1_200)))
+        await asyncio.gather(*(system.client.send("large", b"x" * 300_000) for _ in range(30)))
+        await chat.read("ann", long=0, large=0)
+        stream = await chat.open("ann")
+        assert stream.field("unread_capped") == {"long": True, "large": True}
+        assert stream.rows["long"]["unread"] == 1_000
+        assert 1 < stream.rows["large"]["unread"] < 30
+        await chat.read("ann", long=200, large=25)
+        await stream.shows("unread_capped", long=None, large=None)
+        assert stream.field("unread") == {"long": 1_000, "large": 5}
+
+
+@in_system
+async def test_long_messages_are_shortened_in_rows_and_very_long_ones_come_only_as_rows(system: System) -> None:
+    async with chatting(system) as chat:
+        await chat.say("bob", "r", "é" * 5_000)
+        await chat.read("ann", r=0)
+        stream = await chat.open("ann")
+        assert stream.rows["r"]["last"]["values"] == [{"text": "é" * 200}]
+        await chat.say("bob", "r", "x" * 1_000_000)
+        await stream.shows("unread", r=2)
+        assert (stream.seqs("r"), stream.rows["r"]["last"]["shortened"]) == ([], True)
+        for body in b"[" * 5_000, b"1e999," * 500 + b"1", b"\xff\n\nevent: ready" * 200, b"[" * 600 + b"]" * 600:
+            await system.client.send("r", body)
+            assert b"Infinity" not in json.dumps((await chat.open("ann")).rows).encode()
+
+
+@in_system
+async def test_a_slow_reader_holds_little_and_gets_a_row_for_each_room(system: System) -> None:
+    async with chatting(system) as chat:
+        await chat.read("ann", busy=0, quiet=0)
+        slow, fast = await chat.open("ann"), await chat.open("ann")
+        slow.request.has_room.clear()
+        for _ in range(100):
+            await system.client.send("busy", b"x" * 20_000)
+        await system.client.send("quiet", b"1")
+        await fast.shows("unread", busy=100, quiet=1)
+        assert fast.seqs("busy") == [*range(1, 101)]
+        slow.request.has_room.set()
+        await slow.shows("unread", busy=100, quiet=1)
+        assert len(slow.seqs("busy")) < 20
+
+
+@in_system
+async def test_keep_alives_continue_while_idle_or_rate_limited_until_the_token_expires(system: System) -> None:
+    async with chatting(system) as chat:
+        await chat.read("ann", r=0)
+        stream = await chat.open("ann", bytes_per_s=1_000, valid_s=60)
+        for text in "", "x" * 30_000, "", "", "":
+            await chat.say("bob", "r", text) if text else None
+            for _ in range(2):
+                await stream.until(lambda: True)
+                await asyncio.sleep(5)
+                assert stream.request.body
+        await stream.request
+        assert (await chat.request("ann", "GET", "/healthz")).json["readers"] == 0
+
+
+@in_system
+async def test_many_rooms_open_in_order_beyond_the_limit_of_one_connection(system: System) -> None:
+    names = [f"r{k}" for k in range(330)]
+    limits = replace(DEFAULT_LIMITS, subscriptions_per_connection_max=80, subscribe_sessions_max=40)
+    async with chatting(system, limits=limits) as chat:
+        for name in names:
+            await asyncio.gather(*(system.client.send(name, b"1") for _ in range(3)))
+            await asyncio.sleep(0.002)
+        await chat.read("ann", **dict.fromkeys(names, 0))
+        stream = await chat.open("ann")
+        assert [*stream.field("unread").items()] == [(name, 3) for name in reversed(names)]
+        assert len(stream.of("rooms")) == 4
+        for name in names:
+            await chat.do("bob", "POST", f"signal/{name}", 1) if name.endswith("00") else None
+            await system.client.send(name, b"2")
+        await stream.shows("unread", **dict.fromkeys(names, 4))
+        assert len(stream.of("signal")) == 3
+        await chat.read("ann", **dict.fromkeys(names[10:]))
+        await asyncio.sleep(40)
+        assert await total(system, "subscriptions") <= 22
+        await system.client.send("r0", b"3")
+        await stream.until(lambda: stream.seqs("r0") == [4, 5])
+        await stream.request.leave()
+        await asyncio.sleep(40)
+        assert await total(system, "subscriptions") == 0
+
+
+@in_system
+async def test_a_member_with_too_many_rooms_is_told_so(system: System) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(rooms, "MEMBER_PLACES_MAX", 3)
+        async with chatting(system) as chat:
+            await chat.read("ann", a=0, b=0)
+            first, second = await chat.open("ann"), Stream(await chat.request("ann", "GET", "sync"))
+            await second.until(lambda: second.of("problem"))
+            assert (second.of("problem")[0]["status"], second.is_ready) == (429, False)
+            await first.request.leave()
+            assert len((await chat.open("ann")).rows) == 2
+
+
+async def expected_rows(system: System, member: str, positions: dict[str, int]) -> dict[str, Any]:
+    rows = {}
+    for room, position in positions.items():
+        messages = await system.client.history(room, last=10_000)
+        unread = sum(one.seq > position and one.sender != member and one.edit != "erased" for one in messages)
+        last = json.loads(b"[%b]" % messages[-1].body) if messages else None
+        rows[room] = (await system.client.heads([room]))[room], len(messages), position, unread, last
+    return rows
+
+
+def shown_rows(stream: Stream) -> dict[str, Any]:
+    return {
+        room: (
+            row["last_seq"],
+            row["last_seq"] + 1 - row["first_seq"],
+            row["position"],
+            row["unread"],
+            row["last"] and row["last"]["values"],
+        )
+        for room, row in stream.rows.items()
+    }
+
+
+async def act(system: System, chat: Chat, chance: random.Random, member: str, positions: dict[str, int]) -> None:
+    room = chance.choice("abc")
+    head = (await system.client.heads([room]))[room]
+    seq, kind = chance.randint(max(head - 6, 0), head), chance.random()
+    if kind < 0.5:
+        await system.client.send(room, b"%d" % head) if member == "alice" else None
+        await chat.request(member, "PUT", f"stream/{room}")
+        await chat.request(member, "POST", f"stream/{room}", head)
+    elif kind < 0.7:
+        await chat.read(member, **{room: seq})
+        positions[room] = max(seq, positions.get(room, 0))
+    elif kind < 0.73:
+        await chat.read(member, **{room: None})
+        positions.pop(room, None)
+    elif kind < 0.93:
+        await chat.request(member, chance.choice(["PUT", "DELETE"]), f"message/{room}/{seq}", -1, trim=["*"])
+    elif kind < 0.95:
+        await system.client.trim(room, before=max(seq - 5, 1))
+    elif kind < 0.96:
+        await chat.request(member, "DELETE", f"stream/{room}", trim=["*"])
+    else:  # As in a takeover.
+        links = parts_of(chat.gateway._client).links
+        links.link_of(room).leave(links.link_of(room).connection, "a test")
+
+
+@sizes("seeds", ci=2, long=30)
+def test_random_changes_lost_connections_and_a_division_leave_each_stream_equal_to_the_log(
+    seeds: int, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for seed in range(seeds):
+        in_system(check_random_run)(tmp_path_factory.mktemp("sync"), monkeypatch, seed=seed)
+
+
+async def check_random_run(system: System, seed: int) -> None:
+    streams: list[tuple[str, Stream]] = []
+    positions: dict[str, dict[str, int]] = {"alice": {}, "bob": {}, "cy": {}}
+
+    async def live(member: str, one: Chat, other: Chat) -> None:
+        chance = random.Random(f"{seed} {member}")
+        for step in range(60):
+            if step % 20 == 0:
+                streams.append((member, Stream(one.request(member, "GET", "sync"))))
+            await act(system, chance.choice([one, other]), chance, member, positions[member])
+
+    async with chatting(system) as one, chatting(system) as other:
+        for partitions in 0, 4, 0:
+            if partitions:
+                await system.divide(partitions)
+                continue
+            await asyncio.gather(live("alice", one, other), live("bob", one, other), live("cy", other, one))
+            await asyncio.sleep(10)
+            for member, stream in streams:
+                await stream.until(lambda: True)
+                assert shown_rows(stream) == await expected_rows(system, member, positions[member]), seed

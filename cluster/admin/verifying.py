@@ -5,13 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from trilogue.cluster.admin.verify.backup_files import verify_backup
-from trilogue.cluster.admin.verify.running_system import verify
-from trilogue.cluster.admin.verify.stopped_system import verify_down
+from trilogue.cluster.backups.checking import verify_backup
 from trilogue.cluster.backups.places import Directory, is_backup
 from trilogue.cluster.files import read_record
 from trilogue.cluster.locate import data_unless_running, locate
 from trilogue.cluster.terminal import Bars, run
+from trilogue.cluster.verify.running_system import verify
+from trilogue.cluster.verify.stopped_system import verify_down
 
 
 def verify_up_or_down(address: str | None, data: Path | None, bars: Bars) -> dict[str, Any]:

@@ -19,7 +19,7 @@ from trilogue.cluster.terminal import reporting_interruption, run, shell_command
 from trilogue.cluster.urls import shown_url
 
 if TYPE_CHECKING:
-    from trilogue.cluster.admin.rescue import RescueFacts
+    from trilogue.cluster.rescue.rescue import RescueFacts
 
 app = Commands()
 
@@ -81,7 +81,7 @@ def backup(
     data: Data = None,
     json: Json = False,
 ) -> None:
-    from trilogue.cluster.admin.backup.writing import open_place, write_backup
+    from trilogue.cluster.backups.writing import open_place, write_backup
 
     state = f"any earlier backup in {shown_url(to)} is intact: repeat the command"
     with reporting_interruption("copying", state), progress_bars() as bars:
@@ -106,8 +106,8 @@ def restore(
     data: Annotated[Path, option("DIR", "An empty or new directory for the data.", "--data", parser=named_path)],
     json: Json = False,
 ) -> None:
-    from trilogue.cluster.admin.backup.restore import restore_backup
-    from trilogue.cluster.admin.backup.writing import open_place
+    from trilogue.cluster.backups.restore import restore_backup
+    from trilogue.cluster.backups.writing import open_place
 
     with reporting_interruption("restoring", "the backup is intact: repeat the command"), progress_bars() as bars:
         report = restore_backup(open_place(source), absolute_data_path(data), bars)
@@ -143,8 +143,8 @@ def verify(
     if repair and export is not None:
         raise UsageError("--export compares an export, and --repair changes stores: pass only one of them")
     if backup is not None:
-        from trilogue.cluster.admin.backup.restore import verify_place
-        from trilogue.cluster.admin.backup.writing import open_place
+        from trilogue.cluster.backups.restore import verify_place
+        from trilogue.cluster.backups.writing import open_place
 
         if repair or (address, data, export) != (None, None, None):
             raise UsageError("--backup checks only a backup: leave out --address, --data, --export and --repair")
@@ -152,13 +152,13 @@ def verify(
             report = verify_place(open_place(backup), bars)
         end_with(report, json, _print_verified, report["ok"])
     if export is not None:
-        from trilogue.cluster.admin.verify.export_comparison import compare
+        from trilogue.cluster.export.comparison import compare
 
         with reporting_interruption("comparing the export with the stores", "nothing was changed"), progress_bars() as bars:
             report = run(compare(locate(address, data), export, bars))
         end_with(report, json, _print_compared, report["ok"])
     if repair:
-        from trilogue.cluster.admin.verify.repair import repair_stores
+        from trilogue.cluster.admin.repair import repair_stores
 
         options = "--repair --accept-loss" if accept_loss else "--repair"
         warn_deprecated(options, "`trilogue up` repairs damaged stores automatically")
@@ -218,7 +218,7 @@ def rescue(
     data: Data = None,
     json: Json = False,
 ) -> None:
-    from trilogue.cluster.admin.rescue import rescue as rescue_system
+    from trilogue.cluster.rescue.rescue import rescue as rescue_system
 
     def confirm(facts: RescueFacts) -> bool:
         _print_plan(facts)
@@ -238,7 +238,7 @@ def rescue(
 
 
 def _print_plan(facts: RescueFacts) -> None:
-    from trilogue.cluster.admin.rescue import describe_possible_loss
+    from trilogue.cluster.rescue.rescue import describe_possible_loss
 
     voters, votes = ", ".join(facts.voter_set.acceptors), ", ".join(facts.votes) or "none"
     lost = ", ".join(facts.lost) or "none"

@@ -48,9 +48,9 @@ from trilogue.client import (
     new_token,
 )
 from trilogue.cluster import DeadLetter
-from trilogue.cluster.admin.backup.restore import restore_backup
-from trilogue.cluster.admin.backup.writing import open_place
 from trilogue.cluster.admin.verifying import verify_directory
+from trilogue.cluster.backups.restore import restore_backup
+from trilogue.cluster.backups.writing import open_place
 
 WITH_BACKUP = golden.releases_with("backup")
 DAY_S = 86_400

@@ -26,8 +26,8 @@ from trilogue.actors.journal.media.files import FilesMedium
 from trilogue.actors.journal.media.redis_server import RedisConnection
 from trilogue.actors.protocol.errors import DirectoryInUse, DirectoryUnusable, LaunchError, ServerUnusable
 from trilogue.client import HistoryTrimmed, SyncClient
-from trilogue.cluster.admin.verify.stopped_system import verify_down
 from trilogue.cluster.on_ray.migration import migrate_data
+from trilogue.cluster.verify.stopped_system import verify_down
 
 ARCHIVE = Path(__file__).with_name("eventful_stores") / "data.tar.xz"
 NO_BARS = SimpleNamespace(advance=lambda *_: None)

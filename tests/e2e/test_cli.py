@@ -22,10 +22,10 @@ from local_system.waiting import eventually
 from public_surface import check_json
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.client import SyncClient
-from trilogue.cluster.admin.verify.running_system import verify
 from trilogue.cluster.locate import LocatedSystem, locate
 from trilogue.cluster.on_ray.head import alive
 from trilogue.cluster.status import gather
+from trilogue.cluster.verify.running_system import verify
 
 DEADLINE_S = 900.0
 

@@ -11,8 +11,8 @@ from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
 from trilogue.client import SyncClient
 from trilogue.cluster import launch
-from trilogue.cluster.admin.backup.restore import verify_place
-from trilogue.cluster.admin.backup.writing import open_place, write_backup
+from trilogue.cluster.backups.restore import verify_place
+from trilogue.cluster.backups.writing import open_place, write_backup
 from trilogue.cluster.locate import locate
 from trilogue.cluster.terminal import run
 

@@ -13,8 +13,7 @@ from local_system.waiting import eventually
 from s3_server import PREFIX
 from trilogue.client import Corrupt, DirectoryUnusable, HistoryTrimmed, SettingsDiffer, SyncClient
 from trilogue.cluster import launch
-from trilogue.cluster.admin.backup import writing
-from trilogue.cluster.backups import restoring
+from trilogue.cluster.backups import restoring, writing
 from trilogue.cluster.backups.places import Directory
 from trilogue.cluster.commands import cli
 from trilogue.cluster.locate import locate

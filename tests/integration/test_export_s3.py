@@ -8,7 +8,7 @@ from pyarrow import fs
 
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop
 from s3_server import PREFIX
-from trilogue.cluster.admin.verify.export_comparison import compare
+from trilogue.cluster.export.comparison import compare
 from trilogue.cluster.export.exporting import ExportSelection, export
 from trilogue.cluster.locate import LocatedSystem
 

@@ -13,9 +13,9 @@ import pytest
 
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.client import Client
-from trilogue.cluster.admin.verify.running_system import verify
 from trilogue.cluster.files import find_run_file
 from trilogue.cluster.locate import LocatedSystem
+from trilogue.cluster.verify.running_system import verify
 
 from .conftest import COPIES, PARTITIONS, back, eventually, pid_of, run, well
 

@@ -14,7 +14,7 @@ from trilogue.actors.protocol.ids import partition_of
 from trilogue.client import Client, HistoryTrimmed, SyncClient, UsageError
 from trilogue.client.client import parts_of
 from trilogue.cluster import read_sessions
-from trilogue.cluster.admin.verify.export_comparison import compare
+from trilogue.cluster.export.comparison import compare
 from trilogue.cluster.export.datasets import plan_after
 from trilogue.cluster.export.exporting import ExportSelection, export
 from trilogue.cluster.locate import LocatedSystem

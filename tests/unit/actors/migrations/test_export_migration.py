@@ -20,7 +20,7 @@ from pyarrow import dataset, fs
 import golden
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop
 from trilogue.actors.protocol.errors import DirectoryInUse, TrilogueError, UsageError, WrongCluster
-from trilogue.cluster.admin.verify.export_comparison import compare
+from trilogue.cluster.export.comparison import compare
 from trilogue.cluster.export.exporting import ExportSelection, export
 from trilogue.cluster.export.formats import migrate
 from trilogue.cluster.export.target import ExportTarget

@@ -25,7 +25,7 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     StoredSessionState,
 )
 from trilogue.client.reading.bulk import unpack_runs
-from trilogue.cluster.admin.verify.log_checker import Findings, PartitionChecker
+from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
 from trimmed_store import ANN, Store, run
 
 BODIES = [b"one", b"secret", b"three"]

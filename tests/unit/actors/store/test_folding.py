@@ -11,7 +11,7 @@ from trilogue.actors.protocol.format.records import FOLD, REVISED, Alias, Run, S
 from trilogue.actors.protocol.format.spans import ChainFollower
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.store.reader import read_without_spans
-from trilogue.cluster.admin.verify.log_checker import Findings, PartitionChecker
+from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
 from trimmed_store import LOG_ID, SMALL
 
 SENDERS = [f"{name}/{number:032x}" for number, name in enumerate(["ann", "bob", "cy"], 1)]

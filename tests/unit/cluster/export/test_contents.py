@@ -22,9 +22,9 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.client import Rights, new_token
 from trilogue.cluster import App, Context, import_messages
-from trilogue.cluster.admin.verify.export_comparison import compare
 from trilogue.cluster.commands import cli, data
 from trilogue.cluster.export import exporting
+from trilogue.cluster.export.comparison import compare
 from trilogue.cluster.export.exporting import ExportSelection, export
 from trilogue.cluster.export.formats import read_manifest, read_ranges
 from trilogue.cluster.export.manifest import deletions_in

@@ -17,8 +17,8 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.reading.cursors import parse_cursor
 from trilogue.cluster import import_messages
-from trilogue.cluster.admin.verify.export_comparison import compare
 from trilogue.cluster.export import exporting, read_tasks
+from trilogue.cluster.export.comparison import compare
 from trilogue.cluster.export.datasets import plan_after
 from trilogue.cluster.export.manifest import Manifest
 from trilogue.cluster.importing.requests import Requests

@@ -27,8 +27,8 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.reading.tables import SCHEMA
-from trilogue.cluster.admin.verify.export_comparison import compare
 from trilogue.cluster.export import exporting
+from trilogue.cluster.export.comparison import compare
 from trilogue.cluster.export.exporting import ExportSelection, begin, export
 from trilogue.cluster.export.formats import read_manifest
 from trilogue.cluster.export.manifest import (

@@ -23,11 +23,11 @@ from trilogue.client import Client, Forbidden, HistoryTrimmed, ImportConflict, I
 from trilogue.client.client import parts_of
 from trilogue.client.connection.links import Links
 from trilogue.cluster import App, import_messages
-from trilogue.cluster.admin.verify.log_checker import Findings, PartitionChecker
 from trilogue.cluster.commands import cli
 from trilogue.cluster.export.exporting import ExportSelection, export
 from trilogue.cluster.importing.loading import Loader
 from trilogue.cluster.locate import LocatedSystem
+from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.guarantee("G16")

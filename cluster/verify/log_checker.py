@@ -59,7 +59,7 @@ from trilogue.actors.protocol.layout import partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.timing.log_clock import Times, ago
-from trilogue.cluster.admin.verify.fold_checker import FoldChecker, Gap
+from trilogue.cluster.verify.fold_checker import FoldChecker, Gap
 
 PROBLEMS_KEPT_MAX = 1_000
 

@@ -11,7 +11,7 @@ import pytest
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, encode_frame
 from trilogue.actors.protocol.format.records import ALIAS, EXPIRY, FLOOR, GONE, JUMPS, KEYED, RUN, SKIP, TRIM, pack_records
 from trilogue.actors.protocol.ids import partition_of
-from trilogue.cluster.admin.verify.log_checker import PROBLEMS_KEPT_MAX, Findings, PartitionChecker
+from trilogue.cluster.verify.log_checker import PROBLEMS_KEPT_MAX, Findings, PartitionChecker
 
 LOG, PARTITIONS, FRAME_BYTES_MAX = 7, 4, 1 << 20
 STORES = ("store-1", "store-2", "store-3")

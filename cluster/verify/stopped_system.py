@@ -22,11 +22,11 @@ from trilogue.actors.protocol.format.compacted_frame import header_of
 from trilogue.actors.protocol.layout import generation_of, partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.store.contents import StoreContents
-from trilogue.cluster.admin.verify.log_checker import Findings, PartitionChecker
 from trilogue.cluster.config.placement import own_directory
 from trilogue.cluster.config.settings import redis_credentials
 from trilogue.cluster.files import ClusterRecord, read_record, store_names
 from trilogue.cluster.terminal import Bars, shell_command_line
+from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
 
 ANY_STORE = "the stores"
 

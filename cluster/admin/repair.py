@@ -18,8 +18,6 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import LaunchError
 from trilogue.actors.status import StoreStatus
-from trilogue.cluster.admin.verify.accept_loss import replace_lost_frames
-from trilogue.cluster.admin.verify.running_system import verify
 from trilogue.cluster.admin.verifying import verify_directory
 from trilogue.cluster.config.settings import settings_of
 from trilogue.cluster.files import read_record
@@ -30,6 +28,8 @@ from trilogue.cluster.on_ray.startup import start_lock
 from trilogue.cluster.status import gather, stores_in, writer_of
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Bars, run, shell_command_line
+from trilogue.cluster.verify.accept_loss import replace_lost_frames
+from trilogue.cluster.verify.running_system import verify
 
 START_TIMEOUT_S: Final = 180
 LOSSY_START_TIMEOUT_S: Final = 30

@@ -32,7 +32,6 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.client.client import parts_of
 from trilogue.client.reading.bulk import PartitionStores, SeqRange
 from trilogue.client.reading.tables import SCHEMA, Columns, Tables, headers_column
-from trilogue.cluster.admin.verify.log_checker import Findings
 from trilogue.cluster.export.columns import FILE_SCHEMA, text_of
 from trilogue.cluster.export.formats import DAMAGED, read_manifest, read_ranges
 from trilogue.cluster.export.history_checks import SET_BACK, HistoryChecks
@@ -52,6 +51,7 @@ from trilogue.cluster.export.manifest import (
 from trilogue.cluster.export.target import ExportTarget
 from trilogue.cluster.locate import LocatedSystem, client_of
 from trilogue.cluster.terminal import Bars, one_line
+from trilogue.cluster.verify.log_checker import Findings
 
 Parts = AsyncGenerator[pa.Table, None]
 BATCH_ROWS: Final = 16 * 1024

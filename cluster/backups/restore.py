@@ -7,14 +7,14 @@ from pathlib import Path
 from typing import Any
 
 from trilogue.actors.protocol.errors import Corrupt, DirectoryInUse, DirectoryUnusable, UsageError
-from trilogue.cluster.admin.backup.destination import OF_A_FILE_SYSTEM
-from trilogue.cluster.admin.verify.backup_files import verify_backup
-from trilogue.cluster.admin.verify.stopped_system import verify_down
+from trilogue.cluster.backups.checking import verify_backup
+from trilogue.cluster.backups.destination import OF_A_FILE_SYSTEM
 from trilogue.cluster.backups.manifest import APPS, FOLDER, RECORD, TOKEN, valid_manifest
 from trilogue.cluster.backups.places import Directory, Place, is_backup
 from trilogue.cluster.backups.restoring import BUILDING, building, unpack, whole_manifest
 from trilogue.cluster.files import make_directory, read_record, sync
 from trilogue.cluster.terminal import Bars, shell_command_line
+from trilogue.cluster.verify.stopped_system import verify_down
 
 
 def restore_backup(place: Place, data: Path, bars: Bars) -> dict[str, Any]:

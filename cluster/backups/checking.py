@@ -8,11 +8,11 @@ from typing import Any, Final
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.layout import partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.cluster.admin.verify.log_checker import Findings, PartitionChecker
 from trilogue.cluster.backups.manifest import FOLDER, Manifest
 from trilogue.cluster.backups.pieces import evident_problems, read_piece
 from trilogue.cluster.backups.places import Place, read_manifest
 from trilogue.cluster.terminal import Bars
+from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
 
 THE_BACKUP: Final = "the backup"
 

@@ -18,7 +18,7 @@ from trilogue.actors.protocol.format.inherited_frames import marker_in
 from trilogue.actors.protocol.format.records import Inherited
 from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
 from trilogue.actors.protocol.layout import partition_number
-from trilogue.cluster.admin.backup_cut import CUT_WAIT_S, Cut
+from trilogue.cluster.backups.cut import CUT_WAIT_S, Cut
 from trilogue.cluster.backups.manifest import ChainEnd, LogCopy
 from trilogue.cluster.backups.pieces import follow
 from trilogue.cluster.locate import LocatedSystem, ask, connection_to

@@ -11,7 +11,7 @@ from typing import Final
 
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
-from trilogue.cluster.admin.backup_cut import Cut
+from trilogue.cluster.backups.cut import Cut
 from trilogue.cluster.changes import request_supervisor
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.status import leading

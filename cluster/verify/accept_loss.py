@@ -36,8 +36,8 @@ from trilogue.actors.protocol.format.records import (
 from trilogue.actors.protocol.format.spans import Link, clipped
 from trilogue.actors.protocol.ids import EPOCH_NUMBERS, follows
 from trilogue.actors.protocol.messages import Edit
-from trilogue.cluster.admin.verify.stopped_system import ScannedStore, chain_of, copies_of, scan_store
 from trilogue.cluster.files import ClusterRecord, store_names
+from trilogue.cluster.verify.stopped_system import ScannedStore, chain_of, copies_of, scan_store
 
 UNKNOWN_SENDER: Final = "lost/" + "0" * 32
 

@@ -16,8 +16,8 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.replication.cuts import HOLD_MS_MAX, HoldEnd, overrun_logs, unconfirmed_logs
 from trilogue.actors.protocol.replication.partition_record import decode_record, encode_record, record_key
 from trilogue.actors.replication.register_client import RegisterClient
-from trilogue.cluster.admin import backup_cut
-from trilogue.cluster.admin.backup_cut import Cut, read_cut
+from trilogue.cluster.backups import cut as backup_cut
+from trilogue.cluster.backups.cut import Cut, read_cut
 from trilogue.cluster.files import ClusterRecord
 from trilogue.cluster.locate import ask, connection_to
 

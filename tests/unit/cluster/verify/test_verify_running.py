@@ -11,8 +11,8 @@ import pytest
 
 from trilogue.actors.protocol.format.records import FLOOR, TRIM
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.cluster.admin.verify import running_system as verify
-from trilogue.cluster.admin.verify.log_checker import Findings, PartitionChecker
+from trilogue.cluster.verify import running_system as verify
+from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
 from trimmed_store import LOG_ID, SMALL, Store, filled
 
 PAGE_FRAMES = 10

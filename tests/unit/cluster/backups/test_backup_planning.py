@@ -2,8 +2,8 @@
 
 import pytest
 
-from trilogue.cluster.admin.backup.planning import merges, touched
 from trilogue.cluster.backups.manifest import ChainEnd, Piece
+from trilogue.cluster.backups.planning import merges, touched
 
 
 def piece(size, last=0):

@@ -24,7 +24,7 @@ from trilogue.client import Client, InvalidRange, Rights, new_token
 from trilogue.client.client import parts_of
 from trilogue.client.reading.cursors import cursor_text, parse_cursor
 from trilogue.cluster.admin.messages import PatternTail
-from trilogue.cluster.admin.verify.export_comparison import compare
+from trilogue.cluster.export.comparison import compare
 from trilogue.cluster.export.datasets import plan_after
 from trilogue.cluster.export.exporting import ExportSelection, export
 from trilogue.cluster.export.formats import read_manifest

@@ -22,13 +22,13 @@ from trilogue.actors.protocol.errors import DirectoryInUse, Unavailable, WrongCl
 from trilogue.actors.protocol.format.compacted_frame import is_compacted
 from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
 from trilogue.actors.protocol.layout import partition_number
-from trilogue.cluster.admin.backup.destination import Destination
-from trilogue.cluster.admin.backup.log_source import Divided, LogSource
-from trilogue.cluster.admin.backup.planning import PIECE_BYTES_MAX, merges, piece_bytes, touched
-from trilogue.cluster.admin.backup_cut import Cut, read_cut
-from trilogue.cluster.admin.last_backup import note_backup
+from trilogue.cluster.backups.cut import Cut, read_cut
+from trilogue.cluster.backups.destination import Destination
+from trilogue.cluster.backups.last_backup import note_backup
+from trilogue.cluster.backups.log_source import Divided, LogSource
 from trilogue.cluster.backups.manifest import APPS, RECORD, TOKEN, ChainEnd, LogCopy, Manifest, Piece
 from trilogue.cluster.backups.places import Directory, Place, read_file
+from trilogue.cluster.backups.planning import PIECE_BYTES_MAX, merges, piece_bytes, touched
 from trilogue.cluster.files import MEMORY_DEFAULT, ClusterRecord, record_text
 from trilogue.cluster.locate import LocatedSystem, connection_to
 from trilogue.cluster.terminal import Bars
@@ -40,7 +40,7 @@ def open_place(where: str) -> Place:
     """Return the place that a directory's name or a URL names. Raises `UsageError`."""
     if "://" not in where:
         return Directory(Path(where).absolute())
-    from trilogue.cluster.admin.backup.remote_place import place_at
+    from trilogue.cluster.backups.remote_place import place_at
 
     return place_at(where)
 

@@ -1,0 +1,1 @@
+"""Brings back a system whose metadata quorum has lost its majority."""

@@ -20,8 +20,8 @@ import typer
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.bench import limits
-from trilogue.cluster.commands.declaring import Commands
-from trilogue.cluster.commands.options import bytes_option, named_path, seconds_option
+from trilogue.cli.commands.declaring import Commands
+from trilogue.cli.commands.options import bytes_option, named_path, seconds_option
 from trilogue.cluster.terminal import reporting_interruption, write_lines
 
 DEFAULT_SEED = 1
@@ -528,7 +528,7 @@ def _run(
     from trilogue.bench.harness.system import SystemOptions, own_environment
     from trilogue.bench.output import plots
     from trilogue.bench.output.report import Progress, show, write_json
-    from trilogue.cluster.console import OutputConsole
+    from trilogue.cli.console import OutputConsole
 
     state = "nothing was written" + ("" if address is not None else ", and the measured system has been stopped")
     ray_address = None if address is not None else _ray_to_join(scenario, nodes, options.get("restate"))

@@ -8,6 +8,7 @@ COPY --chown=ray:users client /tmp/trilogue/client
 COPY --chown=ray:users cluster /tmp/trilogue/cluster
 COPY --chown=ray:users durable /tmp/trilogue/durable
 COPY --chown=ray:users gateway /tmp/trilogue/gateway
+COPY --chown=ray:users cli /tmp/trilogue/cli
 COPY --chown=ray:users testing /tmp/trilogue/testing
 COPY --chown=ray:users bench /tmp/trilogue/bench
 

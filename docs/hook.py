@@ -27,8 +27,8 @@ from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
 
 from trilogue import client
+from trilogue.cli.main import app
 from trilogue.cluster import launch  # noqa: F401  (Defines `NeedsRescue`, which belongs in the hierarchy of errors.)
-from trilogue.cluster.commands.cli import app
 
 ROOT = Path(__file__).resolve().parents[1]
 PAGES_OUTSIDE_DOCS = {

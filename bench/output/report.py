@@ -24,7 +24,7 @@ from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.bench import limits
 from trilogue.bench.load.checker import Verdict
 from trilogue.bench.load.workload import Ints
-from trilogue.cluster.console import OutputConsole
+from trilogue.cli.console import OutputConsole
 
 CPU_ROLES = ("client", "session", "store")
 Row = tuple[str, str | Text, str]  # name, value, explanation

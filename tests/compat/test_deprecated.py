@@ -13,8 +13,8 @@ import typer
 
 from trilogue.actors.protocol.timing.backoff import register_after_s
 from trilogue.bench.cli import app as bench
+from trilogue.cli.main import app
 from trilogue.client import DEFAULT_LIMITS, Ack, HistoryTrimmed, Limits, Message
-from trilogue.cluster.commands.cli import app
 
 pytestmark = pytest.mark.filterwarnings("error::FutureWarning")
 DEPRECATED_LIMITS = {"redis_page_bytes": 2 * 1024 * 1024, "register_backoff_ms": 10, "register_backoff_longest_ms": 300}

@@ -32,6 +32,7 @@ from golden_values import DECLARED, UNDECLARED, Line, ValueBox, exactly
 from local_system.gateway import LocalGateway
 from local_system.system import COMMAND_TIMEOUT_S
 from local_system.waiting import eventually
+from trilogue.cli.operations.verifying import verify_directory
 from trilogue.client import (
     CallFailed,
     ConflictingKey,
@@ -48,7 +49,6 @@ from trilogue.client import (
     new_token,
 )
 from trilogue.cluster import DeadLetter
-from trilogue.cluster.admin.verifying import verify_directory
 from trilogue.cluster.backups.restore import restore_backup
 from trilogue.cluster.backups.writing import open_place
 

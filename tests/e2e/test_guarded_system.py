@@ -21,8 +21,8 @@ import yaml
 from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
 from prometheus import program, prometheus
+from trilogue.cli import main as cli
 from trilogue.client import Client, NotAuthorized, Rights, SyncClient, new_token
-from trilogue.cluster.commands import cli
 
 APP = "from trilogue.cluster import App\napp = App('g')\napp.on('room-*')(lambda event, ctx: None)\n"
 WATCHING = ["status", "nodes", "top", "logs", "metrics"]

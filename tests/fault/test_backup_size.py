@@ -17,7 +17,7 @@ BODY_BYTES = 2_000
 FILLER = random.Random(1)
 WITH_PEAK_MEMORY = """
 import re, sys
-from trilogue.cluster.commands import cli
+from trilogue.cli import main as cli
 code = cli.run(sys.argv[1:])
 print(re.search(r"VmHWM:\\s*(\\d+)", open("/proc/self/status").read())[1], file=sys.stderr)
 sys.exit(code)

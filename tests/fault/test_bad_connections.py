@@ -30,8 +30,8 @@ from trilogue.actors.net.tls import Tls
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import KIB, MIB
+from trilogue.cli.operations.certs import issue
 from trilogue.client import Client, Rights, new_token
-from trilogue.cluster.admin.certs import issue
 
 BAD, HALF_OPEN, ALONE, BATCH = 10_000, 200, 3_000, 200
 

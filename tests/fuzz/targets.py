@@ -40,10 +40,10 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB
 from trilogue.actors.protocol.replication.partition_record import decode_record
 from trilogue.actors.runtime.event_log import line_of, read_logs
+from trilogue.cli.operations.certs import issue
 from trilogue.client import Rights, new_token
 from trilogue.client.connection.discovery import split_addresses
 from trilogue.client.reading.bulk import unpack_runs
-from trilogue.cluster.admin.certs import issue
 from trilogue.cluster.config.settings import settings_of
 from trilogue.cluster.files import ClusterRecord, Places, actor_names, fields_of, read_record, read_run_file
 from trilogue.cluster.gateway import Gateway

@@ -12,11 +12,11 @@ import releases
 from local_system.bare import NEW, TOKEN, BareSystem, serving
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.replication.cuts import HoldEnd
+from trilogue.cli import main as cli
 from trilogue.cluster import launch
 from trilogue.cluster.backups import cut as backup_cut
 from trilogue.cluster.backups.cut import read_cut
 from trilogue.cluster.backups.last_backup import note_backup
-from trilogue.cluster.commands import cli
 from trilogue.cluster.locate import LocatedSystem, locate
 
 

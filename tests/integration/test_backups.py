@@ -11,11 +11,11 @@ import pytest
 
 from local_system.waiting import eventually
 from s3_server import PREFIX
+from trilogue.cli import main as cli
 from trilogue.client import Corrupt, DirectoryUnusable, HistoryTrimmed, SettingsDiffer, SyncClient
 from trilogue.cluster import launch
 from trilogue.cluster.backups import restoring, writing
 from trilogue.cluster.backups.places import Directory
-from trilogue.cluster.commands import cli
 from trilogue.cluster.locate import locate
 from trilogue.cluster.terminal import run
 

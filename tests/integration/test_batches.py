@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from trilogue.cli import main as cli
 from trilogue.cluster import App
-from trilogue.cluster.commands import cli
 from trilogue.testing import TestSystem
 
 

@@ -10,8 +10,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from local_system.bare import TOKEN, BareSystem, serving
+from trilogue.cli import main as cli
 from trilogue.client import SyncClient
-from trilogue.cluster.commands import cli
 
 PATIENCE_S = 600
 
@@ -33,7 +33,7 @@ def test_the_cli_and_the_sync_client_can_list_sessions_and_read_messages_by_time
 
     (token := system.root / "token").write_text(TOKEN)
     monkeypatch.setenv("TRILOGUE_TOKEN_FILE", str(token))
-    monkeypatch.setattr("trilogue.cluster.admin.messages.PAGE_SESSIONS", 2)
+    monkeypatch.setattr("trilogue.cli.operations.messages.PAGE_SESSIONS", 2)
     with SyncClient("ann", address=",".join(system.addresses), token=TOKEN) as client:
         for session in ["room-*", "room-\x1b[2J\n", *["room-1"] * 12]:
             client.send(session, b"hello")

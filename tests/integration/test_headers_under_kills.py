@@ -8,7 +8,7 @@ import json
 import pytest
 
 from local_system.bare import TOKEN, serving
-from trilogue.cluster.commands import cli
+from trilogue.cli import main as cli
 
 PATIENCE_S = 600
 

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 import pytest
 
 from local_system.waiting import eventually
+from trilogue.cli import main as cli
 from trilogue.client import CallFailed, SyncClient
 from trilogue.cluster import App, Context, launch
-from trilogue.cluster.commands import cli
 
 DEADLINE_S = 180
 ODD_NAME = "approval \x1b[2J\u202e"

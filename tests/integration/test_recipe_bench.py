@@ -18,7 +18,7 @@ from redis_server import NewServer
 from trilogue.bench.load.checker import Ledger, ReadChecker, Verdict
 from trilogue.bench.load.workload import at_random
 from trilogue.bench.scenarios.loads.redis_recipe import RecipeAck, StreamEntry, acks_of, connected, recipe_messages_of, rows_in
-from trilogue.cluster.commands.cli import run
+from trilogue.cli.main import run
 
 KILLS = 8
 EXACT = KILLS // 2

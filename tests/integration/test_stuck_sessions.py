@@ -10,9 +10,9 @@ import pytest
 
 from local_system.scripts import DEADLINE_S
 from local_system.waiting import eventually
+from trilogue.cli import main as cli
 from trilogue.client import SyncClient
 from trilogue.cluster import App, RetryPolicy, launch
-from trilogue.cluster.commands import cli
 from trilogue.cluster.health import groups
 from trilogue.durable.management import group_status
 

@@ -9,9 +9,9 @@ import pytest
 
 from local_system.scripts import DEADLINE_S
 from local_system.waiting import eventually
+from trilogue.cli import main as cli
 from trilogue.client import SyncClient
 from trilogue.cluster import App, Context, TerminalError, launch
-from trilogue.cluster.commands import cli
 
 TEXT = "<b>\x1b[2J\u202e"
 app = App("shop")

@@ -118,7 +118,7 @@ def _function(owner: str, function: Any) -> Iterator[str]:
 def _commands() -> Iterator[str]:
     import typer
 
-    from trilogue.cluster.commands.cli import app
+    from trilogue.cli.main import app
 
     yield from _command("command trilogue", typer.main.get_command(app))
     for plugin in entry_points(group="trilogue.commands"):

@@ -72,7 +72,7 @@ def test_install_advice_refers_to_a_source_checkout_if_trilogue_has_no_package_m
     [
         (
             "uvicorn",
-            "from trilogue.cluster.admin.gateway_launcher import parse_gateway_options as parse; parse('4437', None, None)",
+            "from trilogue.cli.operations.gateway_launcher import parse_gateway_options as parse; parse('4437', None, None)",
             "http",
         ),
         ("ray", "from trilogue.cluster import read_sessions; read_sessions()", "data"),

@@ -82,7 +82,7 @@ def test_the_api_reference_documents_every_exported_name(package):
 def test_every_command_in_the_manual_exists():
     pages = [ROOT / "README.md", *(ROOT / "docs").glob("*.md")]
     named = {name for page in pages for name in re.findall(r"(?:`|\$ )trilogue ([a-z][a-z-]*)", page.read_text())}
-    program = "from trilogue.cluster.commands.cli import main; main()"
+    program = "from trilogue.cli.main import main; main()"
     listed = subprocess.check_output([sys.executable, "-c", program, "--help"], text=True)
     assert "tail" in named
     assert named - {*re.findall(r"^  ([a-z-]+) ", listed, re.MULTILINE)} == set()

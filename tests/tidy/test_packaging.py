@@ -87,7 +87,7 @@ def test_wheel_has_the_licence_and_the_entry_points(wheel: Path) -> None:
         names = archive.namelist()
         (entry_points,) = (archive.read(name).decode() for name in names if name.endswith("entry_points.txt"))
     assert any(name.endswith("licenses/LICENSE") for name in names)
-    assert "trilogue = trilogue.cluster.commands.cli:main" in entry_points
+    assert "trilogue = trilogue.cli.main:main" in entry_points
     assert "[trilogue.commands]" in entry_points
 
 

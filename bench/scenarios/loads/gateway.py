@@ -29,7 +29,7 @@ from trilogue.bench.load.checker import Verdict
 from trilogue.bench.load.driver import ClientLoad, LoadTarget, Report, disable_gc
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import Workload
-from trilogue.cluster.admin.gateway_launcher import parse_gateway_options
+from trilogue.cli.operations.gateway_launcher import parse_gateway_options
 from trilogue.cluster.files import write_whole
 
 ENDLESS: Final = 10**9

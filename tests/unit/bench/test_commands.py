@@ -29,7 +29,7 @@ from trilogue.bench.load.machine import commit
 from trilogue.bench.output import plots
 from trilogue.bench.output.report import BaselineFigures, BenchOutcome, BenchResult, CpuUs, Latency, show, spread, write_json
 from trilogue.bench.scenarios import floor, redis_recipe
-from trilogue.cluster.commands.cli import run
+from trilogue.cli.main import run
 from trilogue.cluster.files import PROGRAM, RayRun, RunFile
 
 

@@ -19,7 +19,7 @@ from trilogue.bench.load.driver import Report
 from trilogue.bench.load.endpoint import Endpoint
 from trilogue.bench.load.subprocesses import ProgressUpdate
 from trilogue.bench.output.report import Progress
-from trilogue.cluster.commands.cli import run
+from trilogue.cli.main import run
 
 SECOND = 1_000_000_000
 STARTS_NS = [500 * SECOND, 90_000 * SECOND, 7 * SECOND]  # the same moment on three clocks

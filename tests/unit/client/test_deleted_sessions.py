@@ -10,9 +10,9 @@ import pytest
 
 from asgi import AsgiRequest
 from in_process_system import TOKEN, System, in_system
+from trilogue.cli.operations import messages as commands
 from trilogue.client import Client, ConflictingKey, Forbidden, HistoryTrimmed, Message, Rights, UnexpectedSeq, new_token
 from trilogue.cluster import App, Context, Event, RetryPolicy
-from trilogue.cluster.admin import messages as commands
 from trilogue.cluster.gateway import Gateway
 
 Delete = Callable[[System], Awaitable[object]]

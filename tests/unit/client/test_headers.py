@@ -21,8 +21,8 @@ from trilogue.actors.net.handshake import Handshake
 from trilogue.actors.protocol.format.compacted_frame import compact_frame, version_needed
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.messages import MessageWithHeaders
+from trilogue.cli.commands.sessions import _headers_of, print_json, print_line
 from trilogue.client import DEFAULT_LIMITS, Client, InvalidHeaders, MessageTooLarge, UsageError, VersionMismatch
-from trilogue.cluster.commands.sessions import _headers_of, print_json, print_line
 from trilogue.cluster.export.comparison import compare
 from trilogue.cluster.export.exporting import ExportSelection, export
 

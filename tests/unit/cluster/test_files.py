@@ -24,9 +24,9 @@ from trilogue.actors.protocol.errors import (
     SettingsDiffer,
     Unavailable,
 )
+from trilogue.cli.operations import up_down
+from trilogue.cli.operations.up_down import check_same
 from trilogue.client.connection.discovery import run_file as user_run_file
-from trilogue.cluster.admin import up_down
-from trilogue.cluster.admin.up_down import check_same
 from trilogue.cluster.config.settings import open_data, settings_of
 from trilogue.cluster.files import (
     Places,

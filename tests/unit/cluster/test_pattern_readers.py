@@ -20,10 +20,10 @@ from in_process_system import TOKEN, System, in_system
 from local_system.gateway import SECRET, token_of
 from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.session import followers
+from trilogue.cli.commands import sessions as commands
 from trilogue.client import DEFAULT_LIMITS, TrilogueError
 from trilogue.client.reading import pattern_source
 from trilogue.client.reading.cursors import parse_cursor
-from trilogue.cluster.commands import sessions as commands
 from trilogue.cluster.export import datasets, read_tasks
 from trilogue.cluster.gateway import Gateway
 from trilogue.cluster.locate import LocatedSystem

@@ -10,8 +10,8 @@ from trilogue.actors.net.tls import check_actors_files
 from trilogue.actors.net.tokens import Trust, read_token
 from trilogue.actors.protocol.errors import DirectoryUnusable, UsageError
 from trilogue.bench.load.workload import read_conversation
+from trilogue.cli.operations.certs import issue
 from trilogue.client.connection.discovery import find
-from trilogue.cluster.admin.certs import issue
 from trilogue.cluster.config.settings import open_data, redis_credentials, settings_of
 from trilogue.cluster.files import RayRun, RunFile, read_record, read_run_file
 

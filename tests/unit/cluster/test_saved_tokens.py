@@ -3,7 +3,7 @@
 import hmac
 
 from trilogue.actors.net.handshake import NONCE_BYTES, Handshake
-from trilogue.cluster.commands import cli
+from trilogue.cli import main as cli
 
 
 def test_token_with_a_byte_order_mark_from_an_older_peer_is_accepted():

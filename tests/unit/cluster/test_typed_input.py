@@ -14,8 +14,9 @@ import typer
 from trilogue.actors.protocol.errors import InvalidSettings, UsageError
 from trilogue.actors.protocol.messages import Message
 from trilogue.bench import cli as bench
+from trilogue.cli import main as cli
+from trilogue.cli.commands import sessions
 from trilogue.client import Client
-from trilogue.cluster.commands import cli, sessions
 from trilogue.cluster.config.settings import settings_of, split_listen
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.terminal import shell_command_line

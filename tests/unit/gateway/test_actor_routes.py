@@ -27,11 +27,11 @@ from asgi import AsgiRequest
 from in_process_system import System, in_system
 from local_system.gateway import SECRET, token_of
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
+from trilogue.cli.commands import actor_calls as commands
+from trilogue.cli.operations import actor_calls
+from trilogue.cli.operations.actor_calls import CommandLineCall
 from trilogue.client import CallTimeout, ConflictingKey, TrilogueError, UsageError
 from trilogue.cluster import App, Context, TerminalError, read_only
-from trilogue.cluster.admin import actor_calls
-from trilogue.cluster.admin.actor_calls import CommandLineCall
-from trilogue.cluster.commands import actor_calls as commands
 from trilogue.cluster.gateway import Gateway
 from trilogue.durable.catalogue import publishing
 from trilogue.durable.management import operator_commands

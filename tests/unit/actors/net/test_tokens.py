@@ -22,8 +22,8 @@ from trilogue.actors.net.tls import Tls, check_actors_files
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, Limits
+from trilogue.cli.operations.certs import issue
 from trilogue.client import NotAuthorized, ProtocolError, Rights, new_token
-from trilogue.cluster.admin.certs import issue
 from trilogue.cluster.files import ClusterRecord
 from trilogue.cluster.machines import System, keep, system_in
 

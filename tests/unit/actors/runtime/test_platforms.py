@@ -11,8 +11,8 @@ import pytest
 from trilogue.actors.protocol.errors import DirectoryUnusable, LaunchError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.store.acceptor import Acceptor
+from trilogue.cli.main import run
 from trilogue.cluster import launch
-from trilogue.cluster.commands.cli import run
 from trilogue.cluster.on_ray import head as ray_head
 
 

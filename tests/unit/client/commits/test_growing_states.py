@@ -9,6 +9,7 @@ import pytest
 
 from in_process_system import PARTITIONS, TOKEN, in_system
 from trilogue.actors.protocol.ids import partition_of
+from trilogue.cli.operations import actor_calls
 from trilogue.client import (
     CallFailed,
     Client,
@@ -24,7 +25,6 @@ from trilogue.client.client import parts_of
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.state_log import states_of
 from trilogue.cluster import App, Context, read_only
-from trilogue.cluster.admin import actor_calls
 from trilogue.durable import states
 from trilogue.durable.management import operator_commands
 from trilogue.durable.workers import state_cache

@@ -20,10 +20,10 @@ from local_system.gateway import SECRET, token_of
 from trilogue.actors.protocol.errors import WrongCluster
 from trilogue.actors.protocol.replication import takeover
 from trilogue.actors.replication.replicated_log import ReplicatedLog
+from trilogue.cli.operations.messages import PatternTail
 from trilogue.client import Client, InvalidRange, Rights, new_token
 from trilogue.client.client import parts_of
 from trilogue.client.reading.cursors import cursor_text, parse_cursor
-from trilogue.cluster.admin.messages import PatternTail
 from trilogue.cluster.export.comparison import compare
 from trilogue.cluster.export.datasets import plan_after
 from trilogue.cluster.export.exporting import ExportSelection, export

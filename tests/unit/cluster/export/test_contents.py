@@ -20,9 +20,10 @@ import pytest
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.replication.replicated_log import ReplicatedLog
+from trilogue.cli import main as cli
+from trilogue.cli.commands import data
 from trilogue.client import Rights, new_token
 from trilogue.cluster import App, Context, import_messages
-from trilogue.cluster.commands import cli, data
 from trilogue.cluster.export import exporting
 from trilogue.cluster.export.comparison import compare
 from trilogue.cluster.export.exporting import ExportSelection, export

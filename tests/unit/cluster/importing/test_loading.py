@@ -19,11 +19,11 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.sequencing.mutations import MutationOutcome
 from trilogue.actors.protocol.sequencing.placements import Placement, placement_of
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
+from trilogue.cli import main as cli
 from trilogue.client import Client, Forbidden, HistoryTrimmed, ImportConflict, InvalidImport, Rights, Unavailable, new_token
 from trilogue.client.client import parts_of
 from trilogue.client.connection.links import Links
 from trilogue.cluster import App, import_messages
-from trilogue.cluster.commands import cli
 from trilogue.cluster.export.exporting import ExportSelection, export
 from trilogue.cluster.importing.loading import Loader
 from trilogue.cluster.locate import LocatedSystem

@@ -17,8 +17,8 @@ from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, LOG_REPEATS_MAX
 from trilogue.actors.runtime.counters import Counts
 from trilogue.actors.runtime.event_log import EventLog, line_of, read_logs
+from trilogue.cli.operations.certs import issue
 from trilogue.client import NumberTooHigh
-from trilogue.cluster.admin.certs import issue
 from trilogue.cluster.health.doctor import of_clock, of_disk, of_machines
 from trilogue.cluster.locate import connection_to
 from trilogue.cluster.metrics.activity import ActorActivity, activity_between

@@ -21,7 +21,7 @@ from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, encode_frame
 from trilogue.actors.protocol.format.records import RUN, pack_records
 from trilogue.actors.protocol.ids import partition_of
-from trilogue.cluster.commands.cli import run as cli
+from trilogue.cli.main import run as cli
 from trilogue.cluster.files import ClusterRecord, read_record, write_record
 from trilogue.cluster.verify.accept_loss import replace_lost_frames
 from trilogue.cluster.verify.stopped_system import verify_down

@@ -1,0 +1,183 @@
+"""`trilogue call`, `result`, `state`, `timeline` and `classes`. Results and states are printed as JSON."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from trilogue.actors.printable import printable_block
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.cli.commands.declaring import Commands
+from trilogue.cli.commands.options import Address, Data, Json, flag, named_by, option, read_standard_input, seconds_option
+from trilogue.cli.commands.output import FAILURE, end_with, json_lines
+from trilogue.cluster.locate import locate
+from trilogue.cluster.terminal import json_text, reporting_interruption, run, shell_command_line, write_lines
+
+if TYPE_CHECKING:
+    from trilogue.durable.catalogue.entries import ClassDescription, Schema
+
+app = Commands()
+
+ClassName = Annotated[str, typer.Argument(metavar="CLASS", help="The actor's class.")]
+ActorId = Annotated[str, typer.Argument(metavar="ID", help="The actor's id.")]
+Timeout = Annotated[float, seconds_option("How long to wait, such as 10 (seconds), 500ms or 2m.", least=0.001, most=86_400)]
+
+
+@app.command(help="Call a method of a durable actor, and print its result. Exit code 1: the call failed, or may still run.")
+def call(
+    class_name: ClassName,
+    actor_id: ActorId,
+    method: Annotated[str, typer.Argument(metavar="METHOD", help="The method; `trilogue classes` lists them.")],
+    words: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[NAME=VALUE]...", help="The arguments, or one JSON object; - reads that from standard input."),
+    ] = None,
+    key: Annotated[str | None, option("KEY", "For 24 hours, a repeated call gets the original's result.", "--key")] = None,
+    timeout: Timeout = 60.0,
+    no_wait: Annotated[bool, flag("Only store the call; `trilogue result` fetches its result.", "--no-wait")] = False,
+    one_way: Annotated[bool, flag("Only store the call, and keep no result.", "--one-way")] = False,
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    from trilogue.cli.operations import actor_calls
+
+    if no_wait and one_way:
+        raise UsageError("--no-wait keeps the call's result, and --one-way does not: pass only one of them")
+    system = locate(address, data)
+    with reporting_interruption("reading standard input", "nothing was sent"):
+        given: list[str] | list[bytes] = [read_standard_input()] if words == ["-"] else words or []
+    mode: actor_calls.Mode = "one-way" if one_way else "start" if no_wait else "wait"
+    wanted = actor_calls.CommandLineCall(class_name, actor_id, method, given, mode, key)
+    with reporting_interruption("waiting for the call", "it may still run, so repeat it only with the same --key"):
+        report = run(actor_calls.call(system, wanted, timeout))
+
+    def fetch_command(seq: int) -> str:
+        return shell_command_line("result", *named_by(address, data), names=(class_name, actor_id, seq))
+
+    _end_call(report, json, None if one_way else fetch_command)
+
+
+@app.command(help="Wait for the result of a stored call, and print it. Exit code 1: the call failed, or has no result yet.")
+def result(
+    class_name: ClassName,
+    actor_id: ActorId,
+    seq: Annotated[int, typer.Argument(metavar="SEQ", help="The call's seq.", min=1)],
+    timeout: Timeout = 60.0,
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    from trilogue.cli.operations import actor_calls
+
+    with reporting_interruption("waiting for the result"):
+        report = run(actor_calls.result(locate(address, data), class_name, actor_id, seq, timeout))
+    _end_call(report, json, None)
+
+
+@app.command(help="Print the committed state of an actor, or of a handler's session. Exit code 1: it has none.")
+def state(
+    name: Annotated[str, typer.Argument(metavar="CLASS|SESSION", help="The actor's class, or a session's id.")],
+    actor_id: Annotated[str | None, typer.Argument(metavar="[ID]", help="The actor's id.")] = None,
+    group: Annotated[str | None, option("GROUP", "The app, if several handle the session.", "--group")] = None,
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    from trilogue.cli.commands.timeline_text import wait_text
+    from trilogue.cli.operations import actor_calls
+
+    with reporting_interruption("reading the state"):
+        report = run(actor_calls.state(locate(address, data), name, actor_id, group))
+    if "wait" in report and not json:
+        write_lines(f"trilogue: this state precedes a call that {wait_text(report['wait'])}", stderr=True)
+    end_with(report, json, json_lines(report["state"]))
+
+
+@app.command(help="Print an actor's latest calls with their outcomes, attempts, steps and tracebacks, and its schedules.")
+def timeline(
+    class_name: ClassName,
+    actor_id: ActorId,
+    limit: Annotated[int, option("N", "Print at most N calls.", min=1, max=1_000)] = 20,
+    before: Annotated[int | None, option("SEQ", "Print the calls before this seq.", min=1)] = None,
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    from trilogue.cli.commands.timeline_text import timeline_lines
+    from trilogue.cli.operations import actor_calls
+
+    with reporting_interruption("reading the timeline"):
+        found = run(actor_calls.timeline(locate(address, data), class_name, actor_id, before, limit))
+    end_with(found, json, timeline_lines(found, named_by(address, data)))
+
+
+@app.command(help="List the actor classes and their methods. --json includes the JSON Schemas.")
+def classes(
+    class_name: Annotated[str | None, typer.Argument(metavar="[CLASS]", help="Only this class.")] = None,
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    from trilogue.cli.operations import actor_calls
+
+    with reporting_interruption("reading the catalogue"):
+        found = run(actor_calls.classes(locate(address, data), class_name))
+    listed = [{**one._asdict(), "methods": {name: it._asdict() for name, it in one.methods.items()}} for one in found]
+    lines = [line for one in found for line in _lines_of(one)]
+    end_with({"classes": listed}, json, lines or "there are no actor classes: start an app that has one")
+
+
+def _end_call(report: dict[str, Any], json: bool, fetch_command: Callable[[int], str] | None) -> None:
+    """Print a call's report. `fetch_command` returns the command to suggest for fetching the result of a seq."""
+    is_ok = not report.keys() & {"error", "timeout"}
+    if json or "result" in report:
+        end_with(report, json, json_lines(report.get("result")), is_ok)
+    if error := report.get("error"):
+        lines = printable_block(error["traceback"]).split("\n") if error["traceback"] else []
+        lines.append(f"trilogue: the call has failed: {error['type']}: {error['message']}")
+    else:
+        fetch = f"; `{fetch_command(report['seq'])}` fetches its result" if fetch_command else ""
+        if is_ok:
+            end_with(report, False, f"call {report['seq']} to {report['session']} is stored{fetch}")
+        lines = [f"trilogue: {report['timeout']}{fetch}"]
+    write_lines(*lines, stderr=True)
+    raise typer.Exit(FAILURE)
+
+
+def _lines_of(described: ClassDescription) -> list[str]:
+    lines = [f"{described.name} (app {described.group})  {_first_line(described.doc)}".rstrip()]
+    for name, method in described.methods.items():
+        parameters = ", ".join(
+            f"{key}: {_type_of(schema)}" + ("" if key in method.required else f" = {_default_of(schema)}")
+            for key, schema in method.parameters.items()
+        )
+        signature = (
+            f"(…)  [Python only: {method.problem}]" if method.problem else f"({parameters}) -> {_type_of(method.result)}"
+        )
+        mark = ("  [read-only]" if method.is_read_only else "") + ("  [internal]" if method.is_internal else "")
+        lines.append(f"  {name}{signature}{mark}  {_first_line(method.doc)}".rstrip())
+    return lines
+
+
+def _first_line(doc: str) -> str:
+    return doc.partition("\n")[0]
+
+
+def _default_of(schema: Schema) -> str:
+    return json_text(schema["default"]) if "default" in schema else "…"
+
+
+def _type_of(schema: Schema) -> str:
+    """Return a short name for the JSON that a schema allows."""
+    if "$ref" in schema:
+        return str(schema["$ref"]).rpartition("/")[2]
+    if union := schema.get("anyOf") or schema.get("oneOf"):
+        return " | ".join(dict.fromkeys(map(_type_of, union)))
+    if "enum" in schema or "const" in schema:
+        return " | ".join(map(json_text, schema.get("enum") or [schema.get("const")]))
+    if isinstance(schema.get("items"), dict):
+        return f"[{_type_of(schema['items'])}]"
+    return str(schema.get("format") or schema.get("type") or "any")

@@ -1,0 +1,287 @@
+"""`trilogue export`, `backup`, `restore`, `verify` and `rescue`."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from trilogue.actors.protocol.errors import Unavailable, UsageError, counted
+from trilogue.cli.commands.declaring import Commands
+from trilogue.cli.commands.options import Address, Data, Json, flag, named_by, named_path, option, warn_deprecated
+from trilogue.cli.commands.output import PROBLEMS_SHOWN, console, end_with, print_lines, progress_bars, steps_with_bar
+from trilogue.client.paths import absolute_data_path
+from trilogue.cluster.locate import locate
+from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, size
+from trilogue.cluster.urls import shown_url
+
+if TYPE_CHECKING:
+    from trilogue.cluster.rescue.rescue import RescueFacts
+
+app = Commands()
+
+
+@app.command(help="Export messages as Parquet files, sorted by session and seq. Later runs add only the new messages.")
+def export(
+    to: Annotated[str, option("DIR_OR_URL", "Where to add the files: a directory, s3://… or gs://….", "--to")],
+    session: Annotated[list[str] | None, option("S", "Export only this session or pattern; repeatable.")] = None,
+    partition: Annotated[int | None, option("P", "Export only this partition.")] = None,
+    everything: Annotated[bool, flag("Export everything (the default).", "--all")] = False,
+    after: Annotated[int, option("SEQ", "In each session, export only the messages after this seq.")] = 0,
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    from trilogue.cluster.export import exporting, selection
+
+    if (session is not None) + (partition is not None) + everything > 1:
+        raise UsageError("pass only one of --session, --partition and --all")
+    chosen = selection.ExportSelection(session or [], partition, after)
+    state = f"the files in {shown_url(to)} are intact: repeat the command to add the rest"
+    with reporting_interruption("exporting", state), steps_with_bar() as (progress, on_fraction):
+        report = run(exporting.export(locate(address, data), to, chosen, progress, on_fraction=on_fraction))
+    _print_warnings(report)
+    end_with(report, json, _print_exported, report["ok"])
+
+
+def _print_exported(report: dict[str, Any]) -> None:
+    in_all = counted(report["messages_in_all"], "message")
+    if report["edited"]:
+        print_lines(f"{counted(report['edited'], 'message')} of earlier exports: replaced or erased")
+    if report["deleted"]:
+        print_lines(f"{counted(report['deleted'], 'message')} of earlier exports: deleted with their sessions")
+    if not report["files"]:
+        print_lines(f"nothing new: the export has {in_all}")
+        return
+    added = f"{counted(report['messages'], 'message')} of {counted(report['sessions'], 'session')}"
+    print_lines(
+        f"{added} in {counted(report['files'], 'new file')}, {report['seconds']:.1f} s; {in_all} in total in {report['to']}"
+    )
+
+
+def _named_place(text: str) -> str:
+    named_path(text)
+    return text
+
+
+@app.command(
+    help="""Back up all data while the system runs. Later runs to the same place add only what is new.
+
+    `trilogue restore` restores the backup.
+    """
+)
+def backup(
+    to: Annotated[
+        str, option("DIR_OR_URL", "The backup's own place: a directory, s3://… or gs://….", "--to", parser=_named_place)
+    ],
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    from trilogue.cluster.backups.writing import open_place, write_backup
+
+    state = f"any earlier backup in {shown_url(to)} is intact: repeat the command"
+    with reporting_interruption("copying", state), progress_bars() as bars:
+        report = run(write_backup(locate(address, data), open_place(to), bars))
+    _print_warnings(report)
+    end_with(report, json, _print_backed_up)
+
+
+def _print_warnings(report: dict[str, Any]) -> None:
+    print_lines(*(f"warning: {warning}" for warning in report["warnings"]), stderr=True)
+
+
+def _print_backed_up(report: dict[str, Any]) -> None:
+    frames = counted(sum(report["partitions"].values()), "frame")
+    print_lines(f"{frames} ({size(report['bytes_in_all'])}) are in {report['to']}; this run wrote {size(report['bytes'])}")
+    print_lines(f"to restore, run `{shell_command_line('restore', report['to'], '--data', 'DIR')}`")
+
+
+@app.command(help="Check a backup, and restore it into a new data directory. `trilogue up` then starts the system.")
+def restore(
+    source: Annotated[str, typer.Argument(metavar="FROM", help="The backup: a directory or a URL.", parser=_named_place)],
+    data: Annotated[Path, option("DIR", "An empty or new directory for the data.", "--data", parser=named_path)],
+    json: Json = False,
+) -> None:
+    from trilogue.cluster.backups.restore import restore_backup
+    from trilogue.cluster.backups.writing import open_place
+
+    with reporting_interruption("restoring", "the backup is intact: repeat the command"), progress_bars() as bars:
+        report = restore_backup(open_place(source), absolute_data_path(data), bars)
+    _print_warnings(report)
+    end_with(report, json, _print_restored)
+
+
+def _print_restored(report: dict[str, Any]) -> None:
+    made = f" of {report['made_at']}" if report["made_at"] else ""
+    print_lines(f"the backup{made} ({size(report['bytes'])}) is restored in {report['data']}")
+    print_lines(f"stop the original system if it still runs, then run `{shell_command_line('up', '--data', report['data'])}`")
+
+
+@app.command(
+    help="""Re-read every frame on every store, and check that nothing is damaged, lost, duplicated or out of order.
+
+    If the system is down, read the store directories on this machine.
+    """
+)
+def verify(
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+    export: Annotated[str | None, option("DIR_OR_URL", "Compare an export with the stores instead.", "--export")] = None,
+    repair: Annotated[bool, typer.Option("--repair", hidden=True)] = False,
+    accept_loss: Annotated[bool, typer.Option("--accept-loss", hidden=True)] = False,
+    backup: Annotated[str | None, option("DIR_OR_URL", "Check a backup instead.", "--backup", parser=_named_place)] = None,
+) -> None:
+    from trilogue.cli.operations.verifying import verify_up_or_down
+
+    if accept_loss and not repair:
+        raise UsageError("--accept-loss needs --repair")
+    if repair and export is not None:
+        raise UsageError("--export compares an export, and --repair changes stores: pass only one of them")
+    if backup is not None:
+        from trilogue.cluster.backups.restore import verify_place
+        from trilogue.cluster.backups.writing import open_place
+
+        if repair or (address, data, export) != (None, None, None):
+            raise UsageError("--backup checks only a backup: leave out --address, --data, --export and --repair")
+        with reporting_interruption("reading the backup", "nothing was changed"), progress_bars() as bars:
+            report = verify_place(open_place(backup), bars)
+        end_with(report, json, _print_verified, report["ok"])
+    if export is not None:
+        from trilogue.cluster.export.comparison import compare
+
+        with reporting_interruption("comparing the export with the stores", "nothing was changed"), progress_bars() as bars:
+            report = run(compare(locate(address, data), export, bars))
+        end_with(report, json, _print_compared, report["ok"])
+    if repair:
+        from trilogue.cli.operations.repair import repair_stores
+
+        options = "--repair --accept-loss" if accept_loss else "--repair"
+        warn_deprecated(options, "`trilogue up` repairs damaged stores automatically")
+        with reporting_interruption("repairing the stores", "the same command continues the repair"), progress_bars() as bars:
+            report = repair_stores(address, data, bars, accept_loss=accept_loss)
+        end_with(report, json, _print_verified, report["ok"])
+    with reporting_interruption("reading the stores", "nothing was changed"), progress_bars() as bars:
+        report = verify_up_or_down(address, data, bars)
+    end_with(report, json, _print_verified, report["ok"])
+
+
+def _print_verified(report: dict[str, Any]) -> None:
+    counts = report["counts"]
+    print_lines(
+        f"{counted(counts['messages'], 'message')} in {counted(counts['sessions'], 'session')}, "
+        f"{counted(counts['frames'], 'frame')} on {counted(len(report['stores']), 'store')}, "
+        f"{counted(report['partitions'], 'partition')}, {report['seconds']:.1f} s"
+    )
+    _print_problems(report)
+    print_lines("verified: nothing damaged, lost, duplicated or out of order" if report["ok"] else "NOT OK: see above")
+    if "backup" in report:
+        whole = f"this is a whole backup of {report['backup']}"
+        print_lines(whole if report["ok"] else "copy the backup again, or use another one")
+    elif report.get("offline") and not report["ok"]:
+        print_lines(f"`{shell_command_line('up', '--data', report['data'])}` backfills each store from the others")
+
+
+def _print_compared(report: dict[str, Any]) -> None:
+    compared = f"{counted(report['messages'], 'message')} in {counted(report['files'], 'file')} compared"
+    print_lines(f"{compared}, {report['seconds']:.1f} s")
+    _print_problems(report)
+    print_lines("the export matches the stores" if report["ok"] else "NOT OK: see above")
+
+
+def _print_problems(report: dict[str, Any]) -> None:
+    for problem in report["problems"][:PROBLEMS_SHOWN]:
+        print_lines(f"  {problem['kind']}: {problem['where']}: {problem['text']}")
+    if report["problem_count"] > PROBLEMS_SHOWN:
+        print_lines(f"  … and {report['problem_count'] - PROBLEMS_SHOWN} more")
+    for note in report["notes"]:
+        print_lines(f"  note: {note}")
+
+
+@app.command(
+    help="""Recover a running system after the permanent loss of its metadata quorum.
+
+    Changes nothing while a majority of the quorum's stores responds: lost stores are then replaced automatically.
+    """
+)
+def rescue(
+    lost: Annotated[
+        list[str] | None, option("STORE", "A store whose process or directory is permanently lost; repeatable.", "--lost")
+    ] = None,
+    accept_loss: Annotated[bool, flag("Continue even if acked messages may be lost.", "--accept-loss")] = False,
+    yes: Annotated[bool, flag("Skip the confirmation prompt.", "--yes")] = False,
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    from trilogue.cluster.rescue.rescue import rescue as rescue_system
+
+    def confirm(facts: RescueFacts) -> bool:
+        _print_plan(facts)
+        if yes:
+            return True
+        if not sys.stdin.isatty():
+            raise UsageError("cannot prompt for confirmation without a terminal: pass --yes")
+        return typer.confirm("Confirm that these stores are permanently lost, and start the rescue?", default=False, err=True)
+
+    system = locate(address, data)
+    system.trust.need_all_rights("rescue the system")
+    with reporting_interruption("rescuing the system", "repeat the command to continue"):
+        report = run(rescue_system(system, lost or [], confirm, console(stderr=True).write_line, accept_loss=accept_loss))
+    if report is None:
+        raise Unavailable("nothing was changed")
+    end_with(report, json, lambda _: _print_rescued(report, named_by(address, data)), report["ok"])
+
+
+def _print_plan(facts: RescueFacts) -> None:
+    from trilogue.cluster.rescue.rescue import describe_possible_loss
+
+    voters, votes = ", ".join(facts.voter_set.acceptors), ", ".join(facts.votes) or "none"
+    lost = ", ".join(facts.lost) or "none"
+    unreachable = [name for name in facts.lost if name not in facts.fresh]
+    harmless = f"no acked message is lost: each was on at least {facts.least} stores, so a surviving store has it"
+    print_lines(
+        f"metadata quorum, according to the surviving stores: {voters} (voter set {facts.voter_set.number}); "
+        f"voters with intact state: {votes}",
+        f"declared permanently lost with --lost: {lost}"
+        + (f"; already replaced by empty stores with the same name: {', '.join(facts.fresh)}" if facts.fresh else ""),
+        *(
+            f"{name} IS UNREACHABLE FROM HERE: if it is still running, any messages it accepts now are lost"
+            for name in unreachable
+        ),
+        f"surviving stores: {', '.join(facts.left)}",
+        "an earlier rescue was interrupted; this run completes it:" if facts.resumed else "the rescue will do the following:",
+        f"  1. make {', '.join(facts.left)} reject all previous writers of {counted(facts.partitions, 'partition')}",
+        "  2. form a new metadata quorum from the surviving stores, and permanently disable the old one",
+        "  3. resume each partition from the longest surviving log, as soon as enough stores are available",
+        "a lost store that later returns with its old data is treated as empty, and its old votes are ignored",
+        harmless if facts.whole else f"MESSAGES MAY BE LOST: {describe_possible_loss(facts)}",
+        stderr=True,
+    )
+
+
+def _print_rescued(report: dict[str, Any], named: Sequence[object]) -> None:
+    print_lines(f"rescued: the metadata quorum is now {', '.join(report['keepers'])} (voter set {report['charter']})")
+    for one in report["partitions"]:
+        where = f"partition {one['partition']}"
+        print_lines(f"  {where}: resumes from {one['from']}, with {counted(one['frames'], 'frame')}")
+        for first, last in one["lost"]:
+            text = f"  {where} STAYS CLOSED: no surviving store has its frames {first}-{last}"
+            print_lines(f"{text}; try to recover the lost stores' disks")
+        for given_up in one["given_up"]:
+            print_lines(f"  {where}: discarded: {given_up}")
+    up_count, min_copies = report["stores_there"], report["min_copies"]
+    stores_up = f"{counted(up_count, 'store')} {'is' if up_count == 1 else 'are'} up"
+    if up_count < min_copies:
+        up = shell_command_line("up", "--data", report["data"] or "DIR")
+        print_lines(
+            f"{stores_up}, but acks need {min_copies}: start the missing stores (they may be empty), "
+            f"add new ones with `{up} --stores N`, or continue with fewer copies with `{up} --min-copies {up_count}`"
+        )
+    elif up_count < report["copies"]:
+        print_lines(f"{stores_up}: messages get fewer copies until {report['copies']} are up")
+    print_lines(f"next, run `{shell_command_line('status', *named)}`, then `{shell_command_line('verify', *named)}`")

@@ -1,0 +1,251 @@
+"""`trilogue handlers …`: run a group of handlers, show its status, and manage its sessions."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from collections.abc import Sequence
+from typing import Annotated, Final
+
+import typer
+
+from trilogue.actors.protocol.errors import UsageError, counted
+from trilogue.cli.commands.declaring import Commands
+from trilogue.cli.commands.options import Address, Data, Json, named_by
+from trilogue.cli.commands.output import PROBLEMS_SHOWN, end_with
+from trilogue.cli.console import OutputConsole
+from trilogue.cli.operations import handler_groups
+from trilogue.cluster.app import start_workers
+from trilogue.cluster.locate import check_system_responds, locate
+from trilogue.cluster.on_ray.worker_homes import join_system
+from trilogue.cluster.terminal import duration, reporting_interruption, run, shell_command_line, write_lines
+from trilogue.durable.management import operator_commands
+from trilogue.durable.management.group_status import Backlog, GroupStatus, HungSession, ParkedSession
+
+app = Commands(help="Run a group of handlers, show its status, and manage its sessions.", no_args_is_help=True)
+
+GroupName = Annotated[str, typer.Argument(metavar="GROUP", help="The name of the group's App.")]
+Target = Annotated[str, typer.Argument(metavar="MODULE:APP", help="shop:app is the App named `app` in shop.py.")]
+Sessions = Annotated[list[str] | None, typer.Argument(metavar="SESSION…", help="The sessions' ids.")]
+AllEligible = Annotated[bool, typer.Option("--all", help="All eligible sessions (not for `pause`).")]
+ORDERS: Final[dict[operator_commands.Order, tuple[str, str, str]]] = {
+    "retry": ("Retry parked or retrying sessions now, or replay their suspended calls.", "is being retried", "is not parked"),
+    "skip": ("Skip the failed, hung or suspended event of each session, and continue.", "has resumed", "is not parked"),
+    "pause": ("Stop handling these sessions until `resume`. Messages are still stored.", "is paused", "is already waiting"),
+    "resume": ("Resume paused sessions.", "has resumed", "is not paused"),
+}
+"""For each command: its help text, its output for a changed session, and its output for an unchanged session."""
+
+
+@app.command("run", help="Run the handlers of an App until Ctrl-C, or until they are stopped or replaced.")
+def run_group(
+    target: Target,
+    workers: Annotated[int, typer.Option(metavar="N", help="Number of Ray actors; 0 runs in this process.")] = 0,
+    address: Address = None,
+    data: Data = None,
+) -> None:
+    system = locate(address, data)
+    system.trust.need_all_rights("run handlers")
+    if workers:  # A worker in this process waits for the system instead.
+        run(check_system_responds(system))
+    sys.path.insert(0, os.getcwd())
+    if workers > 0:
+        join_system(system)  # Connect to the system's Ray cluster before the user's module can import Ray.
+    group = handler_groups.load_group(target)
+    logging.getLogger("trilogue.client.handlers").addHandler(logging.StreamHandler())
+    with (
+        reporting_interruption(f"running {group.name}", "its workers have stopped"),
+        start_workers(group, system, workers, {}, waits=True) as running,
+    ):
+        where = f"in {counted(workers, 'Ray actor')}" if workers else "in this process"
+        write_lines(f"{group.name} handles {', '.join(group.patterns)} {where}; Ctrl-C stops it")
+        running.wait()
+    write_lines(f"{group.name} was stopped, or other workers have replaced these")
+
+
+@app.command(
+    help="Show each group's backlog, and its hung and parked sessions. Exit code 1: a handler has failed, "
+    "a group has no worker, or its workers have different patterns."
+)
+def status(
+    group: Annotated[str | None, typer.Argument(metavar="[GROUP]", help="Only this group.")] = None,
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    with reporting_interruption("querying the handlers' status"):
+        groups = run(handler_groups.status(locate(address, data), group))
+    is_healthy = all(
+        one["workers"] and not one["patterns_differ"] and all(parked["paused"] for parked in one["parked"]) for one in groups
+    )
+    end_with({"groups": groups}, json, lambda _: _print_groups(groups, named_by(address, data)), is_healthy)
+
+
+def _add_order(what: operator_commands.Order) -> None:
+    @app.command(what, help=ORDERS[what][0])
+    def order(
+        group: GroupName,
+        sessions: Sessions = None,
+        everything: AllEligible = False,
+        address: Address = None,
+        data: Data = None,
+        json: Json = False,
+    ) -> None:
+        done = _order(what, group, sessions or (), everything, address, data)
+        end_with({"group": group, "changed": done}, json, _changes_in_words(done, *ORDERS[what][1:]))
+
+
+def _order(
+    what: operator_commands.Order, group: str, sessions: Sequence[str], everything: bool, address: Address, data: Data
+) -> dict[str, bool]:
+    if bool(sessions) == everything or (everything and what == "pause"):
+        raise UsageError("name the sessions" + ("" if what == "pause" else ", or pass --all"))
+    with reporting_interruption(
+        "changing the sessions", "see `trilogue handlers status`, and repeat the command for any session that is behind"
+    ):
+        return run(handler_groups.order(locate(address, data), group, sessions, what))
+
+
+def _changes_in_words(done: dict[str, bool], changed: str, same: str) -> list[str]:
+    return [f"{session} {changed if is_changed else same}" for session, is_changed in done.items()] or [
+        "no session is eligible"
+    ]
+
+
+_add_order("retry")
+
+
+@app.command(help=ORDERS["skip"][0])
+def skip(
+    group: GroupName,
+    sessions: Sessions = None,
+    everything: AllEligible = False,
+    stops: Annotated[bool, typer.Option("--stop", help="Stop the call instead, so that it can compensate.")] = False,
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    if not stops:
+        done = _order("skip", group, sessions or (), everything, address, data)
+    elif everything or not sessions:
+        raise UsageError("name the sessions whose calls to stop")
+    else:
+        with reporting_interruption("stopping the calls", "`trilogue timeline` shows which of them are stopped"):
+            done = run(handler_groups.stop_calls(locate(address, data), group, sessions))
+    words = ("has had its call stopped", "has no unfinished call") if stops else ORDERS["skip"][1:]
+    end_with({"group": group, "changed": done}, json, _changes_in_words(done, *words))
+
+
+_add_order("pause")
+_add_order("resume")
+
+
+@app.command(help="Stop the group's workers on all machines after their pending commits. States and timers are kept.")
+def stop(group: GroupName, address: Address = None, data: Data = None, json: Json = False) -> None:
+    with reporting_interruption("stopping the workers", "repeat the command to continue"):
+        stopped = handler_groups.stop(locate(address, data), group)
+    summary = f"{group}: {counted(len(stopped), 'worker')} stopped" if stopped else f"{group} has no worker"
+    end_with({"group": group, "stopped": stopped}, json, summary)
+
+
+@app.command(help="Delete the states and timers of a stopped group. Messages are kept, so the group can start over.")
+def remove(group: GroupName, address: Address = None, data: Data = None, json: Json = False) -> None:
+    with reporting_interruption("deleting the states", "some states are deleted: repeat the command before the group starts"):
+        sessions = run(handler_groups.remove(locate(address, data), group))
+    summary = f"{group} is removed, with the states of {counted(sessions, 'session')}"
+    end_with({"group": group, "sessions": sessions}, json, summary)
+
+
+@app.command(
+    help="Replace states by replaying their messages through the App's code; nothing is sent again. "
+    "Exit code 1: a session cannot be replayed, and keeps its state."
+)
+def rebuild(
+    target: Target,
+    what: Annotated[list[str] | None, typer.Argument(metavar="WHAT…", help="Actor classes, patterns or sessions.")] = None,
+    everything: Annotated[bool, typer.Option("--all", help="All actor classes and patterns of the App.")] = False,
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    if bool(what) == everything:
+        raise UsageError("name the actor classes, patterns or sessions to rebuild, or pass --all")
+    system = locate(address, data)
+    sys.path.insert(0, os.getcwd())
+    group = handler_groups.load_group(target)
+    with reporting_interruption("rebuilding the states", "some states may be rebuilt, and the command is safe to repeat"):
+        changed, unchanged, refused = report = run(handler_groups.rebuild(system, group, what or group.patterns))
+    lines = [f"{group.name}: {counted(changed, 'state')} changed, {unchanged:,} unchanged, {len(refused):,} refused"]
+    lines += [f"  {session!r}: {reason}" for session, reason in [*refused.items()][:PROBLEMS_SHOWN]]
+    if len(refused) > PROBLEMS_SHOWN:
+        lines.append(f"  {len(refused) - PROBLEMS_SHOWN:,} more: --json lists them")
+    end_with({"group": group.name, **report._asdict()}, json, lines, not refused)
+
+
+def _print_groups(groups: Sequence[GroupStatus], named: Sequence[object]) -> None:
+    write = OutputConsole().write_line
+    if not groups:
+        write("no group of handlers has run here: start one with `trilogue handlers run MODULE:APP`")
+    for one in groups:
+        write(one["group"], "bold")
+        for worker, partitions in one["workers"].items():
+            noun = "partitions" if len(partitions) > 1 else "partition"
+            has = f"{noun} {', '.join(map(str, partitions))}" if partitions else "a spare"
+            write(f"  worker  {worker}: {has}")
+        if not one["workers"]:
+            write(f"  worker  none: start some with `{shell_command_line('handlers', 'run', *named)} MODULE:APP`", "red")
+        write(f"  behind  {_behind_in_words(one['behind'])}")
+        for warning in one["warnings"]:
+            write(f"  warning {warning}", "yellow")
+        # A call that blocks its worker may be the reason why the others hang.
+        for hung in sorted(one["hung"], key=lambda hung: "blocks_worker" not in hung)[:PROBLEMS_SHOWN]:
+            for line, style in _hung_in_words(one["group"], hung, named):
+                write(line, style)
+        if (more := len(one["hung"]) - PROBLEMS_SHOWN) > 0:
+            write(f"  hung    {more:,} more: --json lists them")
+        for parked in one["parked"][:PROBLEMS_SHOWN]:
+            for line, style in _parked_in_words(one["group"], parked, named):
+                write(line, style)
+        if (more := len(one["parked"]) - PROBLEMS_SHOWN) > 0:
+            retry = shell_command_line("handlers", "retry", *named, one["group"], "--all")
+            write(f"  parked  {more:,} more: --json lists them; `{retry}`")
+
+
+def _behind_in_words(behind: Backlog) -> str:
+    if not behind["messages"]:
+        return "nothing" if behind["exact"] else "unknown: too much was stored since the last checkpoint"
+    much = f"{counted(behind['messages'], 'message')} in {counted(behind['sessions'], 'session')}"
+    oldest = f"; the oldest arrived {duration(behind['oldest_s'])} ago, in {behind['oldest']!r}" if behind["oldest"] else ""
+    return f"{'' if behind['exact'] else 'at least '}{much}{oldest}"
+
+
+def _event_in_words(one: HungSession | ParkedSession) -> str:
+    return f" at timer {one['timer']!r}" if one["timer"] else f" at message {one['seq']}" if one["seq"] else ""
+
+
+def _hung_in_words(group: str, hung: HungSession, named: Sequence[object]) -> list[tuple[str, str | None]]:
+    skip, pause = (shell_command_line("handlers", what, *named, names=(group, hung["session"])) for what in ("skip", "pause"))
+    heading = f"  hung    {hung['session']}{_event_in_words(hung)}: its call has been"
+    since = f"{hung['worker']} for {duration(hung['for_s'])}, with {counted(hung['waiting'], 'message')} waiting"
+    if hung.get("blocks_worker"):
+        advice = f"if it does not end, `{pause}` and restart the worker; then `resume` or `skip` the session"
+        return [(f"{heading} blocking {since}", "red"), (f"          {advice}", None)]
+    return [(f"{heading} running on {since}", "yellow"), (f"          if that is too long, `{skip}`; or `{pause}`", None)]
+
+
+def _parked_in_words(group: str, parked: ParkedSession, named: Sequence[object]) -> list[tuple[str, str | None]]:
+    session = parked["session"]
+    since = f"for {duration(parked['for_s'])}, with {counted(parked['waiting'], 'message')} waiting"
+    retry, skip, resume = (
+        shell_command_line("handlers", what, *named, names=(group, session)) for what in ("retry", "skip", "resume")
+    )
+    reason = [(f"          | {line}", "dim") for line in parked["reason"].split("\n")]
+    if parked["paused"]:
+        return [(f"  paused  {session} {since}: `{resume}`", "yellow"), *reason]
+    at = _event_in_words(parked)
+    if parked["retry_in_s"] is None:
+        return [(f"  parked  {session}{at}, {since}", "red"), *reason, (f"          fix it, then `{retry}`; or `{skip}`", None)]
+    when = f"is in {duration(parked['retry_in_s'])}" if parked["retry_in_s"] else "is due or running"
+    heading = f"  retrying {session}{at}, {since}; attempt {parked['attempts'] + 1} {when}"
+    return [(heading, "yellow"), *reason, (f"          to try now, `{retry}`; or `{skip}`", None)]

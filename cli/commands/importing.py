@@ -1,0 +1,113 @@
+"""`trilogue import`."""
+
+from __future__ import annotations
+
+from base64 import b64decode
+from dataclasses import asdict
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import typer
+
+from trilogue.actors.protocol.errors import UsageError, counted
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.cli.commands.declaring import Commands
+from trilogue.cli.commands.options import Address, Data, Json, option
+from trilogue.cli.commands.output import console, end_with, print_lines, progress_bars
+from trilogue.cluster.locate import check_system_responds, locate
+from trilogue.cluster.terminal import reporting_interruption, run
+
+PREVIEW_CHARACTERS_MAX: Final = 200
+
+app = Commands()
+
+
+@app.command(
+    "import",
+    help="""Import an export, or JSON, Parquet or CSV files with session, sender and body.
+
+    Everything is checked before anything is stored. A repeated import stores only the messages that are missing.
+    """,
+)
+def import_(
+    source: Annotated[
+        str, typer.Argument(metavar="SOURCE", help="The path or URL of an export, a folder or a file; or - for standard input.")
+    ],
+    column: Annotated[
+        list[str] | None,
+        option("FIELD=NAME", "The column that holds a field, as in sender=author.name. FIELD= ignores a field; repeatable."),
+    ] = None,
+    exclude: Annotated[list[str] | None, option("PATTERN", "Leave out the matching sessions; repeatable.")] = None,
+    encoding: Annotated[str | None, option("NAME", "The encoding of a text file that is not Unicode, such as cp1252.")] = None,
+    default: Annotated[
+        list[str] | None, option("FIELD=VALUE", "The session, sender or body of the rows that have none; repeatable.")
+    ] = None,
+    dialect: Annotated[str | None, option("NAME", "How delimited text is quoted: csv, spark, plain or postgres.")] = None,
+    time_format: Annotated[str | None, option("FORMAT", "The strptime format of the times, such as '%d/%m/%Y %H:%M'.")] = None,
+    revive: Annotated[
+        list[str] | None, option("PATTERN", "Store the rows of these deleted sessions, even if they had them; repeatable.")
+    ] = None,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Check everything and show the first rows; store nothing.")
+    ] = False,
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    from trilogue.client.client import Client
+    from trilogue.cluster.importing.job import ImportJob, ImportOptions
+    from trilogue.cluster.importing.meter import Meter
+
+    columns = _by_field("--column", column, "FIELD=NAME", "body=message")
+    defaults = _by_field("--default", default, "FIELD=VALUE", "session=general")
+    options = ImportOptions(source, columns, defaults, exclude or (), revive or (), encoding, dialect, time_format, dry_run)
+    system = locate(address, data)
+    token = Path(system.token_file) if system.token_file else system.token
+    with reporting_interruption("importing", "repeat the command to import the rest"), progress_bars() as bars:
+        meter = Meter(_print_line, bars) if console(stderr=True).is_terminal else Meter(_print_line)
+        job = ImportJob(options, DEFAULT_LIMITS, meter)
+        run(check_system_responds(system))
+        report = job.run(partial(Client, address=",".join(system.addresses), token=token, tls=system.tls))
+    end_with({"ok": True, **asdict(report), "dry_run": dry_run}, json, _print_imported)
+
+
+def _by_field(flag: str, texts: list[str] | None, form: str, example: str) -> dict[str, str]:
+    values: dict[str, str] = {}
+    for text in texts or ():
+        field, separator, value = text.partition("=")
+        if not separator or field in values:
+            raise UsageError(f"{flag} {text}: write {form}, once for each field, as in {flag} {example}")
+        values[field] = value
+    return values
+
+
+def _print_line(line: str) -> None:
+    print_lines(line, stderr=True)  # Rich replaces this stream while it draws, and prints the line above its bars.
+
+
+def _print_imported(report: dict[str, Any]) -> None:
+    stored = f"{report['stored']:,} stored"
+    if report["dry_run"]:
+        stored = f"dry run, {report['messages'] - report['already_present']:,} would be stored"
+    outcome = f"{stored}, {report['already_present']:,} already present"
+    if report["edited"]:
+        outcome += f", {report['edited']:,} of these replaced or erased"
+    print_lines(
+        *map(_previewed, report["preview"]),
+        f"{counted(report['messages'], 'message')} of {counted(report['sessions'], 'session')}: {outcome}, "
+        f"{report['seconds']:.1f} s",
+        *(f"  note: {note}" for note in report["notes"]),
+    )
+
+
+def _previewed(row: dict[str, Any]) -> str:
+    sent_at = "now"
+    if row["sent_at_us"] is not None:
+        sent_at = (datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=row["sent_at_us"])).isoformat()
+    body = "erased" if "edit" in row else repr(row["text"] if "text" in row else b64decode(row["body_base64"]))
+    if len(body) > PREVIEW_CHARACTERS_MAX:
+        body = f"{body[:PREVIEW_CHARACTERS_MAX]}…"
+    headers = f" headers={row['headers']!r}" if "headers" in row else ""
+    return f"session={row['session']!r} seq={row['seq']} sender={row['sender']!r} sent_at={sent_at}{headers} body={body}"

@@ -1,0 +1,302 @@
+"""`trilogue up`, `dev`, `gateway` and `down`."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from trilogue.actors.log_records import escape_record
+from trilogue.actors.protocol.errors import UsageError, counted
+from trilogue.actors.protocol.limits import WORKERS_MAX
+from trilogue.cli.commands.declaring import Commands
+from trilogue.cli.commands.options import Address, Data, Json, flag, named_path, option, seconds_option, warn_deprecated
+from trilogue.cli.commands.output import end_with, print_lines, step_progress
+from trilogue.cluster.config.quantities import SettingsWarning, warn
+from trilogue.cluster.config.settings import option_text, settings_of
+from trilogue.cluster.config.spread import spread_advice
+from trilogue.cluster.files import data_run_file, read_record
+from trilogue.cluster.locate import locate
+from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, write_lines
+
+if TYPE_CHECKING:
+    from trilogue.cli.operations.up_down import UpResult
+
+app = Commands()
+
+Partitions = Annotated[
+    int | None,
+    option("N", "Number of partitions; can grow by a whole factor. Default: one for each machine, or each four cores."),
+]
+Copies = Annotated[int | None, option("N", "Number of stores that hold each message. Default: 3.")]
+Stores = Annotated[
+    int | None,
+    option("N", "Number of stores; can only grow. Default: copies + 1; on 3 or more nodes, enough to lose any one node."),
+]
+StoreUrls = Annotated[
+    list[str] | None,
+    option("URL", "A store's location: file://DIR, redis://HOST:PORT/DB or rediss://…. Repeat per store; replaces --stores."),
+]
+SpareSessions = Annotated[
+    int | None, option("N", "Spare SessionActors. Default: 1; on a cluster, enough to replace those of any node.")
+]
+MinCopies = Annotated[int | None, option("N", "Fewest copies to continue with while stores are missing. Default: --copies.")]
+KeepForText = Annotated[
+    str | None,
+    option("TIME", "Delete messages older than TIME (30d, 2w, 1.5h, 90m). Stays in force until changed or `forever`."),
+]
+KeepBytesText = Annotated[
+    str | None,
+    option(
+        "SIZE",
+        "Delete a partition's oldest messages when it exceeds SIZE (50GiB, 50G, 500MB); `all` removes the limit. With "
+        "--keep-for, whichever limit is reached first applies.",
+    ),
+]
+KeepRules = Annotated[
+    list[str] | None,
+    option(
+        "PATTERN=WHAT",
+        "Keep matching sessions for a time ('chat-*=1y'), `forever`, or by count (`last:100`, `1h+last:100`); repeatable. "
+        "The first match wins, and overrides --keep-for and --keep-bytes. Replaces all earlier rules; `none` clears them.",
+    ),
+]
+ConfirmKeep = Annotated[
+    bool,
+    flag("End the rules that --keep omits now. By default they last another day if messages depend on them.", "--confirm-keep"),
+]
+Listen = Annotated[
+    str | None,
+    option(
+        "HOST:PORT",
+        "The actors' host (0.0.0.0 allows remote clients) and first port (0: any). Default: 127.0.0.1:0; on a cluster, "
+        "each machine's own address.",
+    ),
+]
+RayAddress = Annotated[
+    str | None, option("ADDR", "Join this Ray cluster (HOST:PORT of its head, or auto) instead of starting one.")
+]
+Spread = Annotated[bool | None, typer.Option("--spread/--no-spread", hidden=True)]
+SystemName = Annotated[str | None, option("NAME", "System name; needed for a second system on the same Ray cluster.")]
+NodeFilters = Annotated[
+    list[str] | None,
+    option("WHAT", "Use only Ray nodes with this label (KEY=VALUE) or resource (NAME); repeatable. `any` uses all nodes."),
+]
+Cpus = Annotated[float | None, option("N", "CPUs that Ray reserves for each store and SessionActor. Default: 0.")]
+MemoryText = Annotated[str | None, option("SIZE", "Memory that Ray reserves per store and SessionActor. Default: 1MiB.")]
+TlsDirectory = Annotated[
+    str | None, option("DIR", "Certificate directory on each machine (see `trilogue certs`). Persists until `--tls off`.")
+]
+Mutual = Annotated[bool | None, flag("Require client certificates (mutual TLS).", "--mutual/--no-mutual")]
+HttpAddress = Annotated[
+    str | None, option("[HOST:]PORT", "Serve HTTP and the chat page on this machine, until `down` or `--http off`.")
+]
+Apps = Annotated[
+    list[str] | None,
+    option("MODULE:APP", "Run this App's workers, also after every restart; repeatable. `none` forgets the apps.", "--app"),
+]
+AppWorkers = Annotated[int | None, option("N", "Workers of each --app. Default: as before, or 1.", min=1, max=WORKERS_MAX)]
+AllowTmpfs = Annotated[bool, flag("Allow a data directory in RAM, which a power cut erases.", "--allow-tmpfs")]
+StartTimeout = Annotated[
+    float, seconds_option("Time limit of the start, and of each app's, such as 90 (seconds) or 5m.", least=1)
+]
+
+Keys = Annotated[
+    list[Path] | None,
+    option("FILE", "Secret, PEM or JWKS file that verifies JWTs; repeatable. Required for remote access.", parser=named_path),
+]
+Origins = Annotated[list[str] | None, option("URL", "Allow web pages from this origin to use the gateway (CORS); repeatable.")]
+Certificate = Annotated[
+    Path | None, option("FILE", "Serve HTTPS with this PEM certificate, followed by its intermediates.", parser=named_path)
+]
+CertificateKey = Annotated[
+    Path | None, option("FILE", "The certificate's PEM private key. Default: in the certificate's file.", parser=named_path)
+]
+Audiences = Annotated[list[str] | None, option("AUD", "Accept only tokens for this audience (`aud`); repeatable.")]
+Issuers = Annotated[list[str] | None, option("ISS", "Accept only tokens from this issuer (`iss`); repeatable.")]
+Leeway = Annotated[
+    float | None, seconds_option("Allowed clock skew of a token's issuer. Default: 60 s for `nbf`, 0 for `exp`.")
+]
+
+
+@app.command(
+    help="""Start the system, wait until every partition accepts messages, and leave it running.
+
+    If it is already running, apply the options to it and wait. Exit code 1: a partition is not ready within --timeout.
+    """
+)
+def up(
+    partitions: Partitions = None,
+    copies: Copies = None,
+    stores: Stores = None,
+    store: StoreUrls = None,
+    spare_sessions: SpareSessions = None,
+    min_copies: MinCopies = None,
+    keep_for: KeepForText = None,
+    keep_bytes: KeepBytesText = None,
+    keep: KeepRules = None,
+    confirm_keep: ConfirmKeep = False,
+    data: Data = None,
+    listen: Listen = None,
+    ray_address: RayAddress = None,
+    spread: Spread = None,
+    name: SystemName = None,
+    on: NodeFilters = None,
+    cpus: Cpus = None,
+    memory: MemoryText = None,
+    tls: TlsDirectory = None,
+    mutual: Mutual = None,
+    http: HttpAddress = None,
+    http_key: Keys = None,
+    http_origin: Origins = None,
+    http_audience: Audiences = None,
+    http_issuer: Issuers = None,
+    http_leeway: Leeway = None,
+    http_certificate: Certificate = None,
+    http_certificate_key: CertificateKey = None,
+    allow_tmpfs: AllowTmpfs = False,
+    timeout: StartTimeout = 90.0,
+    json: Json = False,
+    targets: Apps = None,
+    workers: AppWorkers = None,
+) -> None:
+    from trilogue.cli.operations import gateway_launcher as gateway
+    from trilogue.cli.operations import project_records, remembered_apps, up_down
+
+    if spread is not None:
+        warn_deprecated("--spread" if spread else "--no-spread", spread_advice(spread))
+    if store and stores not in (None, len(store)):
+        raise UsageError(f"--stores {stores} and {counted(len(store), '--store option')} disagree: omit --stores")
+    apps = remembered_apps.parse_apps(targets, workers)
+    options = gateway.parse_up_http_options(
+        http, http_key, http_origin, http_audience, http_issuer, http_leeway, http_certificate, http_certificate_key
+    )
+    settings = settings_of(
+        partitions=partitions,
+        copies=copies,
+        stores=store or stores,
+        spare_sessions=spare_sessions,
+        min_copies=min_copies,
+        keep_for=keep_for,
+        keep_bytes=keep_bytes,
+        data=data if data is not None or name else project_records.data_of_this_project(),
+        listen=listen,
+        allow_tmpfs=allow_tmpfs,
+        name=name,
+        on=on,
+        cpus=cpus,
+        memory=memory,
+        tls=tls,
+        mutual=mutual,
+        spread=spread,
+        keep=keep or None,
+        confirm_keep=confirm_keep,
+    )
+
+    def state_left() -> str:
+        if (record := read_record(settings.data)) is not None and record.layouts.is_copying:
+            abandon = shell_command_line("up", "--data", settings.data, "--partitions", str(record.partitions))
+            return f"partitions are still being added in the background: `{abandon}` abandons that"
+        if data_run_file(settings.data).exists():
+            return f"it is at least partly running: `{shell_command_line('down', '--data', settings.data)}` stops it"
+        return f"nothing is running, and the data is kept in {settings.data}"
+
+    with reporting_interruption("starting the system", state_left), step_progress() as progress:
+        if apps:
+            remembered_apps.check_deployable(settings.data)
+        result = up_down.up(settings, ray_address, timeout, progress)
+        if http:
+            result = result._replace(http=gateway.replace_gateway_actor(result.run, options))
+        started = remembered_apps.start_apps(result.run, apps, progress, was_running=result.was_running, timeout_s=timeout)
+    if result.warning:
+        warn(result.warning, SettingsWarning)
+    end_with(result.report | ({"apps": started} if started else {}), json, lambda _: _print_started(result, started))
+
+
+def _print_started(result: UpResult, apps: list[str]) -> None:
+    system = result.run
+    data = ("--data", result.run.data)
+    changes = result.changed.items()
+    stores, sessions = (sum(name.startswith(prefix) for name in system.actors) for prefix in ("store-", "session-"))
+    optional = []
+    if system.tls:
+        optional.append(f"  TLS      {system.tls}")
+    if result.http:
+        optional.append(f"  HTTP     {result.http}   (open this URL for the chat page, or {result.http}/console/)")
+    if apps:
+        optional.append(f"  apps     {', '.join(apps)}")
+    print_lines(
+        f"trilogue {'is already running' if result.was_running else 'is up'}: "
+        f"{counted(stores, 'store')}, {counted(sessions, 'SessionActor')}",
+        *(f"  changed  {option_text(key, now)} (before: {option_text(key, was)})" for key, (was, now) in changes),
+        f"  address  {next(iter(system.addresses), '')}   (token: {system.token_file})",
+        *optional,
+        f"  data     {system.data}",
+        f"  logs     {system.logs}",
+        "next:",
+        f"  {shell_command_line('send', *data, 'room-42', 'hello there')}",
+        f"  {shell_command_line('tail', *data, 'room-42')}",
+        f"  {shell_command_line('status', *data)}",
+        f"  {shell_command_line('down', *data)}",
+    )
+    if other := result.overshadowed:
+        print_lines(f"the system in {other} is still running: see `{shell_command_line('status', '--data', other)}`")
+
+
+@app.command(help="Run an App without Ray until Ctrl-C, and reload it when a file changes. New data gets one copy.")
+def dev(
+    target: Annotated[str, typer.Argument(metavar="MODULE:APP", help="bank:app is the App named `app` in bank.py.")],
+    data: Data = None,
+    http: Annotated[str | None, option("[HOST:]PORT", "Serve HTTP here, or `off`. Default: first free from 4437.")] = None,
+) -> None:
+    from trilogue.cli.operations.development import develop
+    from trilogue.cli.operations.gateway_launcher import is_installed, parse_gateway_options
+
+    wants_http = is_installed() if http is None else http != "off"
+    options = parse_gateway_options(http or "4437", None, None) if wants_http else None
+    with contextlib.suppress(KeyboardInterrupt):
+        develop(target, data, options, write_lines, is_port_fixed=http is not None)
+
+
+@app.command(help="Serve sessions over HTTP (Durable Streams) and the chat page until Ctrl-C. Any number of gateways can run.")
+def gateway(
+    port: Annotated[int, option("N", "Port to listen on; 0 picks a free port.", min=0, max=65_535)] = 4437,
+    listen: Annotated[str, option("HOST", "Host to listen on; 0.0.0.0 allows remote clients.")] = "127.0.0.1",
+    key: Keys = None,
+    origin: Origins = None,
+    address: Address = None,
+    data: Data = None,
+    audience: Audiences = None,
+    issuer: Issuers = None,
+    leeway: Leeway = None,
+    certificate: Certificate = None,
+    certificate_key: CertificateKey = None,
+) -> None:
+    import uvloop
+
+    from trilogue.cli.operations.gateway_launcher import parse_gateway_options
+
+    options = parse_gateway_options(f"{listen}:{port}", key, origin, audience, issuer, leeway, certificate, certificate_key)
+    system = locate(address, data)
+    from trilogue.gateway.standalone import serve  # The `http` extra was checked during option parsing.
+
+    handler = logging.StreamHandler()
+    handler.addFilter(escape_record)  # The errors of uvicorn and asyncio may quote a request too.
+    logging.basicConfig(format="%(asctime)s %(message)s", handlers=[handler])
+    with contextlib.suppress(KeyboardInterrupt):
+        run(serve(system, options, lambda url: write_lines(f"the gateway and its chat page are at {url}")), uvloop.run)
+
+
+@app.command(help="Stop the system that `up` started. The data is kept. Exit code 0: nothing is running any more.")
+def down(address: Address = None, data: Data = None, json: Json = False) -> None:
+    from trilogue.cli.operations import up_down
+
+    state = "parts may still be running: repeat the command"
+    with reporting_interruption("stopping the system", state), step_progress() as progress:
+        stopped = up_down.down(address, data, progress)
+    if stopped is None:
+        end_with({"ended": False, "data": None}, json, "nothing was running")
+    end_with({"ended": True, "data": stopped.data}, json, f"stopped; the data is kept in {stopped.data}")

@@ -1,0 +1,210 @@
+"""`trilogue status`, `top`, `doctor`, `logs` and `metrics`."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Annotated, Any
+
+from trilogue.actors.printable import printable_text
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.limits import LOG_EVENTS_MAX
+from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule
+from trilogue.actors.runtime.event_log import LEVELS, line_of
+from trilogue.cli.commands.declaring import Commands
+from trilogue.cli.commands.options import Address, Data, Json, flag, named_by, named_path, option, seconds_option
+from trilogue.cli.commands.output import console, end_with, print_lines, print_table
+from trilogue.cli.operations.merged_logs import recent_events
+from trilogue.cluster.config.descriptions import describe_policy
+from trilogue.cluster.config.settings import split_listen
+from trilogue.cluster.health.groups import group_problems_in_words, with_group_problems
+from trilogue.cluster.health.problems import margins_in_words, register_in_words, warnings_in_words
+from trilogue.cluster.locate import locate
+from trilogue.cluster.status import gather, healthy
+from trilogue.cluster.status_types import GatewayStatus, PartitionSummary, RetentionStatus, StoreSummary, SystemStatus
+from trilogue.cluster.terminal import duration, json_text, reporting_interruption, run, size, write_lines
+
+app = Commands()
+
+
+@app.command(
+    help="Show the state of every partition and store, and name hung and parked sessions. "
+    "Exit code 1 unless all partitions and stores are open and every actor responds."
+)
+def status(address: Address = None, data: Data = None, json: Json = False) -> None:
+    with reporting_interruption("querying the actors' status"):
+        system = locate(address, data)
+        found = run(with_group_problems(system, run(gather(system))))
+    end_with(found, json, lambda _: _print_status(found, named_by(address, data)), healthy(found))
+
+
+def _print_status(found: SystemStatus, named: Sequence[object]) -> None:
+    ray, kept = found["ray"], _retention_lines(found["retention"])
+    facts = (
+        ("cluster", found["cluster"]),
+        ("data", found["data"]),
+        ("address", f"{found['addresses'][0]}  (one of {len(found['addresses'])}; clients can connect to any)"),
+        ("copies", found["protects_against"]),
+        ("quorum", register_in_words(found["register"], found["missing"], named)),
+        *(("" if k else "retention", line) for k, line in enumerate(kept)),
+        ("margins", f"stores that can be lost {margins_in_words(found['may_lose'])}"),
+        ("backup", _backup_in_words(found)),
+        ("Ray", f"{ray['address']}, {ray['temp_dir'] or 'joined'}" if ray else None),
+        ("logs", found["logs"]),
+    )
+    print_lines(*(f"{label:10}{value}" for label, value in facts if value), "")
+    headers = (
+        "partition",
+        "state",
+        "served by",
+        "since (UTC)",
+        "epoch",
+        "failovers",
+        "copies",
+        "stores",
+        "spare stores",
+        "hot sessions",
+        "frames",
+        "address",
+    )
+    print_table(headers, map(_partition_row, found["partitions"]))
+    print_lines("")
+    print_table(("store", "state", "on disk", "free", "partitions", "index", "where"), map(_store_row, found["stores"]))
+    if gateways := found.get("gateways"):
+        print_lines("")
+        print_table(
+            ("gateway", "state", "readers", "sessions", "requests", "delayed", "refused", "failed", "url"),
+            map(_gateway_row, gateways),
+        )
+    print_lines("", f"spare SessionActors: {', '.join(found['spare_sessions']) or 'none'}")
+    of_groups = (": ".join(filter(None, (one.found, one.advice))) for one in group_problems_in_words(found))
+    for text in (*warnings_in_words(found), *of_groups):
+        console().print("\n" + printable_text(text), style="yellow", soft_wrap=True)
+
+
+def _backup_in_words(found: SystemStatus) -> str:
+    if backup := found.get("last_backup"):
+        return f"{duration(backup['age_s'])} old, as of {backup['at'].replace('T', ' ').removesuffix('Z')} UTC"
+    return "none yet" if "last_backup" in found else ""
+
+
+def _retention_lines(retention: RetentionStatus) -> list[str]:
+    keep_s, keep_bytes = retention["keep_s"], retention["keep_bytes"]
+    if keep_s is None or keep_bytes is None:
+        return []
+    rules = tuple(RetentionRule(**rule) for rule in retention.get("rules", ()))
+    return describe_policy(RetentionPolicy(rules, keep_s, keep_bytes))
+
+
+def _gateway_row(one: GatewayStatus) -> tuple[bool, Sequence[object]]:
+    counts = one["readers"], one["sessions"], one["requests"], one["delayed"], one["refused"], one["failed"]
+    return one["state"] == "open", (one["name"], one["state"], *counts, one["url"])
+
+
+def _partition_row(one: PartitionSummary) -> tuple[bool, Sequence[object]]:
+    since = (one["since"] or "").replace("T", " ").removesuffix("Z")
+    stores, spares = (" ".join(name.removeprefix("store-") for name in names) for names in (one["stores"], one["spares"]))
+    # Show the number of committed frames. If retention has trimmed some, also show the first frame that still has messages.
+    frames = f"{one['committed']}, from {one['floor'] + 1}" if one["floor"] else one["committed"]
+    return one["state"] == "open", (
+        one["partition"],
+        one["state"],
+        one["actor"],
+        since,
+        one["epoch"],
+        one["failovers"],
+        one["copies"],
+        stores,
+        spares,
+        one["hot_sessions"],
+        frames,
+        one["address"],
+    )
+
+
+def _store_row(one: StoreSummary) -> tuple[bool, Sequence[object]]:
+    sizes, index = (size(one["bytes"]), size(one["disk_bytes_free"])), one["index"]["trouble"] or f"{one['index']['percent']} %"
+    return one["state"] == "open", (one["name"], one["state"], *sizes, one["partitions"], index, one["url"] or one["directory"])
+
+
+@app.command(help="Show a live view of problems, throughput and latency by partition, store and machine. Ctrl-C exits.")
+def top(
+    seconds: Annotated[int | None, seconds_option("Watch for TIME, then print one snapshot.", least=1, whole=True)] = None,
+    address: Address = None,
+    data: Data = None,
+) -> None:
+    from trilogue.cli.commands.top import watch
+
+    with contextlib.suppress(KeyboardInterrupt):
+        run(watch(locate(address, data), seconds))
+
+
+@app.command(
+    help="Check clocks, disks, limits, versions, Ray, ports and handlers, even before `up`. Exit code 1: a fix is needed."
+)
+def doctor(address: Address = None, data: Data = None, json: Json = False) -> None:
+    from trilogue.cli.operations.doctor import examine
+
+    with reporting_interruption("running the checks"):
+        findings = run(examine(address, data))
+    ok = not any(one.advice for one in findings)
+    end_with({"ok": ok, "findings": [one._asdict() for one in findings]}, json, _print_findings, ok)
+
+
+def _print_findings(report: dict[str, Any]) -> None:
+    from rich.table import Table
+    from rich.text import Text
+
+    from trilogue.cli.console import plain
+
+    table = Table(box=None, pad_edge=False, show_header=False)
+    for one in report["findings"]:
+        mark = Text("fix", "bold yellow") if one["advice"] else Text("ok", "green")
+        advice = ("\n", plain(f"-> {one['advice']}", "yellow")) if one["advice"] else ()
+        table.add_row(mark, one["topic"], plain(one["where"]), Text.assemble(plain(one["found"]), *advice))
+    console().print(table)
+
+
+@app.command(help="Print the event log of all machines, or only of this machine if the system is down.")
+def logs(
+    last: Annotated[int, option("N", "Print the last N events.", min=1, max=LOG_EVENTS_MAX)] = 100,
+    level: Annotated[str, option("LEVEL", "Minimum level: info, warning or error.", "--level")] = "info",
+    follow: Annotated[bool, flag("Keep printing new events.", "--follow", "-f")] = False,
+    json: Annotated[bool, flag("Print one JSON object per event.", "--json")] = False,
+    address: Address = None,
+    data: Data = None,
+) -> None:
+    if level.upper() not in LEVELS:
+        raise UsageError(f"--level {level}: use info, warning or error")
+    text_of: Callable[[Any], str] = json_text if json else line_of
+
+    async def print_all() -> None:
+        async for event in recent_events(address, data, LEVELS[level.upper()], last, follow=follow):
+            write_lines(text_of(event))
+
+    with reporting_interruption("waiting for events"):
+        run(print_all())
+
+
+@app.command(help="Print or serve all metrics in Prometheus format, or write the Grafana dashboard and the alert rules.")
+def metrics(
+    listen: Annotated[str | None, option("HOST:PORT", "Serve the metrics here, without authentication, until Ctrl-C.")] = None,
+    grafana: Annotated[Path | None, option("DIR", "Write the dashboard and the alert rules here.", parser=named_path)] = None,
+    address: Address = None,
+    data: Data = None,
+) -> None:
+    from trilogue.cluster.metrics.dashboard import write_files
+    from trilogue.cluster.metrics.exporter import SystemCollector
+
+    if grafana is not None:
+        files = write_files(grafana)
+        write_lines(f"import {files['dashboard']} into Grafana, and add {files['alerts']} to the rule_files of Prometheus")
+    if listen is not None:
+        host, port = split_listen(listen)
+        write_lines(f"the metrics are at http://{SystemCollector(locate(address, data)).serve(host, port)}/metrics")
+        with contextlib.suppress(KeyboardInterrupt):
+            threading.Event().wait()
+    elif grafana is None:
+        write_lines(*SystemCollector(locate(address, data)).text().removesuffix("\n").split("\n"))

@@ -1,0 +1,105 @@
+"""Formats the output of `trilogue timeline`. The lines are escaped when they are printed."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from trilogue.cli.commands.sessions import local_time
+from trilogue.cluster.terminal import shell_command_line
+from trilogue.durable.catalogue.readable import duration_text
+from trilogue.durable.management.sleeping_calls import Wait
+from trilogue.durable.management.timeline.building import Entry, ScheduleEntry, Timeline
+from trilogue.durable.management.timeline.values import Value
+
+VALUE_CHARACTERS_MAX: Final = 200
+_INDENT: Final = " " * 8
+_NEXT_COMMANDS: Final = {"parked": ("retry", "skip"), "failing": ("retry", "skip"), "hung": ("skip",), "paused": ("resume",)}
+
+
+def timeline_lines(timeline: Timeline, named: Sequence[object]) -> list[str]:
+    """Return the calls, oldest first, then the schedules and the actor's status. The options in `named` name the system."""
+    session, group, status = timeline["session"], timeline["group"], timeline["status"]
+    if not timeline["last_seq"]:
+        return [f"{session} has had no call"]
+    lines = []
+    if timeline["older"] is not None:
+        lines.append(f"earlier calls: --before {timeline['older']}")
+    elif timeline["first_seq"] > 1:
+        lines.append(f"the calls before {timeline['first_seq']} are deleted")
+    for entry in reversed(timeline["entries"]):
+        lines += _entry_lines(entry)
+    lines += map(_schedule_line, timeline["schedules"])
+    if timeline["schedules_more"]:
+        lines.append(f"{timeline['schedules_more']:,} later schedules are not shown")
+    reason = f" ({timeline['reason']})" if timeline["reason"] else ""
+    worker = f", and {group} has no worker" if timeline["has_worker"] is False else ""
+    commands = [shell_command_line("handlers", what, *named, names=(group, session)) for what in _NEXT_COMMANDS.get(status, ())]
+    advice = ": " + " or ".join(f"`{command}`" for command in commands) if commands else ""
+    return [*lines, f"{session} is {status}{reason}{worker}{advice}"]
+
+
+def _entry_lines(entry: Entry) -> Iterator[str]:
+    when = "at an unknown time " if entry["at_ms"] is None else local_time(1000 * entry["at_ms"])
+    kind = "" if entry["kind"] == "call" else f"{entry['kind']} "
+    call = "" if entry["method"] is None else _call_text(entry["method"], entry["arguments"])
+    yield f"{entry['seq'] or '-':>6}  {when}  {entry['caller'] or '?'}  {kind}{call} {entry['detail']}".rstrip()
+    for step in entry["steps"]:
+        result = f": {_text_of(step['result'])}" if step["result"] else ""
+        error = f" (error: {step['error']})" if step["error"] else ""
+        yield f"{_INDENT}step {step['name']} {step['status']}{result}{error}"
+    for signal in entry["signals"]:
+        yield f"{_INDENT}signal {signal['name']} is not received yet: {_text_of(signal['value'])}"
+    yield _INDENT + _outcome_text(entry)
+    if (failure := entry["error"]) is not None and entry["status"] not in ("cancelled", "stopped"):
+        text = failure["traceback"] or f"{failure['type']}: {failure['message']}"
+        yield from (f"{_INDENT}| {line}" for line in text.split("\n"))
+
+
+def _outcome_text(entry: Entry) -> str:
+    text = "done: its outcome is no longer stored" if entry["status"] == "done" else entry["status"]
+    if entry["result"] is not None:
+        text += f": {_text_of(entry['result'])}"
+    if entry["running_s"] is not None:
+        text += f" for {entry['running_s']:.0f} s"
+    if (entry["attempts"] or 0) > 1:
+        text += f", {entry['attempts']} attempts"
+    if entry["retry_ms"] is not None:
+        text += f", the next at {local_time(1000 * entry['retry_ms'])}"
+    if entry["is_stopping"]:
+        text += ", being stopped"
+    if entry["wait"] is not None:
+        text += f": {wait_text(entry['wait'])}"
+    return text
+
+
+def wait_text(wait: Wait) -> str:
+    """Say what a sleeping call waits for, since when and until when."""
+    kinds = {"sleep": wait["sleeps"], "signal": wait["signals"], "actor": wait["actors"]}
+    awaited = ", ".join(f"{kind} {name!r}" for kind, names in kinds.items() for name in names)
+    since = f" since {local_time(1000 * wait['since_ms'])}" if wait["since_ms"] else ""
+    until = f" until {local_time(1000 * wait['until_ms'])}" if wait["until_ms"] else ""
+    return f"waits for {awaited}{since}{until}"
+
+
+def _schedule_line(schedule: ScheduleEntry) -> str:
+    parts = (
+        schedule["name"] and f"name {schedule['name']}",
+        schedule["every_s"] and f"every {duration_text(schedule['every_s'])}",
+        schedule["cron"] and f"cron {schedule['cron']} ({schedule['timezone']})",
+    )
+    call = _call_text(schedule["method"], schedule["arguments"])
+    details = ", ".join(part for part in parts if isinstance(part, str))
+    return f"{'due':>6}  {local_time(1000 * schedule['due_ms'])}  {schedule['caller'] or 'itself'}  {call} {details}".rstrip()
+
+
+def _call_text(method: str, arguments: dict[str, Value]) -> str:
+    return f"{method}({', '.join(f'{name}={_text_of(value)}' for name, value in arguments.items())})"
+
+
+def _text_of(value: Value) -> str:
+    if "json" not in value:
+        return f"<{value['omitted_bytes']:,} bytes>"
+    text = json.dumps(value["json"], ensure_ascii=False)
+    return text if len(text) <= VALUE_CHARACTERS_MAX else f"{text[:VALUE_CHARACTERS_MAX]}…"

@@ -1,0 +1,94 @@
+"""`trilogue tokens`: create tokens with limited rights, and rotate the system token. Tokens are never printed."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import asdict
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import typer
+
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.rights import Rights
+from trilogue.cli.commands.declaring import Commands
+from trilogue.cli.commands.options import Address, Data, Json, named_by, named_path
+from trilogue.cli.commands.output import end_with
+from trilogue.cli.operations.limited_tokens import write_limited_token
+from trilogue.cluster.changes import request_supervisor
+from trilogue.cluster.config.quantities import FOREVER, bytes_text, seconds_of, size_of
+from trilogue.cluster.locate import locate
+from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, shell_word
+
+app = Commands(help="Create tokens with limited rights, and rotate the system token.", no_args_is_help=True)
+DEFAULTS: Final = Rights("")
+
+
+def _patterns(what: str) -> Any:
+    return typer.Option(metavar="PATTERN", help=f"{what}; repeatable.")
+
+
+def _bound(what: str) -> Any:
+    return typer.Option(metavar="N", min=1, help=f"{what}, per actor.")
+
+
+@app.command(help="Create a token with only the rights that you list. Patterns are shell globs, such as 'room-*'.")
+def new(
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The owner. Tokens with the same name share their limits.")],
+    to: Annotated[Path, typer.Option(metavar="FILE", parser=named_path, help="The file to write the token to.")],
+    read: Annotated[list[str] | None, _patterns("Sessions that the token may read")] = None,
+    write: Annotated[list[str] | None, _patterns("Sessions that the token may send to")] = None,
+    trim: Annotated[list[str] | None, _patterns("Sessions that the token may trim")] = None,
+    sender: Annotated[list[str] | None, _patterns("Sender names that the token may use (default: NAME)")] = None,
+    watch: Annotated[bool, typer.Option("--watch", help="Allow status, nodes, top, metrics and logs.")] = False,
+    valid_for: Annotated[str, typer.Option(metavar="TIME", help="Lifetime, such as 30d, 12h, 90m or 45s.")] = FOREVER,
+    connections: Annotated[int, _bound("Maximum open connections")] = DEFAULTS.connections_max,
+    subscriptions: Annotated[int, _bound("Maximum subscribed sessions")] = DEFAULTS.subscriptions_max,
+    requests_per_s: Annotated[int, _bound("Maximum requests and runs per second")] = DEFAULTS.requests_per_s,
+    bytes_per_s: Annotated[
+        str, typer.Option(metavar="SIZE", help="Maximum bytes per second in and out, per actor.")
+    ] = bytes_text(DEFAULTS.bytes_per_s),
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    if not (read or write or trim or watch):
+        raise UsageError("this token would have no rights: pass --read, --write, --trim or --watch")
+    valid_s = seconds_of(valid_for, "--valid-for")
+    rights = Rights(
+        name,
+        read or (),
+        write or (),
+        trim or (),
+        sender or (),
+        watch,
+        connections,
+        subscriptions,
+        requests_per_s,
+        size_of("--bytes-per-s", bytes_per_s),
+        valid_s and round(time.time()) + valid_s,
+    )
+    write_limited_token(address, data, rights, to)
+    summary = f"the token of {name} is in {to}: programs and commands use it with TRILOGUE_TOKEN_FILE={shell_word(to)}"
+    end_with({"to": str(to), **asdict(rights)}, json, summary)
+
+
+@app.command(help="Give the running system a new system token. The old one stays valid until `retire`.")
+def rotate(address: Address = None, data: Data = None, json: Json = False) -> None:
+    then = shell_command_line("tokens", "retire", *named_by(address, data))
+    advice = f"Redistribute the token file and recreate all tokens with limited rights, then run `{then}`"
+    _rotate(address, data, json, f"two tokens are valid. {advice}", is_new=True)
+
+
+@app.command(help="Revoke the older system token and all tokens derived from it, even on open connections.")
+def retire(address: Address = None, data: Data = None, json: Json = False) -> None:
+    _rotate(address, data, json, "only the newest token is valid", is_new=False)
+
+
+def _rotate(address: str | None, data: Path | None, json: bool, summary: str, *, is_new: bool) -> None:
+    system = locate(address, data)
+    system.trust.need_all_rights("rotate tokens")
+    with reporting_interruption("rotating the token", "`trilogue doctor` shows how many tokens are valid"):
+        run(request_supervisor(system, MessageType.ROTATE, is_new))
+    end_with({"tokens": 2 if is_new else 1}, json, summary)

@@ -1,0 +1,148 @@
+"""The command line: `trilogue` and `python -m trilogue.cluster`.
+
+This module collects the commands and maps their errors to exit codes: 0 success, 1 failure or failed check, 2 usage error, 130
+interrupted. Each command imports its own slow modules, such as Ray and Arrow. Commands with subcommands are loaded from the
+entry points `trilogue.commands`. These are `handlers`, `tokens`, `bench`, and any that other packages add.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import sys
+import traceback
+import warnings
+from collections.abc import Callable, Iterator
+from typing import Annotated, Any, Final
+
+import typer
+
+from trilogue.actors.printable import printable_block, printable_text
+from trilogue.actors.protocol.errors import TrilogueError, UsageError
+from trilogue.cli.commands import actor_calls, data, deployment, importing, lifecycle, monitoring, sessions
+from trilogue.cli.commands.options import flag
+from trilogue.cli.commands.output import FAILURE, SUCCESS, USAGE_ERROR
+from trilogue.cli.commands.overview import SectionedGroup
+from trilogue.cluster.config.quantities import SettingsWarning
+from trilogue.cluster.terminal import INTERRUPTED, Interrupted, prepare_streams, silence, stop_once, write_lines
+from trilogue.cluster.urls import without_secrets
+
+PLUGINS: Final = "trilogue.commands"
+
+app = typer.Typer(
+    name="trilogue",
+    help="A replicated message log with durable actors, for chat back ends, order state machines, event sourcing and agents.",
+    cls=SectionedGroup,
+    add_completion=False,
+    pretty_exceptions_enable=False,
+    rich_markup_mode=None,
+)
+for _group in (lifecycle, monitoring, deployment, sessions, actor_calls, data, importing):
+    app.registered_commands += _group.app.registered_commands
+
+
+@app.callback(invoke_without_command=True)
+def root(context: typer.Context, version: Annotated[bool, flag("Show the version.", "--version")] = False) -> None:
+    if version:
+        from importlib.metadata import version as version_of
+
+        write_lines(f"trilogue {version_of('trilogue')}")
+        raise typer.Exit(SUCCESS)
+    if context.invoked_subcommand is None:
+        write_lines(*context.get_help().split("\n"))
+        raise typer.Exit(USAGE_ERROR)
+
+
+def main() -> None:
+    """Entry point of the `trilogue` script."""
+    prepare_streams()
+    stop_once()
+    try:
+        sys.exit(run(sys.argv[1:]))
+    except Exception:  # Python would print the traceback without escapes.
+        write_lines(*printable_block(traceback.format_exc().rstrip()).split("\n"), stderr=True)
+        sys.exit(FAILURE)
+
+
+def run(arguments: list[str]) -> int:
+    """Run one command line and return its exit code. Errors are one line on standard error, never a traceback."""
+    # Add a null handler. Without one, Python would print logged warnings next to the error message.
+    logging.getLogger("trilogue").addHandler(logging.NullHandler())
+    _add_plugins(arguments)
+    try:
+        with _settings_warnings_as_lines():
+            code = app(arguments, prog_name="trilogue", standalone_mode=False)
+        sys.stdout.flush()
+        # The option parser turns Ctrl-C into this exit code, and prints nothing.
+        return _print_error("interrupted", INTERRUPTED) if code == INTERRUPTED else int(code or SUCCESS)
+    except Interrupted as stopped:
+        return _print_error(stopped, INTERRUPTED)
+    except TrilogueError as error:
+        return _print_error(error, USAGE_ERROR if isinstance(error, UsageError) else FAILURE)
+    except (KeyboardInterrupt, typer.Abort):
+        return _print_error("interrupted", INTERRUPTED)
+    except BrokenPipeError:
+        # The output pipe is closed, so prevent Python from flushing the buffered output at exit.
+        silence(sys.stdout)
+        return SUCCESS
+    except OSError as error:
+        return _print_error(f"{error.filename}: {error.strerror}" if error.filename else str(error.strerror or error), FAILURE)
+    except Exception as error:
+        return _print_usage_error(error)
+
+
+@contextlib.contextmanager
+def _settings_warnings_as_lines() -> Iterator[None]:
+    """Print each `SettingsWarning` immediately as one line on standard error, regardless of PYTHONWARNINGS."""
+    show_other = warnings.showwarning
+
+    def show(message: Warning | str, category: type[Warning], *details: Any, **named: Any) -> None:
+        if issubclass(category, SettingsWarning):
+            write_lines(f"warning: {message}", stderr=True)
+        else:
+            show_other(printable_text(str(message)), category, *details, **named)
+
+    with warnings.catch_warnings():
+        warnings.simplefilter("always", SettingsWarning)
+        warnings.showwarning = show
+        yield
+
+
+def _add_plugins(arguments: list[str]) -> None:
+    """Load only the command group that the arguments name, since groups are slow to import. Load all if none is named."""
+    first = next((word for word in arguments if not word.startswith("-")), None)
+    if first in {command.name or command.callback.__name__ for command in app.registered_commands if command.callback}:
+        return
+    from importlib.metadata import entry_points
+
+    present = {group.name for group in app.registered_groups}
+    points = entry_points(group=PLUGINS)
+    for point in points.select(name=first or "") or points:
+        if point.name not in present:
+            try:
+                app.add_typer(point.load(), name=point.name)
+            except ImportError as error:
+                _print_error(f"the command {point.name!r} cannot be loaded: {error}", FAILURE)
+
+
+def _print_error(what: object, code: int) -> int:
+    line = " ".join(filter(None, map(str.strip, str(what).splitlines()))) or type(what).__name__
+    write_lines(f"trilogue: {without_secrets(line)}", stderr=True)
+    return code
+
+
+def _print_usage_error(error: Exception) -> int:
+    """Print a usage error from Typer or Click, and return its exit code. Any other exception is a bug, and is re-raised."""
+    message: Callable[[], str] | None = getattr(error, "format_message", None)
+    if message is None:
+        # Restore Python's exception hook. Ray's hook prints no traceback if Ray's head node is down.
+        sys.excepthook = sys.__excepthook__
+        raise error
+    if type(error).__name__ == "NoArgsIsHelpError":
+        write_lines(*message().split("\n"))
+        return USAGE_ERROR
+    context: Any = getattr(error, "ctx", None)
+    hint = f"; see `{context.command_path} --help`" if context is not None else ""
+    if type(error).__name__ == "NoSuchOption" and context is not None and context.command.name == "send":
+        hint = f"; put -- before a text that starts with a dash{hint}"
+    return _print_error(f"{message().rstrip('.')}{hint}", int(getattr(error, "exit_code", USAGE_ERROR)))

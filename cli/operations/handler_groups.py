@@ -1,0 +1,133 @@
+"""`trilogue handlers`: load an App, and inspect, change, rebuild, stop or remove a group of handlers.
+
+Naming a group that does not exist raises `UsageError`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import os
+from collections.abc import Sequence
+from importlib.machinery import PathFinder
+from importlib.util import find_spec
+
+from trilogue.actors.protocol.errors import LaunchError, Unavailable, UsageError
+from trilogue.cli.operations.user_code import describe_failure, importing_from_source, print_traceback
+from trilogue.client import Client
+from trilogue.client.connection.discovery import own_namespace
+from trilogue.cluster.app import App
+from trilogue.cluster.locate import LocatedSystem, client_of, stop_workers
+from trilogue.cluster.on_ray.worker_homes import join_system
+from trilogue.cluster.terminal import run
+from trilogue.durable.handlers.group import Group
+from trilogue.durable.management import group_status, listing, operator_commands, rebuilding
+from trilogue.durable.management.rebuilding import RebuildReport
+
+
+def check_module(target: str) -> None:
+    """Raise `UsageError` if the top-level module of `MODULE:APP` does not exist. This runs none of its code."""
+    top, _, below = target.partition(":")[0].removesuffix(".py").partition(".")
+    found = (PathFinder.find_spec(top, [os.getcwd()]) or find_spec(top)) if top.isidentifier() else None
+    # Any folder is a namespace package, which has no origin. It can contain the module, but cannot be it.
+    if found is None or not (found.origin or below):
+        raise UsageError(f"there is no module {top!r}: write MODULE:APP, in the folder of MODULE.py")
+
+
+def load_group(target: str) -> Group:
+    """Import `MODULE:APP` from its source files, and return its group. Raises `UsageError`.
+
+    If the code fails, print its traceback, and raise an error that names the file and line: a `UsageError` for a missing module
+    or a misuse of trilogue, and otherwise a `LaunchError`.
+    """
+    module, _, name = target.partition(":")
+    module = module.removesuffix(".py")
+    advice = "write MODULE:APP, in the folder of MODULE.py"
+    if not all(module.split(".")):
+        raise UsageError(f"{target} names no module: {advice}")
+    try:
+        with importing_from_source():
+            imported = importlib.import_module(module)
+    except (Exception, SystemExit) as error:
+        if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
+            raise UsageError(f"{target} cannot be imported ({error}): {advice}") from None
+        print_traceback(error)
+        kind = UsageError if isinstance(error, ModuleNotFoundError | UsageError) else LaunchError
+        raise kind(f"{target} cannot be imported: {describe_failure(error)}") from None
+    if not isinstance(found := getattr(imported, name or "app", None), App):
+        apps = " or ".join(f"{module}:{key}" for key, value in vars(imported).items() if isinstance(value, App))
+        raise UsageError(f"{module} has no App named {name or 'app'!r}: write {apps or 'MODULE:APP'}")
+    return found.group
+
+
+async def _groups(client: Client, only: str | None) -> list[str]:
+    groups = await operator_commands.groups(client)
+    if only is not None and only not in groups:
+        raise UsageError(f"there is no group {only!r}; existing groups: {', '.join(groups) or 'none'}")
+    return groups if only is None else [only]
+
+
+async def status(system: LocatedSystem, group: str | None) -> list[group_status.GroupStatus]:
+    """Return the status of `group`, or of all groups if it is None."""
+    async with client_of(system) as client:
+        return [await group_status.status(client, name) for name in await _groups(client, group)]
+
+
+async def order(system: LocatedSystem, group: str, sessions: Sequence[str], what: operator_commands.Order) -> dict[str, bool]:
+    """Apply the command `what` to `sessions`, and return {session: whether it changed}.
+
+    If no sessions are given, "resume" applies to all paused sessions, and other commands to all sessions parked by failures.
+    """
+    async with client_of(system) as client:
+        await _groups(client, group)
+        if not sessions:
+            parked = (await group_status.status(client, group))["parked"]
+            sessions = [one["session"] for one in parked if one["paused"] == (what == "resume")]
+        done = {session: await operator_commands.order(client, group, session, what) for session in dict.fromkeys(sessions)}
+        await operator_commands.forget_unparked(client, group)
+        return done
+
+
+async def stop_calls(system: LocatedSystem, group: str, sessions: Sequence[str]) -> dict[str, bool]:
+    """Stop the call that holds up each of `sessions`, and return {session: whether it had one}."""
+    async with client_of(system) as client:
+        await _groups(client, group)
+        return {session: await operator_commands.stop_call(client, group, session) for session in dict.fromkeys(sessions)}
+
+
+def stop(system: LocatedSystem, group: str) -> list[str]:
+    """Stop the group's workers on all machines, and return their names."""
+
+    async def check() -> None:
+        async with client_of(system) as client:
+            await _groups(client, group)
+
+    run(check())
+    stopped: set[str] = set()
+    with contextlib.suppress(Unavailable):
+        stopped.update(run(stop_workers(system, group)))
+    with contextlib.suppress(LaunchError):  # Also kill actors that are hung or are being restarted by Ray.
+        if join_system(system):
+            from trilogue.cluster.on_ray.workers import actors_of
+
+            for actor in actors_of(own_namespace(), group):
+                actor.kill()
+    return sorted({*stopped, *run(stop_workers(system, group))})
+
+
+async def remove(system: LocatedSystem, group: str) -> int:
+    """Delete the states and timers of a stopped group, and return the number of its sessions."""
+    async with client_of(system) as client:
+        await _groups(client, group)
+        return await operator_commands.remove(client, group)
+
+
+async def rebuild(system: LocatedSystem, group: Group, targets: Sequence[str]) -> RebuildReport:
+    """Rebuild the states of `targets`. Each target is the name of an actor class, a handler's pattern, or a session."""
+    classes = {one.pattern.removesuffix("/*"): one.pattern for one in group.handlers if listing.id_prefix_of(one)}
+    selections = [listing.select(group, classes.get(target, target)) for target in dict.fromkeys(targets)]
+    async with client_of(system) as client:
+        await _groups(client, group.name)
+        reports = [await rebuilding.rebuild(client, one) for one in selections]
+    refused = {session: reason for one in reports for session, reason in one.refused.items()}
+    return RebuildReport(sum(one.changed for one in reports), sum(one.unchanged for one in reports), refused)

@@ -1,0 +1,382 @@
+"""`trilogue up` and `trilogue down`: start and stop a system that outlives the command.
+
+On a running system, `up` changes only the settings that are passed. If a dead system has left processes behind, `up` stops them
+before it starts a new system on the same data. Data is never removed, and only processes that `up` started are stopped.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from trilogue.actors.protocol.errors import LaunchError, NotAuthorized, SettingsDiffer, TrilogueError
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.retention_policy import GRACE_SINCE, RULES_SINCE
+from trilogue.actors.runtime.platforms import check_platform
+from trilogue.cli.operations.project_records import yield_to_up
+from trilogue.cluster.changes import add_copies, grow, request_supervisor
+from trilogue.cluster.config.descriptions import grace_in_words
+from trilogue.cluster.config.keep_rules import options_text
+from trilogue.cluster.config.placement import machine_of
+from trilogue.cluster.config.settings import Settings, changes, check_running, settings_of
+from trilogue.cluster.config.settings import changed as changed_record
+from trilogue.cluster.files import (
+    LAUNCHER,
+    RayRun,
+    RunFile,
+    actor_names,
+    default_data,
+    find_run_file,
+    make_directory,
+    read_record,
+    remove_run_files,
+    store_name,
+    writable_user_run_file,
+)
+from trilogue.cluster.locate import LocatedSystem, locate, run_file_behind, wait_for
+from trilogue.cluster.machines import adopt, living_nodes, note, on_each
+from trilogue.cluster.on_ray.head import (
+    AUTO,
+    alive,
+    boot_mark,
+    check_reachable,
+    end_head,
+    head_environment,
+    is_connected,
+    join,
+    prepare_join,
+    start_head,
+)
+from trilogue.cluster.on_ray.launcher import find_running
+from trilogue.cluster.on_ray.startup import (
+    NeedsRescue,
+    check_free,
+    end_workers,
+    find_alive,
+    is_responding,
+    note_start,
+    sized_for_cluster,
+    start_lock,
+    start_system,
+)
+from trilogue.cluster.status import gather, is_change_complete, leading, record_in
+from trilogue.cluster.status_types import SystemStatus
+from trilogue.cluster.terminal import Progress, run, shell_command_line
+
+
+class UpResult(NamedTuple):
+    """The result of `up`: the running system, and whether it was already running."""
+
+    run: RunFile
+    was_running: bool
+    overshadowed: str  # the previous default system's data directory if that system is still running, otherwise ""
+    changed: dict[str, tuple[Any, Any]]  # the settings that changed on a running system: {name: (before, now)}
+    http: str = ""  # the URL of the gateway that `up` started, if any
+    warning: str = ""  # about omitted retention rules, or a `trilogue dev` that hides this system
+
+    @property
+    def report(self) -> dict[str, Any]:
+        """The object that `trilogue up --json` prints."""
+        return {
+            "was_running": self.was_running,
+            "cluster": self.run.cluster,
+            **self.run.facts,
+            "addresses": self.run.addresses,
+            "token_file": self.run.token_file,
+            "http": self.http or None,
+            "changed": {name: {"before": was, "now": now} for name, (was, now) in self.changed.items()},
+            **({"warning": self.warning} if self.warning else {}),
+        }
+
+
+def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: Progress) -> UpResult:
+    """Start the system in `settings.data`, or apply the settings if it is already running. Return when all partitions are open.
+
+    Raises `DataError`, `LaunchError` or `UsageError`.
+    """
+    result = _up(settings, ray_address, timeout_s, progress)
+    if result.run.started_by == "up":
+        result = result._replace(warning="; ".join(filter(None, (result.warning, yield_to_up(settings.data)))))
+    # Do not hold the lock meanwhile: another `up` may abandon the division, and `down` may stop the system.
+    if settings.copies is not None and _is_adding_copies(result.run):
+        add_copies(LocatedSystem.of(result.run), settings, timeout_s, progress)
+    if settings.partitions is None:
+        return result
+    if (grown := grow(LocatedSystem.of(result.run), settings.partitions, timeout_s, progress)) is None:
+        return result
+    now = _current_addresses(result.run)
+    run_file = replace(result.run, actors={name: now[name] for name in (*result.run.actors, *now) if name in now})
+    return result._replace(run=run_file, changed={**result.changed, "partitions": grown})
+
+
+def _is_adding_copies(run_file: RunFile) -> bool:
+    """Ask the system, because a machine without stores does not get the changes of the record."""
+    status = wait_for(lambda: _with_supervisor(run(gather(LocatedSystem.of(run_file)))), DEFAULT_LIMITS.come_back_ms)
+    records = read_record(Path(run_file.data)), record_in(status) if status else None
+    return any(record is not None and record.is_adding_copies for record in records)
+
+
+def _up(settings: Settings, ray_address: str | None, timeout_s: float, progress: Progress) -> UpResult:
+    check_platform()
+    make_directory(settings.data)
+    with start_lock(settings.data):
+        run_file = find_alive(settings.data, progress)
+        joins = run_file is None or _has_other_head(run_file, ray_address)
+        if joins:
+            run_file = _join(settings, ray_address, progress)
+        if run_file is None:
+            return _start(settings, ray_address, timeout_s, progress)
+        check_same(settings, run_file, None if joins else ray_address)
+        overshadowed = _other_system(settings.data)
+        changed, warning = _change(settings, run_file, timeout_s, progress)
+        if joins:
+            run_file = _record_addresses_on_machines(run_file)
+        else:  # Fetch the current addresses: the run file lacks a new actor until the Supervisor has connected to it.
+            run_file = find_run_file(settings.data) or run_file
+            record = read_record(settings.data)  # The run file may still list SessionActors that were removed.
+            known = {name: at for name, at in run_file.actors.items() if record is None or name in actor_names(record)}
+            run_file = replace(run_file, actors=known | _current_addresses(run_file))
+        if run_file.started_by == "up" and (users := writable_user_run_file()) is not None:
+            run_file.write(users)  # Commands without --data use the system of the last `up`.
+        return UpResult(run_file, True, overshadowed, changed, warning=warning)
+
+
+def _has_other_head(run_file: RunFile, ray_address: str | None) -> bool:
+    """Return true if the Ray head has moved to `ray_address`.
+
+    After such a move, the new head restarts the system automatically, provided that Ray keeps its own state in Redis.
+    """
+    if ray_address in (None, run_file.ray.address) or run_file.ray.temp_dir or not run_file.ray.address:
+        return False
+    try:
+        check_reachable(run_file.ray.address)
+    except LaunchError:
+        return True
+    return False
+
+
+def _join(settings: Settings, ray_address: str | None, progress: Progress) -> RunFile | None:
+    """Join the Ray cluster at `ray_address`. Return the run file if this data's system already runs there, else None."""
+    if ray_address is None:
+        return None
+    progress(f"joining Ray at {ray_address}")
+    join(ray_address)
+    adopt(settings.data, living_nodes())
+    running = find_running(settings_of(data=settings.data, name=settings.name), data_is_given=True)
+    if running is None:
+        return None
+    import ray
+
+    run_file = running.run_file
+    if not run_file.ray.temp_dir:
+        run_file = replace(
+            run_file, ray=RayRun(ray_address if ray_address != AUTO else str(ray.get_runtime_context().gcs_address))
+        )
+    note(run_file)
+    return run_file
+
+
+def _current_addresses(run_file: RunFile) -> dict[str, str]:
+    return {name: one["address"] for name, one in run(gather(LocatedSystem.of(run_file)))["actors"].items()}
+
+
+def _record_addresses_on_machines(run_file: RunFile) -> RunFile:
+    """Record the current addresses of the actors and of Ray's head on every machine of the system."""
+    run_file = replace(run_file, actors=_current_addresses(run_file))
+    hosts = set(map(machine_of, run_file.actors.values()))
+    note(run_file)
+    on_each([node for node in living_nodes() if node.host in hosts], note, run_file)
+    return run_file
+
+
+def _request_for(settings: Settings, system: LocatedSystem) -> tuple[dict[str, Any], str]:
+    """Return the settings for a CHANGE request that the leading Supervisor understands, and a warning or "".
+
+    A Supervisor without grace periods gets the omitted retention rules as ordinary rules.
+    """
+    requested = changes(settings)
+    if settings.keep_rules is None and not settings.confirm_keep:
+        return requested, ""
+    status = wait_for(lambda: _with_supervisor(run(gather(system))), DEFAULT_LIMITS.come_back_ms)
+    if not status or (supervisor := leading(status["actors"])) is None or (record := record_in(status)) is None:
+        raise LaunchError("no Supervisor responds, so the retention rules were not changed: see `trilogue status`")
+    if supervisor["version"] >= GRACE_SINCE:
+        return requested | ({"confirm_keep": True} if settings.confirm_keep else {}), ""
+    if settings.keep_rules is None:
+        raise SettingsDiffer("the Supervisor runs an earlier release: give --confirm-keep together with all --keep rules")
+    if supervisor["version"] < RULES_SINCE:
+        raise SettingsDiffer("--keep needs a newer release on every actor: upgrade the running system first")
+    record = changed_record(record, requested | {"confirm_keep": settings.confirm_keep})
+    if record.keep_grace is None:
+        return requested, ""
+    omitted = options_text(one.rule for one in record.keep_grace.omitted)
+    advice = "to end that, repeat this command after the Supervisor's upgrade, or with --confirm-keep"
+    return requested | {"keep_rules": record.keep_rules}, f"{omitted} stays in force, or messages would be deleted: {advice}"
+
+
+def _with_supervisor(status: SystemStatus) -> SystemStatus | None:
+    return status if record_in(status) is not None else None
+
+
+def _change(
+    settings: Settings, run_file: RunFile, timeout_s: float, progress: Progress
+) -> tuple[dict[str, tuple[Any, Any]], str]:
+    """Send any new settings to the Supervisor, and wait until all partitions are open.
+
+    Return {setting: (before, now)}, and a warning about omitted retention rules or "".
+    """
+    system = LocatedSystem.of(run_file)
+    requested, warning = _request_for(settings, system)
+    changed = run(request_supervisor(system, MessageType.CHANGE, requested)) if requested else {}
+    was, now = changed.get("stores", (0, 0))
+    new = [store_name(number) for number in range(was + 1, now + 1)]
+    _, copies = changed.get("copies", (0, 0))
+    spares = changed.get("spare_sessions", (0, 0))
+    progress("changing the system" if changed else "waiting until every partition accepts messages")
+
+    def complete() -> SystemStatus | None:
+        status = run(gather(system))
+        return status if is_change_complete(status, new, copies, spares) else None
+
+    if not (status := wait_for(complete, int(1000 * timeout_s))):
+        subject = "the settings are applied, but a new actor or a partition" if changed else "the system is up, but a partition"
+        raise LaunchError(f"{subject} is not open yet: see `{shell_command_line('status', '--data', run_file.data)}`")
+    shown = {name: (was, now) for name, (was, now) in changed.items() if name in requested or name == "keep_rules"}
+    return shown, warning or grace_in_words(record_in(status), run_file.data)
+
+
+def _start(settings: Settings, ray_address: str | None, timeout_s: float, progress: Progress) -> UpResult:
+    overshadowed = _other_system(settings.data)
+    users = writable_user_run_file()
+    if ray_address is not None:
+        settings = sized_for_cluster(settings)
+    check_free(settings)
+
+    def on_ray_started(ray_run: RayRun) -> None:
+        # If another system is running, it stays the default for commands until the new system is up.
+        note_start(settings, ray_run, "up", None if overshadowed else users)
+
+    try:
+        if ray_address is not None:
+            ray_run = RayRun(ray_address)
+            on_ray_started(ray_run)
+        else:
+            progress("starting Ray")
+            ray_run = start_head(settings.data, on_ray_started, timeout_s, prepare_join)
+            join(ray_run.address, head_environment(Path(ray_run.token_file)))
+        desired, _ = start_system(settings, ray_run, "up", timeout_s=timeout_s, users=users, progress=progress)
+    except NeedsRescue:
+        raise  # Leave the system running, because a rescue needs its stores.
+    except BaseException:
+        # Remove the run files last: if this process is killed meanwhile, `down` can still find the leftovers.
+        if (run_file := find_run_file(settings.data)) is not None:
+            end_head(run_file.ray, settings.data)
+            remove_run_files(run_file)
+        raise
+    written = find_run_file(settings.data)
+    if written is None:
+        raise LaunchError(f"the system of {settings.data} was stopped while it was starting: start it again")
+    return UpResult(written, False, overshadowed, {}, warning=grace_in_words(desired.record, written.data))
+
+
+def check_same(settings: Settings, run_file: RunFile, ray_address: str | None) -> None:
+    """Raise `SettingsDiffer` if the settings differ from the running system's in a way that needs a restart."""
+    stop_first = f"`{shell_command_line('down', '--data', settings.data)}` first"
+    if ray_address not in (None, AUTO, run_file.ray.address):
+        where = f"on the Ray at {run_file.ray.address}" if run_file.ray.address else "inside a program"
+        raise SettingsDiffer(f"the system is already running {where}: omit --ray-address, or {stop_first}")
+    record = read_record(settings.data)
+    if record is not None:
+        address = next(iter(run_file.addresses), "")
+        if record.places is not None:  # Take the first store's port from the record, because that store may be down.
+            address = f"{address.rpartition(':')[0]}:{record.places.ports.get(store_name(1), 0)}"
+        check_running(settings, record, address, stop_first)
+
+
+def _other_system(data: Path) -> str:
+    """If the default system is running and its data directory is not `data`, return that directory. Otherwise return ""."""
+    try:
+        other = find_run_file(None)
+    except TrilogueError:
+        return ""
+    return other.data if other is not None and Path(other.data).resolve() != data.resolve() and is_responding(other) else ""
+
+
+def down(address: str | None, data: Path | None, progress: Progress) -> RunFile | None:
+    """Stop a system that `up` started or a program left behind. Return its run file, or None if it was not running.
+
+    Raises `LaunchError` if the program that launched the system still runs, or if the system was started on another machine.
+    """
+    run_file = _find_run_file_to_stop(address, data)
+    if run_file is None:
+        return None
+    if run_file.started_by == "launch":
+        if find_alive(Path(run_file.data)) is None:
+            return None
+        if _has_program(run_file):
+            raise LaunchError(
+                f"a program launched the system of {run_file.data}: stop that program (`trilogue dev` with Ctrl-C), "
+                "or call its cluster.shutdown()"
+            )
+    if run_file.ray.session_id:
+        progress("stopping the actors and Ray")
+        end_workers(run_file)
+        ended = end_head(run_file.ray, Path(run_file.data)) > 0
+    else:
+        progress(f"stopping the actors on Ray at {run_file.ray.address}")
+        ended = _stop_on_joined_ray(run_file)
+    remove_run_files(run_file)
+    return run_file if ended else None
+
+
+def _has_program(run_file: RunFile) -> bool:
+    """Return whether the program that launched this system still runs, or any job is inside its `with launch()` block."""
+    ray_run, record = run_file.ray, read_record(Path(run_file.data))
+    if ray_run.temp_dir or not ray_run.address or record is None:
+        return True  # Such a system would have ended with its program.
+    if LAUNCHER in ray_run.pids and ray_run.boot == boot_mark() and alive(ray_run.pids[LAUNCHER]):
+        return True
+    join(ray_run.address)
+    from trilogue.cluster.on_ray.holds import is_held
+
+    return not wait_for(lambda: not is_held(record.namespace), DEFAULT_LIMITS.ray_restart_ms)
+
+
+def _find_run_file_to_stop(address: str | None, data: Path | None) -> RunFile | None:
+    if address is None and not os.environ.get("TRILOGUE_ADDRESS"):
+        run_file = find_run_file(data) or (find_run_file(default_data()) if data is None else None)
+        if run_file is None or not os.environ.get("TRILOGUE_TOKEN_FILE"):
+            return run_file
+    found = locate(address, data)
+    found.trust.need_all_rights("stop the system")
+    run_file = run(run_file_behind(found))
+    if run_file is None:
+        raise LaunchError(f"the system at {found.addresses[0]} was not started on this machine: run `trilogue down` there")
+    if not {*found.trust.tokens()} & {*LocatedSystem.of(run_file).trust.tokens()}:
+        # Check the token here: the run file was found by its address, so no actor has checked the token yet.
+        raise NotAuthorized(
+            f"TRILOGUE_TOKEN_FILE does not hold the token of the system at {found.addresses[0]}: nothing was stopped; "
+            "unset TRILOGUE_TOKEN_FILE, or set it to that system's token file"
+        )
+    return run_file
+
+
+def _stop_on_joined_ray(run_file: RunFile) -> bool:
+    """Stop the actors of a system that joined an existing Ray cluster. Return false if it had no actors there."""
+    try:
+        if not is_connected():
+            join(run_file.ray.address)
+    except LaunchError as error:
+        if is_responding(run_file):
+            raise LaunchError(
+                f"the system is running, and only Ray can stop it: {error} Or run `ray stop` on each machine"
+            ) from None
+        return False
+    cluster = find_running(settings_of(data=run_file.data), data_is_given=True)
+    if cluster is None:
+        return False
+    cluster.shutdown()
+    return True

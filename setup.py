@@ -30,7 +30,7 @@ def link_source(folders: dict[str, str]) -> None:
     """Link the root package's files and the other packages' folders. Programs that use existing links are not disturbed."""
     package = LINKS / "trilogue"
     package.mkdir(parents=True, exist_ok=True)
-    targets = {name: Path(folders["trilogue"], name) for name in ("__init__.py", "py.typed")}
+    targets = {file.name: file for file in Path(folders["trilogue"]).glob("*.*")}
     targets |= {name.removeprefix("trilogue."): Path(folder) for name, folder in folders.items() if name != "trilogue"}
     for name, target in targets.items():
         if not (package / name).is_symlink():

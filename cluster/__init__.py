@@ -5,7 +5,8 @@ session.
 These names are imported on first use, so importing the package does not load Ray and the command line starts quickly.
 
 Ray pickles classes and functions by module and name, and a rolling upgrade passes these pickles between versions. `CROSSES_RAY`
-in tests/unit/cluster/test_ray_pickles.py lists these classes and functions. Never move or rename them.
+in tests/unit/cluster/test_ray_pickles.py lists these classes and functions. Never rename them. One that moves must keep its
+former path (``trilogue.former_paths``).
 """
 
 from importlib import import_module
@@ -51,15 +52,15 @@ _HOMES = {
     "write_sessions": "cluster.importing.datasets",
     "App": "cluster.app",
     "Workers": "cluster.app",
-    "Event": "client.handlers.event",
-    "Context": "client.handlers.context",
-    "RetryPolicy": "client.handlers.retries",
-    "DeadLetter": "client.handlers.retries",
-    "caller_may_signal": "client.handlers.actor_classes",
-    "internal": "client.handlers.actor_classes",
-    "read_only": "client.handlers.actor_classes",
-    "retried": "client.handlers.actor_classes",
-    "RebuildReport": "client.management.rebuilding",
+    "Event": "durable.handlers.event",
+    "Context": "durable.handlers.context",
+    "RetryPolicy": "durable.retries",
+    "DeadLetter": "durable.retries",
+    "caller_may_signal": "durable.handlers.actor_classes",
+    "internal": "durable.handlers.actor_classes",
+    "read_only": "durable.handlers.actor_classes",
+    "retried": "durable.handlers.actor_classes",
+    "RebuildReport": "durable.management.rebuilding",
     "TerminalError": "actors.protocol.errors",
     "import_messages": "cluster.importing.job",
     "ImportReport": "cluster.importing.job",

@@ -19,7 +19,6 @@ import math
 import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from trilogue.actors.config import SessionConfig, StoreConfig, by_name
@@ -36,6 +35,7 @@ from trilogue.cluster.files import NO_NAME, Desired
 from trilogue.cluster.machines import must_leave, this_host
 from trilogue.cluster.metrics.definitions import PARKED_COUNTED_MAX, MetricSample, RayExport, samples_of, samples_of_group
 from trilogue.cluster.status_types import AnyActorStatus
+from trilogue.former_paths import forward
 
 if TYPE_CHECKING:
     from trilogue.actors.session import actor as session_actor
@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from trilogue.cluster.control import supervisor
 
 logger = logging.getLogger(__name__)
+forward(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,23 +226,6 @@ async def _export_group(group: str, system: str) -> None:
         return list(samples_of_group(system or NO_NAME, status))
 
     await _export(sample, DEFAULT_LIMITS.handlers_metrics_ms)
-
-
-class Gateway:
-    """The gateway that `up --http` runs on a machine. `policy` holds the further fields of `GatewayOptions`."""
-
-    def __init__(self, system: str, data: str, host: str, port: int, keys: list[str], origins: list[str], *policy: Any) -> None:
-        from trilogue.cluster.locate import locate
-        from trilogue.gateway.standalone import GatewayOptions, serve
-
-        begin_logs(data, system, "gateway")
-        self._url: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        options = GatewayOptions(host, port, keys, origins, *policy)
-        spawn(serve(locate(None, Path(data)), options, self._url.set_result), "gateway")
-
-    async def ready(self) -> str:
-        """Return the gateway's URL once it is serving."""
-        return await asyncio.shield(self._url)
 
 
 class RayAddressBook:

@@ -13,6 +13,7 @@ from trilogue.actors.protocol.errors import InvalidArguments, InvalidRange, Term
 from trilogue.actors.protocol.format.grants import GRANTS
 from trilogue.actors.protocol.ids import check_writable
 from trilogue.client.commits.log_guard import GUARD_TARGET
+from trilogue.former_paths import keeps_former_path
 
 SECONDS_MAX: Final = 365 * 86_400
 MISTAKE_ATTEMPTS_MAX: Final = 3
@@ -25,6 +26,7 @@ _LACKS: Final = re.compile(
 )
 
 
+@keeps_former_path
 @dataclass(frozen=True, slots=True)
 class RetryPolicy:
     """How often a failing event is attempted, and what happens afterwards. The default retries for about an hour, then parks.
@@ -102,6 +104,7 @@ def needs_newer_code(reason: str) -> bool:
     return _LACKS.search(reason.rpartition("\n")[2]) is not None
 
 
+@keeps_former_path
 @dataclass(frozen=True, slots=True)
 class DeadLetter:
     """An event that a handler gave up on: message `seq` of `session`, or its timer `timer` (then `seq` is 0).

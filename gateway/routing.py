@@ -60,6 +60,7 @@ from trilogue.client.outbox.outbox import check_size
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.metrics.gateway_reports import STOPPED, Reporter
 from trilogue.cluster.status_types import GatewayReport
+from trilogue.former_paths import keeps_former_path
 from trilogue.gateway import batches, call_events, listing, proxies, responses, streams, traces
 from trilogue.gateway.access import Access, MemberRights
 from trilogue.gateway.actor_calls import ActorRoutes
@@ -116,6 +117,7 @@ Route = Callable[[AdmittedRequest], Awaitable[HttpResponse | None]]
 """A route handler. It returns None if it has already sent the response."""
 
 
+@keeps_former_path
 class Gateway:
     """An ASGI application that serves sessions and actors.
 

@@ -3,13 +3,18 @@
     from trilogue import App, Client, Context
 
 Each is the same object as in `trilogue.client` or `trilogue.cluster`, which also have the less common names. `trilogue.testing`
-has the tools for tests. The names are imported on first use, so importing this package loads no other module of trilogue.
+has the tools for tests. The names are imported on first use, so importing this package loads only ``former_paths``.
 
 PYTEST_DONT_REWRITE keeps pytest from warning if a program has imported this package first.
 """
 
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
+
+from trilogue.former_paths import FormerPathFinder
+
+sys.meta_path.append(FormerPathFinder())
 
 __all__ = [
     "App",

@@ -95,8 +95,8 @@ def replace_gateway_actor(run: RunFile, options: GatewayOptions | None) -> str:
         join(run.ray.address, head_environment(Path(run.ray.token_file)) if run.ray.token_file else None)
     import ray
 
-    from trilogue.cluster.actor_classes import Gateway
     from trilogue.cluster.control.ray_deployment import create_actor
+    from trilogue.gateway.ray_actor import Gateway
 
     record, node = read_record(Path(run.data)), ray.get_runtime_context().get_node_id()
     assert record is not None

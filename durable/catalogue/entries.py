@@ -18,6 +18,7 @@ from trilogue.actors.protocol.ids import RESERVED
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commits import unpack
 from trilogue.client.commits.partition_io import PartitionAccess, access_to
+from trilogue.former_paths import keeps_former_path
 
 CATALOGUE: Final = f"{RESERVED}classes"
 DEFINITIONS: Final = "#/$defs/"
@@ -32,6 +33,7 @@ Schema = dict[str, Any]
 Entries = dict[str, list[Any]]
 
 
+@keeps_former_path
 class NotInCatalogue(UsageError):
     """A class or a method does not exist, or cannot be called with JSON."""
 

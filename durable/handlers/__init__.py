@@ -1,10 +1,6 @@
 """What an author writes against: durable actor classes (docs/actors.md) and handlers (docs/handlers.md).
 
-``context`` is the API that a method or handler sees, and ``steps`` records its side effects. ``actor_classes`` makes a class a
+``context`` is the API that a method or handler sees, and ``replay`` records its side effects. ``actor_classes`` makes a class a
 handler of its ``group``; ``method_runner`` then turns events into method calls, and ``scheduled_calls`` keeps its timers.
 Programs use all this through `trilogue.cluster.App`.
 """
-
-from trilogue.durable.handlers.former_paths import register_former_modules
-
-register_former_modules()

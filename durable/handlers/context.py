@@ -30,12 +30,12 @@ from trilogue.client.calls.unfinished import Expression
 from trilogue.client.connection.queries import LIMIT_MAX, check_count
 from trilogue.client.outbox.outbox import as_bytes, with_headers
 from trilogue.durable.handlers.emitting import as_event
-from trilogue.durable.handlers.former_paths import pickled_by_former_path
 from trilogue.durable.handlers.resources import resource_in
 from trilogue.durable.handlers.running_call import RunningCall
 from trilogue.durable.replay.once import in_step
 from trilogue.durable.replay.waits import Waits, decoder_for
 from trilogue.durable.retries import RetryPolicy
+from trilogue.former_paths import keeps_former_path
 
 A = TypeVar("A")
 T = TypeVar("T")
@@ -46,7 +46,7 @@ EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 LATER_S_MAX: Final = 100 * 365 * 86_400
 
 
-@pickled_by_former_path
+@keeps_former_path
 class Context:
     """The handler API.
 

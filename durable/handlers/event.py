@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from trilogue.actors.protocol.messages import WithHeaders
-from trilogue.durable.handlers.former_paths import pickled_by_former_path
+from trilogue.former_paths import keeps_former_path
 
 
-@pickled_by_former_path
+@keeps_former_path
 class Event(NamedTuple):
     """A message or a timer of the session. For a timer, `timer` is its name and `seq` is 0.
 
@@ -33,6 +33,6 @@ class Event(NamedTuple):
         return {}
 
 
-@pickled_by_former_path
+@keeps_former_path
 class EventWithHeaders(WithHeaders, Event):
     """An `Event` for a message that has headers."""

@@ -13,18 +13,18 @@ from trilogue.actors.protocol.pattern_relations import covers
 from trilogue.client.commits.commits import check_group
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.handlers.event import Event
-from trilogue.durable.handlers.former_paths import pickled_by_former_path
 from trilogue.durable.handlers.resources import SetUp, check_set_up
 from trilogue.durable.handlers.running_call import MethodRunner
 from trilogue.durable.retries import DEFAULT_RETRY, RetryPolicy
 from trilogue.durable.states import check_state_class
+from trilogue.former_paths import keeps_former_path
 
 logger = logging.getLogger("trilogue.client.handlers.calls")  # Programs configure the handlers' loggers by name.
 
 Function = Callable[[Event, Context], Awaitable[None] | None]
 
 
-@pickled_by_former_path
+@keeps_former_path
 class Handler(NamedTuple):
     """A handler function with its session pattern, state class and retry policy. Only an actor class has a `runner`."""
 
@@ -43,7 +43,7 @@ class Handler(NamedTuple):
         return Handler, fields if self.retry == DEFAULT_RETRY else (*fields, self.retry)
 
 
-@pickled_by_former_path
+@keeps_former_path
 class Group:
     """Handlers that run on the same workers. With `begins_now`, messages stored before the group's first start are skipped."""
 

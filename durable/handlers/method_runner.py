@@ -50,7 +50,6 @@ from trilogue.client.values.value_format import PRIMITIVES
 from trilogue.durable.handlers import scheduled_calls
 from trilogue.durable.handlers.context import EPOCH, Context
 from trilogue.durable.handlers.event import Event, EventWithHeaders
-from trilogue.durable.handlers.former_paths import pickled_by_former_path
 from trilogue.durable.handlers.group import is_async_function
 from trilogue.durable.handlers.resources import Resources, resource_in
 from trilogue.durable.handlers.running_call import FailureAnswer, RunningCall
@@ -58,6 +57,7 @@ from trilogue.durable.handlers.tracebacks import traceback_of
 from trilogue.durable.replay.loop_hooks import Scope
 from trilogue.durable.retries import DEFAULT_RETRY, LETTER_START, DeadLetter, RetryPolicy, is_expected, needs_newer_code
 from trilogue.durable.states import StateCodec, has_changed
+from trilogue.former_paths import keeps_former_path
 
 logger = logging.getLogger("trilogue.client.handlers.method_runner")  # Programs configure this logger by name.
 
@@ -73,7 +73,7 @@ class _Receivers(NamedTuple):
 _NO_RECEIVERS: Final = _Receivers(None, None)
 
 
-@pickled_by_former_path
+@keeps_former_path
 class ActorRunner:
     """Runs the calls of one actor class. `retry` is the class's policy, and `policies` has the methods' own policies.
 

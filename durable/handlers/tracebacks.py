@@ -12,7 +12,14 @@ _WRAPPERS: Final = (
     "trilogue.durable.handlers.method_runner",
     "trilogue.durable.handlers.scheduled_calls",
 )
-_WORKER: Final = ("trilogue.durable.handlers.", "trilogue.durable.workers.", "trilogue.client.commits.")
+_WORKER: Final = (
+    "trilogue.client.commits.",
+    "trilogue.durable.handlers.",
+    "trilogue.durable.replay.",
+    "trilogue.durable.retries",
+    "trilogue.durable.states",
+    "trilogue.durable.workers.",
+)
 
 
 def traceback_of(error: BaseException) -> str:

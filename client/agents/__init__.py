@@ -1,0 +1,5 @@
+"""The public path of ``durable.agents``. Type checkers need a file for it."""
+
+from trilogue.former_paths import forward
+
+forward(__name__)

@@ -1,0 +1,3 @@
+from trilogue.durable.agents.langgraph import TrilogueSaver
+
+__all__ = ["TrilogueSaver"]

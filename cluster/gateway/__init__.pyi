@@ -1,0 +1,3 @@
+from trilogue.gateway import Gateway
+
+__all__ = ["Gateway"]

@@ -32,6 +32,7 @@ from trilogue.actors.protocol.name_filter import NameFilter
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, policy_in
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client import ownership, tracing
+from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import ActorId
 from trilogue.client.calls.references import ActorRef
 from trilogue.client.commits.forgetting import forget
@@ -167,10 +168,10 @@ class Client:
             check_key(key)
         future: asyncio.Future[Ack] = self._loop.create_future()
         content = body if headers is None else with_headers(body, headers)
-        if tracing.spans is None:
+        if tracer.spans is None:
             queue = self._outbox.enqueue(session, content, sender, future, time_ns() // 1000, key)
         else:
-            with tracing.spans.sending_until(
+            with tracer.spans.sending_until(
                 future, session, with_headers(body, headers), self._limits.body_bytes_max
             ) as traced:
                 queue = self._outbox.enqueue(session, traced, sender, future, time_ns() // 1000, key)
@@ -198,10 +199,10 @@ class Client:
             check_key(key)
         future: asyncio.Future[Ack] = self._loop.create_future()
         content = body if headers is None else with_headers(body, headers)
-        if tracing.spans is None:
+        if tracer.spans is None:
             queue = self._outbox.enqueue(session, content, sender, future, time_ns() // 1000, key, True)
         else:
-            with tracing.spans.sending_until(
+            with tracer.spans.sending_until(
                 future, session, with_headers(body, headers), self._limits.body_bytes_max
             ) as traced:
                 queue = self._outbox.enqueue(session, traced, sender, future, time_ns() // 1000, key, True)
@@ -232,7 +233,7 @@ class Client:
         content = with_headers(self._outbox.check(session, body, sender), headers)
         check_size(len(content), self._limits)
         write = partial(parts_of(self).writes.write, session, self._outbox.name(sender), check_count("n", n, 1, SEQ_MAX))
-        if (spans := tracing.spans) is None:
+        if (spans := tracer.spans) is None:
             return await write(content)
         span, content = spans.begin_send("write", session, content, self._limits.body_bytes_max)
         ack: Ack = await spans.until(span, write(content))

@@ -33,7 +33,8 @@ from trilogue.actors.protocol.limits import ABANDONED_OPENING_S, DEFAULT_LIMITS,
 from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
 from trilogue.actors.protocol.retention_policy import RetentionPolicy
 from trilogue.actors.runtime.green_threads import are_threads_green, green_runner
-from trilogue.client import ownership, tracing
+from trilogue.client import ownership
+from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import ActorId
 from trilogue.client.calls.references import SyncActorRef
 from trilogue.client.client import Client
@@ -136,10 +137,10 @@ class SyncClient:
         body = self._client._outbox.check(session, body, sender)
         content = body if headers is None else with_headers(body, headers)
         future: Future[Ack] = Future()
-        if tracing.spans is None:
+        if tracer.spans is None:
             self._queue(loop, session, content, sender, future, key, deadline_s)
         else:
-            with tracing.spans.sending_until(future, session, content, self._client._limits.body_bytes_max) as traced:
+            with tracer.spans.sending_until(future, session, content, self._client._limits.body_bytes_max) as traced:
                 self._queue(loop, session, traced, sender, future, key, deadline_s)
         return future
 

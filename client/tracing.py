@@ -1,19 +1,15 @@
-"""The switch for OpenTelemetry tracing. While it is off, `spans` is None and OpenTelemetry is not imported."""
+"""The switch for OpenTelemetry tracing."""
 
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from trilogue.actors.protocol.errors import UsageError
+from trilogue.client.calls import tracer
 from trilogue.client.extras import install_advice
 
-if TYPE_CHECKING:
-    from trilogue.client.spans import Spans
-
 VARIABLE: Final = "TRILOGUE_TRACING"
-
-spans: Spans | None = None
 
 
 def enable_tracing(tracer_provider: Any = None) -> None:
@@ -22,18 +18,16 @@ def enable_tracing(tracer_provider: Any = None) -> None:
     Each message then carries its trace in the header `traceparent`. Workers in other processes need `TRILOGUE_TRACING=1`, or
     must call this function themselves. Raises `UsageError` if the extra `tracing` is not installed.
     """
-    global spans
     try:
-        from trilogue.client.spans import Spans
+        from trilogue.client.calls.spans import Spans
     except ModuleNotFoundError as error:
         raise UsageError(f"tracing needs OpenTelemetry ({error}): {install_advice('tracing')}") from None
-    spans = Spans(tracer_provider)
+    tracer.spans = Spans(tracer_provider)
 
 
 def disable_tracing() -> None:
     """Stop tracing in this process."""
-    global spans
-    spans = None
+    tracer.spans = None
 
 
 def apply_environment() -> None:
@@ -41,5 +35,5 @@ def apply_environment() -> None:
     value = os.environ.get(VARIABLE, "")
     if value not in ("", "0", "1"):
         raise UsageError(f"{VARIABLE}={value!r}: set it to 1 or 0")
-    if value == "1" and spans is None:
+    if value == "1" and tracer.spans is None:
         enable_tracing()

@@ -9,7 +9,7 @@ from trilogue.actors.protocol.errors import InvalidHeaders
 from trilogue.actors.protocol.format.headers import pack_headers, unpack_headers
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.mutations import Mutation
-from trilogue.client import tracing
+from trilogue.client.calls import tracer
 from trilogue.gateway.responses import Request
 
 
@@ -37,7 +37,7 @@ def with_trace(mutation: Mutation, request: Request, limits: Limits) -> Mutation
 @contextlib.contextmanager
 def continuing(request: Request) -> Iterator[None]:
     """Make the request's trace the parent of the spans that start in the block."""
-    if tracing.spans is None or not (trace := _trace_of(request)):
+    if tracer.spans is None or not (trace := _trace_of(request)):
         yield
         return
     from opentelemetry import context
@@ -56,6 +56,6 @@ def continuing(request: Request) -> Iterator[None]:
 
 def _trace_of(request: Request) -> dict[str, str]:
     headers = request.headers
-    if tracing.spans is None or b"traceparent" not in headers:
+    if tracer.spans is None or b"traceparent" not in headers:
         return {}
     return {name.decode(): headers[name].decode("latin-1") for name in (b"traceparent", b"tracestate") if name in headers}

@@ -25,7 +25,7 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.sequencing.restricted_calls import CALLERS_SINCE, marked
 from trilogue.actors.runtime.tasks import Timer
-from trilogue.client import tracing
+from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import unpack_call
 from trilogue.client.calls.events import EventSource
 from trilogue.client.calls.interface import MethodInterface
@@ -147,7 +147,7 @@ class Caller:
         method: MethodInterface | None = None,
     ) -> bytes:
         """Store a call, and return its outcome. Also raises the errors of `Client.send`, and `NoResult`."""
-        if tracing.spans is not None:
+        if tracer.spans is not None:
             return cast(bytes, await self._run_traced(group, session, body, key, timeout_s, sender, method, True))
         try:
             outcome: bytes = await self._run(group, session, body, key, timeout_s, sender, True)
@@ -167,7 +167,7 @@ class Caller:
         method: MethodInterface | None = None,
     ) -> Ack:
         """Store a call without waiting for it to run. Also raises the errors of `Client.send`."""
-        if tracing.spans is not None:
+        if tracer.spans is not None:
             return cast(Ack, await self._run_traced(group, session, body, key, timeout_s, sender, method, False))
         try:
             ack: Ack = await self._run(group, session, body, key, timeout_s, sender, False)
@@ -182,7 +182,7 @@ class Caller:
         `method` only names the span.
         """
         work = self.untraced_outcome(group, session, seq, timeout_s)
-        if (spans := tracing.spans) is not None:
+        if (spans := tracer.spans) is not None:
             work = spans.until(spans.begin_result(session, method, seq), work)
         return await work
 
@@ -215,7 +215,7 @@ class Caller:
 
     async def query(self, group: str, session: str, body: bytes, timeout_s: float | None, sender: str | None = None) -> bytes:
         """Run a read-only call without storing it, and return its outcome. Also raises `MessageTooLarge`."""
-        if (spans := tracing.spans) is None:
+        if (spans := tracer.spans) is None:
             return await self._query(group, session, body, timeout_s, sender)
         span, body = spans.begin_query(session, body, self._links.limits.body_bytes_max)
         outcome: bytes = await spans.until(span, self._query(group, session, body, timeout_s, sender))
@@ -336,7 +336,7 @@ class Caller:
         waits: bool,
     ) -> Awaitable[Any]:
         """Implement `call` and `store` within one span."""
-        spans, bytes_max = tracing.spans, self._outbox.limits.body_bytes_max
+        spans, bytes_max = tracer.spans, self._outbox.limits.body_bytes_max
         assert spans is not None
         if self.acts_for_members or self._outbox.rights() is not None:
             bytes_max -= len(marked(b""))  # The mark of a restricted call is added later.

@@ -44,7 +44,7 @@ from trilogue.actors.protocol.sequencing.mutations import (
     check_batch,
     producer_of_key,
 )
-from trilogue.client import tracing
+from trilogue.client.calls import tracer
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.client.direct.mutation_requests import Channel, MutationSender
@@ -102,7 +102,7 @@ class Batches:
         mutation = check_batch(Mutation(session, APPEND, n=1, if_head=_if_head(expected_seq), batch=batch), self._links.limits)
         if key is not None:
             check_key(key)
-        if (spans := tracing.spans) is None:
+        if (spans := tracer.spans) is None:
             return await self._store(mutation, sender, key)
         span, traced = spans.begin_send("send_batch", session, b"", self._links.limits.body_bytes_max)
         span.set_attribute("messaging.batch.message_count", len(batch))

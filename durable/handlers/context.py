@@ -20,7 +20,7 @@ from trilogue.actors.protocol.format.grants import Level, change_bodies, check_g
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, Headers
 from trilogue.actors.protocol.ids import check_writable
 from trilogue.actors.protocol.messages import Message
-from trilogue.client import tracing
+from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import SEND, ActorId, check_name
 from trilogue.client.calls.interface import ActorInterface
 from trilogue.client.calls.one_way import OutgoingCall
@@ -153,7 +153,7 @@ class Context:
         self._check_committable("send")
         content = as_bytes(body) if headers is None else with_headers(body, headers)
         session = check_writable(session)
-        if (spans := tracing.spans) is not None:
+        if (spans := tracer.spans) is not None:
             begin = spans.begin_call if is_call else partial(spans.begin_send, "send")
             span, content = begin(session, content, self._call.limits.commit_bytes_max // 2)
             span.end()

@@ -30,7 +30,7 @@ from trilogue.actors.protocol.ids import is_imported_id, sender_of
 from trilogue.actors.protocol.invariants import InvariantBroken, require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
-from trilogue.client import tracing
+from trilogue.client.calls import tracer
 from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.calls.unfinished import Expression
@@ -194,7 +194,7 @@ class HandlerCall:
         function = handler.function
         context = Context(self)
         codec = StateCodec(handler.state, self.host.warn, self._effect.splits)
-        spans, span = tracing.spans, None
+        spans, span = tracer.spans, None
         end_us = now_us() + 1000 * self.limits.call_ms
         may_discard = self.runner is not None and may_have_stale_events(self._effect)
         try:
@@ -542,7 +542,7 @@ class HandlerCall:
     async def outcome_of(self, call: OutgoingCall, seq: int) -> bytes:
         """See `AwaitingHost`."""
         work = self.host.outcome_of(self.handled, call, seq)
-        if (spans := tracing.spans) is not None:
+        if (spans := tracer.spans) is not None:
             work = spans.until(spans.begin_result(call.session, call.method, seq), work)
         return await work
 
@@ -554,7 +554,7 @@ class HandlerCall:
             await self.keep()  # This commit will conflict, so the dispatcher will reload the session.
 
     async def _work(self, name: str, function: Callable[[], Any]) -> Any:
-        with nullcontext() if tracing.spans is None else tracing.spans.step(name):
+        with nullcontext() if tracer.spans is None else tracer.spans.step(name):
             return await self.host.work(self.session, name, function)
 
     async def keep(self) -> None:

@@ -12,7 +12,7 @@ from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.runtime.tasks import Tasks
-from trilogue.client import tracing
+from trilogue.client.calls import tracer
 from trilogue.client.calls.outcomes import describe_error
 from trilogue.client.calls.parties import UNKNOWN, Party
 from trilogue.client.commits.commits import GroupSessionNames, commit_of
@@ -66,7 +66,7 @@ class ReadOnlyServer:
         async with permit or contextlib.nullcontext(), self._slots:
             if not connection.closed:
                 work = self._outcome(handler, session, number, body, caller)
-                if (spans := tracing.spans) is not None and handler is not None:
+                if (spans := tracer.spans) is not None and handler is not None:
                     work = spans.until(spans.begin_answer(handler, self._group.name, session, body), work)
                 connection.send([MessageType.ANSWER, ticket, await work])
 

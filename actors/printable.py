@@ -1,6 +1,6 @@
 """Makes users' text safe to print on a terminal, and leaves emoji sequences and all scripts intact.
 
-`printable_text` alone decides what is escaped. Commands reach it through ``cluster.terminal`` and ``cluster.console``, and log
+`printable_text` alone decides what is escaped. Commands reach it through ``cluster.terminal`` and ``cli.console``, and log
 lines through ``log_records``.
 """
 

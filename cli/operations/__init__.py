@@ -1,1 +1,1 @@
-"""The operations behind the administrative commands."""
+"""The operations behind the commands."""

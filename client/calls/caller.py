@@ -47,7 +47,7 @@ _CALLS_SINCE: Final = SINCE[MessageType.QUERY]
 
 
 class StoredCalls(Protocol):
-    """What a reference needs from an actor's commits. ``durable.stored_calls`` implements it."""
+    """What a reference needs from an actor's commits. ``commits.stored_calls`` implements it."""
 
     async def is_done(self, group: str, session: str, seq: int) -> bool:
         """Implement `CallHandle.done`."""

@@ -15,7 +15,7 @@ class Cancellation(IntEnum):
 
     TIMED_OUT = 1
     REQUESTED = handler_sessions.REQUESTED
-    STOPPED = 3  # It had begun. A commit has a stop for such a call instead (``durable.signals``).
+    STOPPED = 3  # It had begun. A commit has a stop for such a call instead (``commits.signals``).
 
 
 _OUTCOMES: Final[dict[int, bytes]] = {

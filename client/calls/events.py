@@ -1,4 +1,4 @@
-"""What the reader of a call's events gets (`CallHandle.events`). ``durable.event_reader`` does the reading."""
+"""What the reader of a call's events gets (`CallHandle.events`). ``commits.event_reader`` does the reading."""
 
 from __future__ import annotations
 

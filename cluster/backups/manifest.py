@@ -4,7 +4,7 @@
 
     store-1/manifest-RUN.json     the manifest. If there are several, that of the highest run is valid
     store-1/journal-RUN-N.frames  a *piece*: consecutive frames of one log. It never changes
-    store-1/claim-RUN             empty: this run has begun (``admin.backup.destination``)
+    store-1/claim-RUN             empty: this run has begun (``destination``)
     cluster.json, token, apps.json   *copies* of what the manifest contains, for commands that read a data directory
 
 RUN is a counter and a random suffix, so no two runs write the same piece or manifest. Writing the manifest is the one step

@@ -1,4 +1,4 @@
-"""The *place* of a backup: a directory, or a prefix in an object store (``admin.backup.remote_place``)."""
+"""The *place* of a backup: a directory, or a prefix in an object store (``remote_place``)."""
 
 from __future__ import annotations
 

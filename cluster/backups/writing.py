@@ -1,6 +1,6 @@
 """`trilogue backup`: copy the logs while the system runs, or add what is new to the previous backup. Rules:
 
-1. The logs are copied in *rounds*, each up to a fresh cut (``backup_cut``). Each frame must continue the CRC chain.
+1. The logs are copied in *rounds*, each up to a fresh cut (``cut``). Each frame must continue the CRC chain.
 2. A compacted frame may lack what a frame after the cut has superseded or restated, such as an actor's state. So a round that
    has read one, in any log, is followed by another round.
 3. The previous backup is continued only if the system still has its last frames. Otherwise the system was set back, and the

@@ -1,4 +1,4 @@
-"""Tells the user what workers will do with imported calls and imported messages of handlers (``client.workers.imports``)."""
+"""Tells the user what workers will do with imported calls and imported messages of handlers (``durable.workers.imports``)."""
 
 from __future__ import annotations
 

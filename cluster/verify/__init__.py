@@ -1,1 +1,1 @@
-"""Checks stored data against the guarantees, and repairs it."""
+"""Checks stored data against the guarantees, and replaces lost frames."""

@@ -1,4 +1,4 @@
-"""Decides what an attempt adds to its call's stored events (``durable.event_log``), so that each counts once. Pure. Rules:
+"""Decides what an attempt adds to its call's stored events (``commits.event_log``), so that each counts once. Pure. Rules:
 
 1. When a step's work begins, its earlier events are discarded. So are those of the steps within it that have no result.
 2. A step within a repeated step keeps its events if it has a result. They are stored again if they would be out of order.

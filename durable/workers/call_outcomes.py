@@ -1,9 +1,9 @@
 """Waits for the outcomes of the calls that a worker's handlers await, and ends their deadlocks. Rules:
 
-1. A call that has not begun when its timeout ends is cancelled (``durable.cancelling``), and then never runs.
+1. A call that has not begun when its timeout ends is cancelled (``commits.cancelling``), and then never runs.
 2. Once a commit shows that a call has begun, it is awaited without a limit, and without further requests. Any cycle of waiting
    actors includes a call that has not begun, so rule 1 ends every deadlock.
-3. An outcome that retention has deleted is read from the ``durable.kept_outcomes``.
+3. An outcome that retention has deleted is read from the ``bookkeeping.kept_outcomes``.
 4. The call of a stopped caller is cancelled, or gets a stop. If its worker runs an earlier release, it may run on.
 """
 

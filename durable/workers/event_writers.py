@@ -1,4 +1,4 @@
-"""Stores what a partition's calls emit (``durable.event_log``). Each attempt that emits has a writer. Rules:
+"""Stores what a partition's calls emit (``commits.event_log``). Each attempt that emits has a writer. Rules:
 
 1. A writer reads its call's stored events, and then writes one record at a time, with all that was emitted meanwhile.
 2. A commit is written only once all that its call has emitted before it is stored.

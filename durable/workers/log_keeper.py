@@ -1,4 +1,4 @@
-"""The dispatcher's part in record logs (``durable.record_logs``). Pure. This continues the dispatcher's rules:
+"""The dispatcher's part in record logs (``commits.record_logs``). Pure. This continues the dispatcher's rules:
 
 *Journals and timers*
 30. A commit's record logs are read before its next event is chosen. If that commit proves outdated, the newest is loaded. If

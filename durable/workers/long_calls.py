@@ -1,4 +1,4 @@
-"""The dispatcher's part in sleeps, signals and stops (``durable.signals``). Pure. This continues the dispatcher's rules:
+"""The dispatcher's part in sleeps, signals and stops (``commits.signals``). Pure. This continues the dispatcher's rules:
 
 *Long calls*
 34. A call whose branches all wait may end with a commit that *suspends* its event. The session is then idle, with an alarm for

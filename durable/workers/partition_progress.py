@@ -10,7 +10,7 @@ This continues the rules of the ``dispatcher``:
 12. A checkpoint lists all *busy* sessions, which are those with unfinished work. A worker that resumes from it acts as if an
     alarm had fired for each of them. The checkpoint's frame precedes the backlog's runs and the gap.
 13. Checkpoints are numbered like commits. A worker with a part of the partition merges its progress into the newest one
-    (``durable.checkpoints``). If its shares change, or another worker has written their progress, it resumes from the newest.
+    (``checkpoints``). If its shares change, or another worker has written their progress, it resumes from the newest.
     The smaller its part, the less often it writes. After a conflict it waits for an arbitrary part of its interval, so the
     workers soon write at different times.
 14. A span's alarms are trimmed once a checkpoint records that they have fired in all shares. This includes alarms that arrive
@@ -19,7 +19,7 @@ This continues the rules of the ``dispatcher``:
 16. A busy session is *working* unless it only ``waits``. While more sessions are working than a checkpoint can list, no
     checkpoint is written and no alarm fires. The dispatcher still consumes the feed, because each commit can then cover more
     messages. It pauses the feed once the checkpoint is overdue. Waiting sessions that do not fit into the checkpoint get
-    bookmarks (``durable.checkpoints``), once in each span. If they have no commit yet, the checkpoint's frame precedes their
+    bookmarks (``checkpoints``), once in each span. If they have no commit yet, the checkpoint's frame precedes their
     first messages instead.
 
 *The gap* is the range of frames with runs that the feed no longer had, or that the backlog has refused. It is read from a

@@ -1,4 +1,4 @@
-"""The dispatcher's part in change logs (``durable.state_log``). Pure. This continues the dispatcher's rules:
+"""The dispatcher's part in change logs (``commits.state_log``). Pure. This continues the dispatcher's rules:
 
 *States*
 27. If a commit has a manifest, its state is loaded before a call begins. If that commit proves outdated, the newest is loaded.

@@ -2,7 +2,7 @@
 
 1. A commit has the steps and the last failure of the unfinished event only. Those of a finished event are in earlier commits,
    until these are trimmed.
-2. A one-way or scheduled call has no outcome. It has succeeded if the trail (``durable.trails``) would list it as skipped
+2. A one-way or scheduled call has no outcome. It has succeeded if the trail (``commits.trails``) would list it as skipped
    otherwise. If the trail has overflowed, and the commits around the call are gone, its end is unknown.
 3. The first few failures of an event are not committed, so the number of attempts is a lower bound.
 """

@@ -1,4 +1,4 @@
-"""Reads the timers and the steps that an actor's commits keep in record logs (``durable.record_logs``)."""
+"""Reads the timers and the steps that an actor's commits keep in record logs (``commits.record_logs``)."""
 
 from __future__ import annotations
 

@@ -10,5 +10,5 @@ export PATH=$venv/bin:$PATH
 status=0
 "$tools/tsc" --project tests/support/javascript/tsconfig.json || status=1
 "$tools/oxlint" --config tests/support/javascript/oxlint.json --deny-warnings --format unix \
-    gateway/javascript gateway/page tests/*/javascript || status=1
+    gateway/javascript gateway/page tests/unit/gateway/javascript tests/*/javascript || status=1
 exit $status

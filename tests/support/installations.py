@@ -21,7 +21,7 @@ print(trilogue.__file__, inspect.getfile(App), sep="\\n")
 def copy_source(tree: Path) -> Path:
     """Copy what a build needs, so that it leaves no files in the checkout. Return `tree`."""
     for folder in tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["package-dir"].values():
-        shutil.copytree(ROOT / folder, tree / folder, ignore=shutil.ignore_patterns("__pycache__"))
+        shutil.copytree(ROOT / folder, tree / folder, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, tree)
     return tree

@@ -16,7 +16,7 @@ from trilogue.client.extras import install_advice
 ROOT = Path(__file__).resolve().parents[2]
 EXTRAS = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
 PATTERNS = ("*.md", "Makefile", ".ci/*", "docs/**/*", "deploy/**/*", "tests/README.md")
-PATTERNS += tuple(f"{folder}/**/*" for folder in ("actors", "client", "cluster", "testing", "bench"))
+PATTERNS += tuple(f"{marker.parent.name}/**/*" for marker in ROOT.glob("*/py.typed"))
 BY_NAME = r"""trilogue(?![\w./:-]|(?:\[[\w,]+\])?\s*@)"""
 WORD = r"""(?:[^\s`#&;|]+[ \t]+)"""
 INSTALLS_BY_NAME = re.compile(

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 import tomllib
+from collections import Counter
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
@@ -14,7 +15,7 @@ import grimp
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-FOLDERS = ("actors", "client", "cluster", "testing", "bench")
+FOLDERS = ("actors", "client", "durable", "cluster", "gateway", "cli", "testing", "bench")
 MODULES = sorted(path for folder in ("root", *FOLDERS) for path in (ROOT / folder).rglob("*.py"))
 PROTOCOL = sorted((ROOT / "actors" / "protocol").rglob("*.py"))
 ALLOWED_IN_PROTOCOL = {
@@ -61,7 +62,7 @@ def test_every_package_of_the_tree_is_declared() -> None:
     in_tree = {"trilogue." + ".".join(path.parent.relative_to(ROOT).parts) for path in MODULES}
     in_tree = in_tree - {"trilogue.root"} | {"trilogue"}
     without_python = ("page", "console.page", "javascript", "javascript.trilogue")
-    assert in_tree | {f"trilogue.cluster.gateway.{name}" for name in without_python} == set(declared)
+    assert in_tree | {f"trilogue.gateway.{name}" for name in without_python} == set(declared)
 
 
 def test_there_is_no_import_cycle() -> None:
@@ -77,10 +78,30 @@ def test_there_is_no_import_cycle() -> None:
 def test_the_import_linter_layers_cover_every_module() -> None:
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]
     assert settings["root_packages"] == ["trilogue"]
-    assert settings["contracts"][0]["layers"] == [f"trilogue.{folder}" for folder in reversed(FOLDERS)]
+    assert settings["contracts"][0]["layers"] == [*reversed(FOLDERS), "former_paths"]
     inside_packages = [contract for contract in settings["contracts"] if "containers" in contract]
     assert any("trilogue.actors" in contract["containers"] for contract in inside_packages)
     assert [contract["name"] for contract in inside_packages if not contract.get("exhaustive")] == []
+    assert [contract["name"] for contract in inside_packages if any("ignore" in key for key in contract)] == []
+
+
+def test_no_source_imports_a_former_path():
+    """Such an import would reach a higher layer without import-linter seeing it."""
+    former = tuple(f"trilogue.{name}" for name in ("client.agents", "client.handlers", "cluster.commands", "cluster.gateway"))
+    assert [str(path) for path in MODULES if any(name.startswith(former) for name in imported(path))] == []
+
+
+def test_a_name_means_one_class():
+    classes = (node.name for path in MODULES for node in ast.parse(path.read_text()).body if isinstance(node, ast.ClassDef))
+    repeated = {name for name, count in Counter(classes).items() if count > 1 and not name.startswith("_")}
+    # Both classes of each pair are public or pickled by name, so neither can be renamed.
+    assert repeated == {"Failure", "Gateway", "SessionActor", "StoreActor", "Supervisor"}
+
+
+def test_the_folders_of_the_unit_tests_mirror_the_source():
+    unit = ROOT / "tests" / "unit"
+    folders = {path.parent.relative_to(unit) for path in unit.rglob("test_*.py")}
+    assert {str(folder) for folder in folders if not (ROOT / folder).is_dir()} == {"support"}
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-MODULES = [path for folder in ("actors", "client", "cluster", "testing", "bench") for path in (ROOT / folder).rglob("*.py")]
+MODULES = [path for marker in ROOT.glob("*/py.typed") for path in marker.parent.rglob("*.py")]
 ARCHITECTURE = re.sub(r"```.*?```", "", (ROOT / "ARCHITECTURE.md").read_text(), flags=re.DOTALL)
 REFERENCE = ROOT / "docs" / "reference"
 

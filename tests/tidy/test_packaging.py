@@ -17,7 +17,7 @@ from installations import Environment, copy_source
 from trilogue.actors.protocol import errors
 
 ROOT = Path(__file__).resolve().parents[2]
-FOLDERS = ("actors", "client", "cluster", "testing", "bench")
+FOLDERS = ("actors", "client", "durable", "cluster", "gateway", "cli", "testing", "bench")
 DOCUMENTS = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/**/README.md")]
 
 CLIENT_NAMES = {
@@ -76,9 +76,11 @@ def test_wheel_contains_every_source_module_and_nothing_else(wheel: Path) -> Non
         f"trilogue/{path.relative_to(ROOT)}"
         for folder in FOLDERS
         for path in (ROOT / folder).rglob("*")
-        if path.name in ("py.typed", "package.json") or path.suffix in (".py", ".js", ".ts") or path.parent.name == "page"
+        if path.name in ("py.typed", "package.json")
+        or path.suffix in (".py", ".pyi", ".js", ".ts")
+        or path.parent.name == "page"
     }
-    assert inside == tree | {"trilogue/__init__.py", "trilogue/py.typed"}
+    assert inside == tree | {"trilogue/__init__.py", "trilogue/former_paths.py", "trilogue/py.typed"}
     assert {f"trilogue/{folder}/py.typed" for folder in FOLDERS} <= inside
 
 
@@ -148,12 +150,12 @@ def test_cluster_exports_exactly_the_public_names() -> None:
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.name)
 def test_modules_and_paths_that_a_document_mentions_exist(document: Path) -> None:
     text = document.read_text()
-    missing = []
-    for name in sorted(set(re.findall(r"\btrilogue(?:\.(?:actors|client|cluster|testing|bench))(?:\.[a-z_]+)*", text))):
+    folders, missing = "|".join(FOLDERS), []
+    for name in sorted(set(re.findall(rf"\btrilogue\.(?:{folders})\b(?:\.[a-z_]+)*", text))):
         parent, _, last = name.rpartition(".")
         if not _exists(name) and not (_exists(parent) and hasattr(importlib.import_module(parent), last)):
             missing.append(name)
-    paths = set(re.findall(r"`((?:actors|client|cluster|testing|bench|tests)/[\w/]+(?:\.\w+)?)/?`", text))
+    paths = set(re.findall(rf"`((?:{folders}|tests)/[\w/]+(?:\.\w+)?)/?`", text))
     missing += sorted(path for path in paths if not (ROOT / path).exists() and not (ROOT / f"{path}.py").exists())
     assert missing == []
 

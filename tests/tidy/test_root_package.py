@@ -36,8 +36,11 @@ def test_the_error_for_an_unknown_name_says_where_to_look():
         _ = trilogue.Edit
 
 
-def test_importing_the_root_loads_no_other_module_of_trilogue():
-    assert {name for name in modules_after("import trilogue") if name.startswith("trilogue")} == {"trilogue"}
+def test_importing_the_root_loads_only_the_former_paths():
+    assert {name for name in modules_after("import trilogue") if name.startswith("trilogue")} == {
+        "trilogue",
+        "trilogue.former_paths",
+    }
 
 
 def test_no_name_of_the_root_loads_ray():

@@ -18,7 +18,7 @@ from trilogue.client.calls.call_messages import check_name
 from trilogue.client.commits.cancelling import cancel_call, check_call_exists
 from trilogue.client.commits.event_reader import EventReader
 from trilogue.client.commits.signalling import signal_call
-from trilogue.client.commits.signals import SIGNALS_BYTES_MAX, STOP, Signal, token_of
+from trilogue.client.commits.signals import SIGNALS_BYTES_MAX, STOP, CallSignal, token_of
 from trilogue.client.parts import ClientParts
 from trilogue.durable.catalogue import exact_json
 from trilogue.durable.catalogue.entries import Catalogue
@@ -104,7 +104,7 @@ class CallRoutes:
         value = await self._work.run(admitted, CHECK_PARSINGS * parsing_s(request.body), _value_of, request.body)
         group = await self._authorize(admitted, call, name)
         token = token_of(call.seq, name, repr((admitted.rights.name, key)) if self._has_keys else key)
-        signal = Signal(call.seq, name, token, value)
+        signal = CallSignal(call.seq, name, token, value)
         is_stored = await signal_call(self._parts, group, call.session, signal, is_restricted=self._has_keys)
         return json_response({"stored": is_stored})
 

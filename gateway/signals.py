@@ -16,7 +16,7 @@ from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.wire_messages import SIGNAL_BYTES_MAX
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation
-from trilogue.client.connection.links import Links, Signal
+from trilogue.client.connection.links import Links, SessionSignal
 from trilogue.client.connection.signals import send_signal
 from trilogue.gateway.authentication import AdmittedRequest
 from trilogue.gateway.responses import RETRY_SOON, HttpResponse, problem, query_of, value_of
@@ -65,7 +65,7 @@ class SignalRoute:
         if not self._rates.admits(member, asyncio.get_running_loop().time()):
             return problem(429, f"{member} may send {SIGNALS_PER_S} signals a second: this one was dropped", RETRY_SOON)
         try:
-            await send_signal(self._links, Signal(session, member, body.translate(_ONE_LINE).strip()))
+            await send_signal(self._links, SessionSignal(session, member, body.translate(_ONE_LINE).strip()))
         except Unavailable:
             return problem(503, "the system does not answer, so the signal may be lost", RETRY_SOON)
         return HttpResponse(204)

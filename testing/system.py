@@ -30,7 +30,7 @@ from trilogue.testing.crashes import CrashPlan, CrashPoint, Moment, Order
 from trilogue.testing.failures import Failure, HandlerFailed, NotSettled
 from trilogue.testing.in_process import MemoryBackend
 from trilogue.testing.loops import WorkerLoop
-from trilogue.testing.workers import VirtualClock, Workers
+from trilogue.testing.workers import VirtualClock, WorkerRunner
 
 if TYPE_CHECKING:
     from trilogue.testing.on_ray import RayBackend
@@ -103,7 +103,7 @@ class TestSystem:
     def _open(self) -> None:
         loop, cleanup = WorkerLoop(), self._cleanup
         cleanup.callback(lambda: None if loop.is_running() else loop.close())  # Close the loop if its thread never starts.
-        self._workers = Workers(loop, self._clock, self._new_client, self._timeout_s or math.inf)
+        self._workers = WorkerRunner(loop, self._clock, self._new_client, self._timeout_s or math.inf)
         self._backend: MemoryBackend | RayBackend
         if self._real:
             from trilogue.testing import on_ray  # This imports Ray.

@@ -18,7 +18,7 @@ from trilogue.actors.protocol.format.grants import GRANTS
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.messages import Message
-from trilogue.actors.protocol.sequencing.conditional_writes import Written
+from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.client import Client, parts_of
@@ -50,7 +50,7 @@ from trilogue.testing.loops import WorkerLoop
 T = TypeVar("T")
 
 
-class Wait(NamedTuple):
+class AwaitedResult(NamedTuple):
     """A stored call that a handler awaits. Its timeout ends at the virtual time `due_us`."""
 
     call: OutgoingCall
@@ -69,7 +69,7 @@ class Observations:
     parked: dict[tuple[str, str], Parked] = field(default_factory=dict)  # By app and session.
     # Maps a real system's timestamps to virtual ones. It is None for an in-memory system.
     virtual_us: dict[int, int] | None = None
-    waits: dict[asyncio.Timeout, Wait] = field(default_factory=dict)
+    waits: dict[asyncio.Timeout, AwaitedResult] = field(default_factory=dict)
     sleepers: dict[asyncio.Future[None], int] = field(default_factory=dict)  # The waits in memory, with their due times.
     suspended: dict[str, Suspension] = field(default_factory=dict)  # By session.
     warnings: dict[str, str] = field(default_factory=dict)  # The probable mistakes, by their keys.
@@ -113,7 +113,7 @@ class _ProbedOutcomes(CallOutcomes):
         seen = self._seen
         async with asyncio.timeout(None) as limit:
             due_us = math.inf if timeout_s is None else wall_us() + math.ceil(1e6 * timeout_s)
-            seen.waits[limit] = Wait(call, seq, due_us)
+            seen.waits[limit] = AwaitedResult(call, seq, due_us)
             if isinstance(due_us, int):
                 seen.on_retry(due_us)
             try:
@@ -207,7 +207,7 @@ class ProbedPartition(_PartitionWorker):
         """The number of calls that this partition's handlers await."""
         return self._waits.total()
 
-    async def has_outcome(self, wait: Wait) -> bool:
+    async def has_outcome(self, wait: AwaitedResult) -> bool:
         """Return whether an awaited call has ended, so that its outcome is on the way."""
         try:
             access, names = await partition_for(parts_of(self._worker.client), wait.call.group, wait.call.session)
@@ -288,13 +288,13 @@ class ProbedPartition(_PartitionWorker):
             found = await retry_forever(partial(self._access.alarms, self._names, span, span))
             self._now().progress.alarms_loaded(effect, *found)
 
-    def _written(self, write: WriteEffect, outcome: Written | TrilogueError) -> None:
+    def _written(self, write: WriteEffect, outcome: RunOutcome | TrilogueError) -> None:
         if self._has_ended:
             return
-        if isinstance(write, WriteCommitEffect) and isinstance(outcome, Written) and (outcome.code or outcome.duplicate):
+        if isinstance(write, WriteCommitEffect) and isinstance(outcome, RunOutcome) and (outcome.code or outcome.duplicate):
             if write.commit.claim is None:
                 self._rewritten.add(_commit_key(write))
-        elif isinstance(outcome, Written) and not outcome.code:
+        elif isinstance(outcome, RunOutcome) and not outcome.code:
             if isinstance(write, WriteCommitEffect):
                 self._note(write.handled, write.commit)
             try:

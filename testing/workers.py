@@ -63,7 +63,7 @@ class VirtualClock:
         return self.us
 
 
-class Workers:
+class WorkerRunner:
     """Runs one worker for each app, and replaces it after a crash."""
 
     def __init__(self, loop: WorkerLoop, clock: VirtualClock, new_client: Callable[..., Client], timeout_s: float) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from trilogue.actors.migrations.steps import Step, steps_between
+from trilogue.actors.migrations.steps import MigrationStep, steps_between
 from trilogue.actors.protocol.errors import DirectoryUnusable
 
 Fields = dict[str, Any]
@@ -49,7 +49,10 @@ def _absorb_places(fields: Fields, data: Path) -> Fields:
     }
 
 
-STEPS: Final[tuple[Step[Callable[[Fields, Path], Fields]], ...]] = (Step(2, 3, _add_urls), Step(3, 6, _absorb_places))
+STEPS: Final[tuple[MigrationStep[Callable[[Fields, Path], Fields]], ...]] = (
+    MigrationStep(2, 3, _add_urls),
+    MigrationStep(3, 6, _absorb_places),
+)
 
 
 def convert_record(path: Path, fields: Fields, found: int, current: int) -> Fields:

@@ -37,7 +37,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from pyarrow import fs
 
-from trilogue.actors.migrations.steps import Step, steps_between
+from trilogue.actors.migrations.steps import MigrationStep, steps_between
 from trilogue.actors.protocol.errors import DirectoryInUse, TrilogueError, UsageError
 
 logger = logging.getLogger(__name__)
@@ -159,10 +159,10 @@ def _add_columns(migration: Migration, manifest: Fields) -> Fields:
     return manifest
 
 
-STEPS: Final[tuple[Step[Callable[[Migration, Fields], Fields]], ...]] = (
-    Step(JSON_LAYOUT, 1, _leave_json_layout),
-    Step(1, 2, lambda _, manifest: manifest),  # The next step adds `headers` too, so each file is rewritten only once.
-    Step(2, 3, _add_columns),
+STEPS: Final[tuple[MigrationStep[Callable[[Migration, Fields], Fields]], ...]] = (
+    MigrationStep(JSON_LAYOUT, 1, _leave_json_layout),
+    MigrationStep(1, 2, lambda _, manifest: manifest),  # The next step adds `headers` too, so each file is rewritten only once.
+    MigrationStep(2, 3, _add_columns),
 )
 
 

@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-from trilogue.actors.migrations.steps import Step, steps_between
+from trilogue.actors.migrations.steps import MigrationStep, steps_between
 from trilogue.actors.protocol.errors import OutboxDiskFull, OutboxInUse, OutboxUnusable
 from trilogue.actors.runtime.locks import holder_of
 from trilogue.actors.runtime.sqlite import FileKind
@@ -51,9 +51,9 @@ def _create_optional_tables(database: sqlite3.Connection) -> None:
     )
 
 
-STEPS: Final[tuple[Step[Callable[[sqlite3.Connection], None]], ...]] = (
-    Step(1, 2, _only_renumber),
-    Step(2, 3, _create_optional_tables),
+STEPS: Final[tuple[MigrationStep[Callable[[sqlite3.Connection], None]], ...]] = (
+    MigrationStep(1, 2, _only_renumber),
+    MigrationStep(2, 3, _create_optional_tables),
 )
 
 

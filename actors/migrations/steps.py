@@ -10,7 +10,7 @@ Action = TypeVar("Action")
 
 
 @dataclass(frozen=True, slots=True)
-class Step(Generic[Action]):
+class MigrationStep(Generic[Action]):
     """`apply` converts data of format `source` to the higher format `target`."""
 
     source: int
@@ -18,7 +18,7 @@ class Step(Generic[Action]):
     apply: Action
 
 
-def steps_between(steps: Sequence[Step[Action]], found: int, current: int) -> list[Step[Action]] | None:
+def steps_between(steps: Sequence[MigrationStep[Action]], found: int, current: int) -> list[MigrationStep[Action]] | None:
     """Return the steps that lead from format `found` to `current`, in order; None if no release has written format `found`."""
     by_source = {step.source: step for step in steps}
     chosen = []

@@ -21,7 +21,7 @@ from trilogue.actors.journal.media.files import FilesMedium, sync_directory
 from trilogue.actors.journal.medium import Identity, JournalBroken, JournalFull
 from trilogue.actors.migrations import store_files_v1, store_redis_v1
 from trilogue.actors.migrations.journal_copy import Progress, StoreLocation
-from trilogue.actors.migrations.steps import Step, steps_between
+from trilogue.actors.migrations.steps import MigrationStep, steps_between
 from trilogue.actors.protocol.errors import DirectoryInUse, DirectoryUnusable, WrongCluster
 from trilogue.actors.runtime.locks import holder_of
 
@@ -35,8 +35,8 @@ class _Migration(NamedTuple):
     migrate: Callable[[StoreLocation, Identity, Progress], None]
 
 
-FILE_STEPS: Final = (Step(1, 3, _Migration(store_files_v1.check_space, store_files_v1.migrate)),)
-REDIS_STEPS: Final = (Step(1, 3, _Migration(store_redis_v1.check_space, store_redis_v1.migrate)),)
+FILE_STEPS: Final = (MigrationStep(1, 3, _Migration(store_files_v1.check_space, store_files_v1.migrate)),)
+REDIS_STEPS: Final = (MigrationStep(1, 3, _Migration(store_redis_v1.check_space, store_redis_v1.migrate)),)
 
 
 @contextlib.contextmanager

@@ -69,7 +69,7 @@ from trilogue.actors.store.opening import Watched, check_identity, lock_when_fre
 from trilogue.actors.store.reader import READS, StoreReader, read_without_headers, read_without_spans
 from trilogue.actors.store.scrubber import FramesOnDisk, Scrubber
 from trilogue.actors.store.space_keeper import SpaceKeeper
-from trilogue.actors.store.write_queue import Batch, WriteQueue
+from trilogue.actors.store.write_queue import WriteBatch, WriteQueue
 
 logger = logging.getLogger(__name__)
 
@@ -544,7 +544,7 @@ class StoreActor:
         else:
             event.source.refuse(event.request_id, code, text)
 
-    def _synced(self, batch: Batch) -> None:
+    def _synced(self, batch: WriteBatch) -> None:
         self._server.counts.waited(batch.took_s)
         self._held.stored(batch.writes, batch.positions)
         if self._space is not None:

@@ -17,7 +17,7 @@ from itertools import chain
 from typing import Any
 
 from trilogue.actors.index.partition import PartitionIndex, ReadRecord
-from trilogue.actors.protocol.delivery.pattern_pages import Gap, PageBuilder, PageQuery, gap_of
+from trilogue.actors.protocol.delivery.pattern_pages import PageBuilder, PageQuery, RemovedMessages, gap_of
 from trilogue.actors.protocol.format.compacted_frame import payload_of_records
 from trilogue.actors.protocol.format.frames import SPAN_VERSION, version_in
 from trilogue.actors.protocol.format.inherited_frames import counted_runs
@@ -101,14 +101,14 @@ class PatternScan:
 
     def _current(
         self, frame: int, is_revised: Callable[[str], bool], run: Run | TrimmedRun, skip: int
-    ) -> Iterable[Run | Gap | int]:
+    ) -> Iterable[Run | RemovedMessages | int]:
         if isinstance(run, TrimmedRun) and not run.session:
             return (run.messages - skip,)
         if skip or isinstance(run, TrimmedRun) or is_revised(run.session):
             return self._revised(frame, run, skip)
         return (run,)
 
-    def _revised(self, frame: int, run: Run | TrimmedRun, skip: int) -> Iterable[Run | Gap | int]:
+    def _revised(self, frame: int, run: Run | TrimmedRun, skip: int) -> Iterable[Run | RemovedMessages | int]:
         session = run.session
         first = run.first_seq + skip
         end = run.first_seq + (run.messages if isinstance(run, TrimmedRun) else len(run.bodies))

@@ -30,7 +30,7 @@ QUEUED_BYTES_MAX: Final = 16 * 1024 * 1024
 HUNG_SYNC_S: Final = 1.0
 
 
-class Batch:
+class WriteBatch:
     """Writes that share a sync, and the responses that wait for it."""
 
     __slots__ = ("entries", "error", "frame_bytes", "has_records", "positions", "responses", "took_s", "writes")
@@ -64,15 +64,15 @@ class WriteQueue:
     """
 
     def __init__(
-        self, journal: Journal, on_synced: Callable[[Batch], None], on_full: Callable[[Iterable[RespondEffect]], None]
+        self, journal: Journal, on_synced: Callable[[WriteBatch], None], on_full: Callable[[Iterable[RespondEffect]], None]
     ) -> None:
         self._journal = journal
         self._on_synced = on_synced
         self._on_full = on_full
         self._loop = asyncio.get_running_loop()
         self._gauge = SyncGauge()
-        self._pending = Batch()
-        self._syncing: Batch | None = None  # The batch that was given to the thread.
+        self._pending = WriteBatch()
+        self._syncing: WriteBatch | None = None  # The batch that was given to the thread.
         self._syncing_since_s = 0.0
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="trilogue-sync")
         self._writing = threading.Lock()
@@ -120,20 +120,20 @@ class WriteQueue:
                 return
             self._await_thread()
         batch = self._pending
-        self._pending = Batch()
+        self._pending = WriteBatch()
         if self._gauge.slow_us and batch.entries and not batch.has_records:
             self._give_to_thread(batch)
         else:
             batch.write(self._journal)
             self._finish(batch)
 
-    def _give_to_thread(self, batch: Batch) -> None:
+    def _give_to_thread(self, batch: WriteBatch) -> None:
         self._syncing = batch
         self._syncing_since_s = monotonic()
         written = self._loop.run_in_executor(self._thread, self._write_once, batch)
         written.add_done_callback(lambda _: written.cancelled() or self._thread_done(batch))
 
-    def _write_once(self, batch: Batch) -> None:
+    def _write_once(self, batch: WriteBatch) -> None:
         """Return once the batch is written, by whichever thread came first."""
         with self._writing:
             batch.write(self._journal)
@@ -144,16 +144,16 @@ class WriteQueue:
             self._syncing = None
             self._finish(batch)
 
-    def _continue_after(self, batch: Batch) -> None:
+    def _continue_after(self, batch: WriteBatch) -> None:
         if batch is self._syncing:
             self._await_thread()
             self._flush_now()
 
-    def _finish(self, batch: Batch) -> None:
+    def _finish(self, batch: WriteBatch) -> None:
         if batch.error is not None:
             if not isinstance(batch.error, JournalFull):
                 raise batch.error
-            following, self._pending = self._pending, Batch()
+            following, self._pending = self._pending, WriteBatch()
             self._on_full([*batch.responses, *following.responses])
             return
         slow_us = self._gauge.slow_us

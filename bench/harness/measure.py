@@ -16,7 +16,7 @@ from trilogue.bench import limits
 from trilogue.bench.harness.baseline import HardwareBaseline, measure_baseline
 from trilogue.bench.harness.clients import ClientProcess
 from trilogue.bench.harness.system import MeasuredSystem, SystemOptions, running_system
-from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import Report, ReportType
 from trilogue.bench.load.machine import add_cpu_s, commit, machine_facts, us_each
 from trilogue.bench.load.subprocesses import BenchSubprocess, ProgressUpdate
@@ -116,7 +116,7 @@ class Bench:
 
 def merged_runs(runs: Sequence[MeasuredRun[Report]], settings: Mapping[str, Any]) -> MeasuredRun[Report]:
     """Return the totals of runs on several systems. `settings` override those of the run with the most nodes."""
-    verdict = Verdict()
+    verdict = Anomalies()
     floor = runs[0].floor
     cpu_s = dict[str, float | None]()
     for run in runs:

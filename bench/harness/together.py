@@ -13,7 +13,7 @@ from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
 from trilogue.bench.harness.clients import ClientProcess, Clients
 from trilogue.bench.harness.measure import warm_up_count
-from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import LoadTarget, Report, send_share
 from trilogue.bench.load.subprocesses import ProgressUpdate
 from trilogue.bench.load.workload import Workload, at_random
@@ -59,7 +59,7 @@ def send_together(
             worker.send(None)
         _until_all_pause(workers, progress)
         reports: list[Report] = [worker.result for worker in workers]
-    verdict = Verdict()
+    verdict = Anomalies()
     for report in reports:
         verdict.add(report.verdict)
     waits_ns = np.concatenate([report.waits_ns for report in reports])

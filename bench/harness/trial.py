@@ -18,7 +18,7 @@ from trilogue.bench.harness.clients import Clients
 from trilogue.bench.harness.measure import MeasuredRun, show_progress
 from trilogue.bench.load import callers, counters
 from trilogue.bench.load.callers import CallerJob, CallerSample, Shape
-from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.counters import CounterEndpoint
 from trilogue.bench.load.driver import Report
 from trilogue.bench.load.endpoint import Endpoint
@@ -45,7 +45,7 @@ class Measurement:
     delays_ns: Ints
     cpu_s: Mapping[str, float | None]
     stall_ms: float
-    verdict: Verdict = field(default_factory=Verdict)
+    verdict: Anomalies = field(default_factory=Anomalies)
 
     @property
     def per_s(self) -> float:
@@ -126,9 +126,9 @@ class Trial:
         )
         return self._measurements[prefix]
 
-    def verify(self) -> Verdict:
+    def verify(self) -> Anomalies:
         """Read back everything that was sent, warm-ups included, and return the anomalies. No workload may run afterwards."""
-        total = Verdict()
+        total = Anomalies()
         for worker in self._workers:
             worker.send(None)
         for worker in self._workers:
@@ -146,7 +146,7 @@ class Trial:
 
 
 def combined(
-    measurements: Sequence[Measurement], verdict: Verdict, floor: HardwareBaseline, scratch: Path, settings: Mapping[str, Any]
+    measurements: Sequence[Measurement], verdict: Anomalies, floor: HardwareBaseline, scratch: Path, settings: Mapping[str, Any]
 ) -> MeasuredRun[Report]:
     """Combine all measurements into one result, which supplies the `--json` fields that every benchmark reports."""
     latencies_ns = np.concatenate([one.latencies_ns for one in measurements])

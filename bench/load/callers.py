@@ -20,7 +20,7 @@ from typing import Final, Literal
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
 from trilogue.bench.load import open_loop
-from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.endpoint import Endpoint, LogConnection
 from trilogue.bench.load.receipts import Receipts
 from trilogue.bench.load.subprocesses import Parent
@@ -202,8 +202,8 @@ async def jobs_of(parent: Parent) -> AsyncIterator[CallerJob]:
         yield job
 
 
-async def serve(parent: Parent, endpoint: Endpoint, process: int, processes: int, seed: int) -> dict[str, Verdict]:
-    """Run the parent's jobs until it sends None. Then verify with a new client, and return a `Verdict` per session prefix.
+async def serve(parent: Parent, endpoint: Endpoint, process: int, processes: int, seed: int) -> dict[str, Anomalies]:
+    """Run the parent's jobs until it sends None. Then verify with a new client, and return a `Anomalies` per session prefix.
 
     Raises `Unavailable` if a request fails.
     """

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.subprocesses import Parent
 
 TEXT_BYTES: Final = 200
@@ -58,7 +58,7 @@ class ChatSample:
     grown_ns: list[int] = field(default_factory=list)
     loads_ns: list[int] = field(default_factory=list)
     checked: int = 0  # results, including those of the calls that are not timed
-    verdict: Verdict = field(default_factory=Verdict)
+    verdict: Anomalies = field(default_factory=Anomalies)
 
 
 class _CheckedChat:

@@ -28,7 +28,7 @@ Kind = Literal["lost", "duplicated", "reordered"]
 
 
 @dataclass(slots=True)
-class Verdict:
+class Anomalies:
     """Anomaly counts, with descriptions of the first few anomalies."""
 
     lost: int = 0
@@ -42,7 +42,7 @@ class Verdict:
         if len(self.examples) < EXAMPLES_MAX:
             self.examples.append(f"{kind}: {what}")
 
-    def add(self, other: Verdict) -> None:
+    def add(self, other: Anomalies) -> None:
         """Add the counts and examples of `other`."""
         self.lost += other.lost
         self.duplicated += other.duplicated
@@ -58,7 +58,7 @@ class Acks:
         self.seqs = array("q")
         self.ns = array("q")
         self.epochs = array("q")
-        self.verdict = Verdict()
+        self.verdict = Anomalies()
         self._workload, self._copies = workload, copies
 
     def add(self, acks: Sequence[Ack]) -> None:
@@ -73,7 +73,7 @@ class Acks:
         self.ns.extend([ack.n for ack in acks])
         self.epochs.extend([ack.epoch for ack in acks])
 
-    def check_order(self) -> Verdict:
+    def check_order(self) -> Anomalies:
         """Check the order of all acked seqs and sender numbers, and return the anomalies found."""
         workload, verdict = self._workload, self.verdict
         seqs, ns = np.array(self.seqs, np.int64), np.array(self.ns, np.int64)
@@ -176,7 +176,7 @@ class Expected:
 class ReadChecker:
     """Incrementally checks the messages that one reader receives against a session's expected rows."""
 
-    def __init__(self, expected: Expected, verdict: Verdict) -> None:
+    def __init__(self, expected: Expected, verdict: Anomalies) -> None:
         self.at = 0  # offset of the next expected message
         self._expected, self._verdict = expected, verdict
         self._missing: set[int] = set()  # seqs that were skipped and have not arrived since

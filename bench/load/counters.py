@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench.load.callers import CallerJob, TimedShare, jobs_of
-from trilogue.bench.load.checker import Kind, Verdict
+from trilogue.bench.load.checker import Anomalies, Kind
 from trilogue.bench.load.driver import read_each
 from trilogue.bench.load.subprocesses import Parent
 
@@ -32,11 +32,11 @@ CounterEndpoint = Callable[[], AbstractAsyncContextManager[Counters]]
 
 
 @dataclass(slots=True)
-class Tally:
+class ExpectedCounts:
     """The values that the counters must have, and the results that differed from them."""
 
     expected: dict[str, int] = field(default_factory=dict)
-    verdict: Verdict = field(default_factory=Verdict)
+    verdict: Anomalies = field(default_factory=Anomalies)
 
     def check(self, name: str, added: int, result: int) -> None:
         """Check the result of a call that increased the counter by `added`.
@@ -53,7 +53,7 @@ class Tally:
 class CounterShare(TimedShare):
     """One client process's share of a workload that calls counters in a closed loop."""
 
-    def __init__(self, counters: Counters, tally: Tally, job: CallerJob, process: int, processes: int) -> None:
+    def __init__(self, counters: Counters, tally: ExpectedCounts, job: CallerJob, process: int, processes: int) -> None:
         super().__init__(job, process, processes)
         self._counters, self._tally = counters, tally
 
@@ -76,22 +76,24 @@ class CounterShare(TimedShare):
                 return
 
 
-async def serve(parent: Parent, connect: CounterEndpoint, process: int, processes: int) -> dict[str, Verdict]:
+async def serve(parent: Parent, connect: CounterEndpoint, process: int, processes: int) -> dict[str, Anomalies]:
     """Run the workloads (jobs) that the parent process sends, then check every counter's value with a new client.
 
-    Return a `Verdict` for each job, by the name prefix of its counters. A read-only job uses the counters of the job before it,
+    Return each job's `Anomalies`, by the name prefix of its counters. A read-only job uses the counters of the job before it,
     because new counters have no state to read. Raises `Unavailable` if a call fails.
     """
-    tallies, verdicts = dict[str, Tally](), dict[str, Verdict]()
+    tallies, verdicts = dict[str, ExpectedCounts](), dict[str, Anomalies]()
     try:
         async with connect() as counters:
             async for job in jobs_of(parent):
                 reuses = job.shape.reuses_actors or job.shape.kind == "read-only"
                 prefix = next(reversed(tallies)) if reuses else job.prefix
-                tally = Tally(tallies.setdefault(prefix, Tally()).expected)
+                tally = ExpectedCounts(tallies.setdefault(prefix, ExpectedCounts()).expected)
                 verdicts[job.prefix] = tally.verdict
                 parent.send(await CounterShare(counters, tally, replace(job, prefix=prefix), process, processes).run())
-        owners = {name: Tally(one.expected, verdicts[prefix]) for prefix, one in tallies.items() for name in one.expected}
+        owners = {
+            name: ExpectedCounts(one.expected, verdicts[prefix]) for prefix, one in tallies.items() for name in one.expected
+        }
         parent.enter("reading the counters", len(owners))
         async with connect() as counters:
 

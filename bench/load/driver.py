@@ -22,7 +22,7 @@ import numpy as np
 
 from trilogue.actors.protocol.errors import Overloaded, Unavailable
 from trilogue.bench import limits
-from trilogue.bench.load.checker import Acks, Ledger, MessageColumns, ReadChecker, Verdict, rows_of
+from trilogue.bench.load.checker import Acks, Anomalies, Ledger, MessageColumns, ReadChecker, rows_of
 from trilogue.bench.load.machine import CpuMeter, add_cpu_s
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import SENDER, Ints, Workload
@@ -56,7 +56,7 @@ class Report:
     messages: int
     seconds: float
     cpu_s: Mapping[str, float | None]
-    verdict: Verdict
+    verdict: Anomalies
     began_ns: int = 0
     timed_every: int = 1
     submitted_ns: Ints = field(default_factory=lambda: np.zeros(0, np.int64))
@@ -112,7 +112,7 @@ class ClientLoad:
         self.numbers = array("q")
         self.submitted_ns = array("q")
         self.acked_ns = array("q")
-        self.verdict = Verdict()
+        self.verdict = Anomalies()
         self._parent = parent
         self._target = target
         self._workload = workload
@@ -308,7 +308,7 @@ async def read_back(
     client: Client,
     ledger: Ledger,
     sessions: Iterable[int],
-    verdict: Verdict,
+    verdict: Anomalies,
     rows: Callable[[Sequence[Any]], MessageColumns] = rows_of,
 ) -> None:
     """Read these sessions in full, without assuming a page size, and check them against their expected contents."""

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
-from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.checker import Anomalies
 
 FOREIGN = -1  # recorded in place of the number of a message that is in the wrong room, or at the wrong seq
 
 
-class Gap(NamedTuple):
+class MissedRange(NamedTuple):
     """The messages after seq `after` that the member must fetch."""
 
     room: str
@@ -22,7 +22,7 @@ class Gap(NamedTuple):
     messages: int
 
 
-class Inbox:
+class MemberInbox:
     """What one member has received. `heads` has her rooms, each with the number of the last message that she already has."""
 
     def __init__(self, member: str, heads: Mapping[str, int]) -> None:
@@ -35,13 +35,13 @@ class Inbox:
         """Add a room that she is about to join."""
         self._began[room] = head
 
-    def take_row(self, row: Mapping[str, Any]) -> Gap | None:
+    def take_row(self, row: Mapping[str, Any]) -> MissedRange | None:
         """Record a room's row, and return the messages that she lacks according to it."""
         room = row["session"]
         self.listed.add(room)
         numbers = self._numbers.get(room)
         head = max(numbers) if numbers else self._began.get(room, row["last_seq"])
-        return Gap(room, head, row["last_seq"] - head) if row["last_seq"] > head else None
+        return MissedRange(room, head, row["last_seq"] - head) if row["last_seq"] > head else None
 
     def take_messages(self, room: str, messages: Iterable[Mapping[str, Any]]) -> None:
         """Record messages in the form of `view=messages`."""
@@ -51,7 +51,7 @@ class Inbox:
             is_in_place = (value["room"], value["number"]) == (room, message["seq"])
             numbers.append(value["number"] if is_in_place else FOREIGN)
 
-    def verify(self, heads: Mapping[str, int], verdict: Verdict) -> None:
+    def verify(self, heads: Mapping[str, int], verdict: Anomalies) -> None:
         """Record every difference from `heads`, which has the number of the last message that was sent to each room."""
         for room in (self.listed | self._numbers.keys()) - self._began.keys():
             verdict.found("duplicated", f"{self.member} has {room}, which is not hers")

@@ -11,7 +11,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Sequence
 
-from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.endpoint import TOO_FEW_COPIES
 from trilogue.bench.load.workload import Noise
 
@@ -23,7 +23,7 @@ class Receipts:
         self.sessions: list[str] = []  # each message's session, by message number
         self.positions = array("q")  # each message's acked position, by message number; the sender fills it in
         self._noise, self._counts_from_one = noise, counts_from_one
-        self._verdict = Verdict()
+        self._verdict = Anomalies()
         self._seen = bytearray()
         self._last_read: dict[str, tuple[int, int]] = {}
 
@@ -67,9 +67,9 @@ class Receipts:
         if number < last_number or position <= last_position or (self._counts_from_one and position != last_position + 1):
             self._verdict.found("reordered", f"{session}: message {number} at {position} follows position {last_position}")
 
-    def verdict(self) -> Verdict:
+    def verdict(self) -> Anomalies:
         """Return all findings. Every message that has not been read back counts as lost."""
-        verdict = Verdict()
+        verdict = Anomalies()
         verdict.add(self._verdict)
         if missing := len(self.sessions) - self._seen.count(1):
             first = max(0, self._seen.find(0))

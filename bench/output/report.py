@@ -22,7 +22,7 @@ from rich.text import Text
 
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.bench import limits
-from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.workload import Ints
 from trilogue.cli.console import OutputConsole
 
@@ -241,7 +241,7 @@ def figure(value: float | None) -> str:
     return "–" if value is None else f"{value:,.{0 if value >= 100 else 1 if value >= 10 else 2}f}"
 
 
-def verdict_cell(verdict: Verdict | BenchResult) -> Text:
+def verdict_cell(verdict: Anomalies | BenchResult) -> Text:
     """Format the counts of lost, duplicated and reordered messages."""
     found = f"{verdict.lost}/{verdict.duplicated}/{verdict.reordered}"
     return Text(found, "green" if found == "0/0/0" else "bold red")

@@ -14,7 +14,7 @@ from trilogue.bench.harness.system import scratch_directory
 from trilogue.bench.harness.trial import CLOSED_LOOPS, WARM_UP, Trial, combined
 from trilogue.bench.limits import BODY_BYTES
 from trilogue.bench.load.callers import Shape
-from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.output.report import BenchOutcome
 from trilogue.bench.peers import output
 from trilogue.bench.peers.on_kafka import KAFKA
@@ -62,7 +62,7 @@ def peers(
         if not measurements:
             reasons = [f"{name}: {why}" for name, why in failures.items()] or ["these systems cannot run these workloads"]
             raise Unavailable(f"nothing was measured: {'; '.join(reasons)}")
-        verdict = Verdict()
+        verdict = Anomalies()
         for result in results:
             verdict.add(result.verdict)
         settings = {"seconds_each": seconds, "body_bytes": BODY_BYTES, "partitions": PARTITIONS, "seed": bench.seed}

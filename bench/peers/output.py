@@ -13,7 +13,7 @@ from rich.text import Text
 from trilogue.bench.harness.measure import MeasuredRun
 from trilogue.bench.harness.trial import LONE, Measurement
 from trilogue.bench.load.callers import Shape
-from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import Report
 from trilogue.bench.output import plots
 from trilogue.bench.output.report import BenchOutcome, figure, table_of, verdict_cell
@@ -31,7 +31,7 @@ class SystemResult:
     version: str
     warm_up_s: float
     measurements: Mapping[str, Measurement]
-    verdict: Verdict
+    verdict: Anomalies
 
     @property
     def label(self) -> str:

@@ -20,7 +20,7 @@ from trilogue.bench.harness.system import MeasuredSystem, scratch_directory
 from trilogue.bench.harness.trial import Measurement, Trial, combined, measurement_table
 from trilogue.bench.load import chats
 from trilogue.bench.load.callers import Shape
-from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.counters import CounterEndpoint
 from trilogue.bench.output import plots
 from trilogue.bench.output.report import BenchOutcome, figure, table_of
@@ -40,14 +40,14 @@ Ratios = Mapping[Shape, Mapping[str, float]]
 
 
 @dataclass(frozen=True, slots=True)
-class CallResults:
+class CallFigures:
     """One system's measurements. `copies` is the number of disks on which a call is synced before its result is sent."""
 
     system: str
     version: str
     copies: int
     measurements: Mapping[Shape, Measurement]
-    verdict: Verdict
+    verdict: Anomalies
     chat: ChatResults | None
 
     @property
@@ -71,28 +71,28 @@ class _Plan:
     processes: int
     turns: int | None  # None if the growing chat is not measured
 
-    def on_trilogue(self, system: MeasuredSystem) -> CallResults:
+    def on_trilogue(self, system: MeasuredSystem) -> CallFigures:
         self.bench.progress.phase("starting the worker")
         with ExitStack() as stack:
             workers = start_workers(stack, LocalClients({}), 1, counter.run_worker, system.target)
             measured = self._measure(partial(counter.connect, system.target), {"worker": workers, **system.target.pids})
         chat = self._grow(partial(growing_chat.connect, system.target))
-        return CallResults("trilogue", RELEASE, system.target.copies, *measured, chat)
+        return CallFigures("trilogue", RELEASE, system.target.copies, *measured, chat)
 
-    def on_ray_actor(self) -> CallResults:
+    def on_ray_actor(self) -> CallFigures:
         self.bench.progress.about = "Ray actor: "
         self.bench.progress.phase("starting the actor")
         with on_ray_actor.deployed(is_own_ray=self.bench.options.ray_address is None) as actor:
             measured = self._measure(actor.endpoint, {"worker": [actor.pid]})
         self.bench.progress.about = ""
-        return CallResults("Ray actor", actor.version, 0, *measured, None)
+        return CallFigures("Ray actor", actor.version, 0, *measured, None)
 
-    def on_restate(self, restate: on_restate.Restate) -> CallResults:
+    def on_restate(self, restate: on_restate.Restate) -> CallFigures:
         self.bench.progress.about = "Restate: "
         self.bench.progress.phase("starting the system")
         with scratch_directory(self.bench.options) as directory, restate.deployed(directory) as pids:
             measured = self._measure(on_restate.connect, pids, restate.launcher)
-            return CallResults("Restate", restate.version, 1, *measured, self._grow(on_restate.connect_chats, restate.launcher))
+            return CallFigures("Restate", restate.version, 1, *measured, self._grow(on_restate.connect_chats, restate.launcher))
 
     def _grow(self, endpoint: chats.ChatEndpoint, launcher: Sequence[str] = ()) -> ChatResults | None:
         if self.turns is None:
@@ -101,9 +101,9 @@ class _Plan:
 
     def _measure(
         self, endpoint: CounterEndpoint, pids: Mapping[str, Sequence[int]], launcher: Sequence[str] = ()
-    ) -> tuple[dict[Shape, Measurement], Verdict]:
+    ) -> tuple[dict[Shape, Measurement], Anomalies]:
         if not self.shapes:
-            return {}, Verdict()
+            return {}, Anomalies()
         bench = self.bench
         with ExitStack() as stack:
             trial = Trial(
@@ -130,7 +130,7 @@ def calls(
             ours = plan.on_trilogue(system)
             floor = floor.merged_with(bench.baseline(system.scratch))
             settings = {"seconds_each": seconds, "processes": processes, "workers": 1, **system.settings}
-            verdict = Verdict()
+            verdict = Anomalies()
             timed = [ours.chat.as_measurement()] if ours.chat and not shapes else [*ours.measurements.values()]
             run = combined(timed, verdict, floor, system.scratch, settings)
         theirs = None if peer is None else plan.on_restate(peer)
@@ -159,7 +159,7 @@ def calls(
     return run.outcome(result, _summary(ours, ratios), read=read, tables=tables, panels=panels, widths=(1, 1, 1), height=5.4)
 
 
-def _summary(ours: CallResults, ratios: Mapping[str, Ratios]) -> str:
+def _summary(ours: CallFigures, ratios: Mapping[str, Ratios]) -> str:
     if ours.chat is not None and not ours.measurements:
         return ours.chat.summary
     first = CALLERS if CALLERS in ours.measurements else next(iter(ours.measurements))
@@ -179,7 +179,7 @@ def _ratios(ours: Measurement, theirs: Measurement) -> dict[str, float]:
     }
 
 
-def _heading(results: CallResults) -> Text:
+def _heading(results: CallFigures) -> Text:
     return Text.assemble((f"{results.system} {results.version}", "bold"), f": a result means that {results.result_means}")
 
 
@@ -190,7 +190,7 @@ def _ratio_table(other: str, ratios: Ratios) -> Table:
     return table
 
 
-def _panels(shapes: Sequence[Shape], systems: Sequence[CallResults]) -> list[Any]:
+def _panels(shapes: Sequence[Shape], systems: Sequence[CallFigures]) -> list[Any]:
     bars = {f"{shape.title}:\n{one.system}": one.measurements[shape] for shape in shapes for one in systems}
     colours = (plots.BLUE, plots.QUIET, plots.AMBER)[: len(systems)]
     return [

@@ -6,7 +6,7 @@ from trilogue.bench import limits
 from trilogue.bench.harness.baseline import MESSAGE_BYTES, RATE_FRAME_BYTES
 from trilogue.bench.harness.measure import Bench, MeasuredRun
 from trilogue.bench.harness.system import scratch_directory
-from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import Report
 from trilogue.bench.load.machine import machine_facts
 from trilogue.bench.output import plots
@@ -22,7 +22,7 @@ def floor(bench: Bench) -> BenchOutcome:
         messages=measured.messages,
         seconds=measured.seconds,
         cpu_s={},
-        verdict=Verdict(),
+        verdict=Anomalies(),
         submitted_ns=np.zeros_like(small_ns),
         acked_ns=small_ns,
     )

@@ -16,7 +16,7 @@ from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
 from trilogue.bench.harness.measure import Bench, MeasuredRun
 from trilogue.bench.harness.system import MeasuredSystem
-from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import Report
 from trilogue.bench.load.machine import machine_facts
 from trilogue.bench.load.subprocesses import BenchSubprocess
@@ -41,7 +41,7 @@ class Beside:
     timings: Mapping[str, Sequence[Timing]]
     heavy_per_s: float | None
     footprints: Sequence[Footprint]
-    verdict: Verdict = field(default_factory=Verdict)
+    verdict: Anomalies = field(default_factory=Anomalies)
 
     @classmethod
     def of(cls, load: str, light: LightReport, heavy: HeavyReport) -> Beside:
@@ -137,7 +137,7 @@ def _next_report(process: BenchSubprocess, who: str, expected_s: float = 0) -> A
 
 
 def _total(rows: Sequence[Beside]) -> Report:
-    verdict = Verdict()
+    verdict = Anomalies()
     for row in rows:
         verdict.add(row.verdict)
     waits_ns = np.array([1e9 * one.latency_s for row in rows for all_ in row.timings.values() for one in all_], np.int64)

@@ -24,7 +24,7 @@ from trilogue.bench.harness.measure import Bench, MeasuredRun, merged_runs
 from trilogue.bench.harness.system import MeasuredSystem, pids_of, running_system
 from trilogue.bench.harness.trial import Measurement, Trial, combined
 from trilogue.bench.load.callers import Shape
-from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import Report
 from trilogue.bench.load.endpoint import trilogue_endpoint
 from trilogue.bench.output import plots
@@ -47,7 +47,7 @@ class ScalePoint:
 
     machines: int
     runs: Sequence[Measurement]
-    verdict: Verdict
+    verdict: Anomalies
     failovers: int | None
 
     @property
@@ -101,7 +101,7 @@ class _Plan:
             floor = bench.baseline(system.scratch)
             points = [self._measure(system, shape, count) for shape in self.shapes]
             floor = floor.merged_with(bench.baseline(system.scratch))
-            verdict = Verdict()
+            verdict = Anomalies()
             for point in points:
                 verdict.add(point.verdict)
             settings = {

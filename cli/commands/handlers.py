@@ -21,7 +21,7 @@ from trilogue.cluster.locate import check_system_responds, locate
 from trilogue.cluster.on_ray.worker_homes import join_system
 from trilogue.cluster.terminal import duration, reporting_interruption, run, shell_command_line, write_lines
 from trilogue.durable.management import operator_commands
-from trilogue.durable.management.group_status import Backlog, GroupStatus, HungSession, ParkedSession
+from trilogue.durable.management.group_status import BacklogStatus, GroupStatus, HungSession, ParkedSession
 
 app = Commands(help="Run a group of handlers, show its status, and manage its sessions.", no_args_is_help=True)
 
@@ -212,7 +212,7 @@ def _print_groups(groups: Sequence[GroupStatus], named: Sequence[object]) -> Non
             write(f"  parked  {more:,} more: --json lists them; `{retry}`")
 
 
-def _behind_in_words(behind: Backlog) -> str:
+def _behind_in_words(behind: BacklogStatus) -> str:
     if not behind["messages"]:
         return "nothing" if behind["exact"] else "unknown: too much was stored since the last checkpoint"
     much = f"{counted(behind['messages'], 'message')} in {counted(behind['sessions'], 'session')}"

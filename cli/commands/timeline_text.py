@@ -9,8 +9,8 @@ from typing import Final
 from trilogue.cli.commands.sessions import local_time
 from trilogue.cluster.terminal import shell_command_line
 from trilogue.durable.catalogue.readable import duration_text
-from trilogue.durable.management.sleeping_calls import Wait
-from trilogue.durable.management.timeline.building import Entry, ScheduleEntry, Timeline
+from trilogue.durable.management.sleeping_calls import WaitStatus
+from trilogue.durable.management.timeline.building import ScheduleEntry, Timeline, TimelineEntry
 from trilogue.durable.management.timeline.values import Value
 
 VALUE_CHARACTERS_MAX: Final = 200
@@ -40,7 +40,7 @@ def timeline_lines(timeline: Timeline, named: Sequence[object]) -> list[str]:
     return [*lines, f"{session} is {status}{reason}{worker}{advice}"]
 
 
-def _entry_lines(entry: Entry) -> Iterator[str]:
+def _entry_lines(entry: TimelineEntry) -> Iterator[str]:
     when = "at an unknown time " if entry["at_ms"] is None else local_time(1000 * entry["at_ms"])
     kind = "" if entry["kind"] == "call" else f"{entry['kind']} "
     call = "" if entry["method"] is None else _call_text(entry["method"], entry["arguments"])
@@ -57,7 +57,7 @@ def _entry_lines(entry: Entry) -> Iterator[str]:
         yield from (f"{_INDENT}| {line}" for line in text.split("\n"))
 
 
-def _outcome_text(entry: Entry) -> str:
+def _outcome_text(entry: TimelineEntry) -> str:
     text = "done: its outcome is no longer stored" if entry["status"] == "done" else entry["status"]
     if entry["result"] is not None:
         text += f": {_text_of(entry['result'])}"
@@ -74,7 +74,7 @@ def _outcome_text(entry: Entry) -> str:
     return text
 
 
-def wait_text(wait: Wait) -> str:
+def wait_text(wait: WaitStatus) -> str:
     """Say what a sleeping call waits for, since when and until when."""
     kinds = {"sleep": wait["sleeps"], "signal": wait["signals"], "actor": wait["actors"]}
     awaited = ", ".join(f"{kind} {name!r}" for kind, names in kinds.items() for name in names)

@@ -27,7 +27,7 @@ from trilogue.cluster.locate import LocatedSystem, check_system_responds, client
 from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue, ClassDescription, NotInCatalogue, read_catalogue
 from trilogue.durable.catalogue.readable import readable, result_json
 from trilogue.durable.management import operator_commands
-from trilogue.durable.management.sleeping_calls import Wait, sleeps_of
+from trilogue.durable.management.sleeping_calls import WaitStatus, sleeps_of
 from trilogue.durable.management.timeline.building import Timeline, timeline_of
 from trilogue.durable.management.timeline.reading import read_past
 from trilogue.durable.states import MISSING_CHUNKS
@@ -107,7 +107,7 @@ class _GroupState(NamedTuple):
     group: str
     commit: HandlerCommit
     stored: State
-    wait: Wait | None
+    wait: WaitStatus | None
 
 
 async def _states(access: PartitionAccess, groups: list[str], session: str) -> list[_GroupState]:

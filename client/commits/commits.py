@@ -35,7 +35,7 @@ from trilogue.actors.protocol.format.headers import Content, HeadedBody, joined,
 from trilogue.actors.protocol.ids import RESERVED, partition_of, sender_id_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.client.commits.log_guard import GUARD, LOG_KEY, NO_SKIP, without_guard
-from trilogue.client.commits.signals import Signal, Suspension, Taken, remaining
+from trilogue.client.commits.signals import CallSignal, Suspension, Taken, remaining
 from trilogue.client.commits.timers import TimerIndex, Timers, UnreadTimers, first_due_us, first_of, without
 from trilogue.client.commits.trails import with_skipped, with_timer
 
@@ -153,7 +153,7 @@ class HandlerCommit(NamedTuple):
     awaited_by: Sequence[Any] = ()
     taken: Taken = {}  # noqa: RUF012  # The tokens of the latest signals that calls have got.
     # ``log_guard`` says where these two are stored.
-    signals: Sequence[Signal] = ()
+    signals: Sequence[CallSignal] = ()
     suspension: Suspension | None = None  # Set if the unfinished event only waits.
 
     def packed(self) -> bytes:
@@ -431,7 +431,7 @@ def _with_logs(stored: HandlerCommit) -> HandlerCommit:
     waits: Any = stored.cancelled.get(NO_SKIP)
     signals, suspension, *_ = waits or ((), None)
     return stored._replace(
-        signals=[Signal(*one[: len(Signal._fields)]) for one in signals],
+        signals=[CallSignal(*one[: len(CallSignal._fields)]) for one in signals],
         suspension=suspension and Suspension(*suspension[: len(Suspension._fields)]),
         timers=UnreadTimers(first_us) if timer_log else stored.timers,
         steps=steps,

@@ -23,7 +23,7 @@ from trilogue.actors.protocol.format.spans import last_index_in
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import check_session, partition_of, sender_of
 from trilogue.actors.protocol.layout import Layout
-from trilogue.actors.protocol.sequencing.conditional_writes import Written
+from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.protocol.sequencing.mutations import ANY, DELETE, Mutation, MutationResult
 from trilogue.actors.status import BlockingCall
 from trilogue.client.commits.commits import (
@@ -170,10 +170,10 @@ class PartitionAccess:
 
     async def write_new(self, session: str, number: int, body: bytes) -> bool:
         """Like `write_next`, but return whether this very write has certainly stored the message."""
-        done: asyncio.Future[Written | TrilogueError] = asyncio.get_running_loop().create_future()
+        done: asyncio.Future[RunOutcome | TrilogueError] = asyncio.get_running_loop().create_future()
         self.writes.post(self.log, session, WRITER, number, [body], lambda one: None if done.done() else done.set_result(one))
         outcome = await done
-        if isinstance(outcome, Written):
+        if isinstance(outcome, RunOutcome):
             return not outcome.code and not outcome.duplicate
         if isinstance(outcome, Unavailable):
             return False
@@ -183,11 +183,11 @@ class PartitionAccess:
         """Append a message to an internal `$trilogue/` session unconditionally, and return its seq."""
         return (await self.writes.write(session, "operator", 1, body, secrets.token_hex(16), self.layout)).seq
 
-    async def write_run(self, session: str, sender_id: str, first_n: int, bodies: list[Any]) -> Written:
+    async def write_run(self, session: str, sender_id: str, first_n: int, bodies: list[Any]) -> RunOutcome:
         """Write a run to a session in any partition, and return the outcome, even if it is a refusal."""
-        future: asyncio.Future[Written | TrilogueError] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[RunOutcome | TrilogueError] = asyncio.get_running_loop().create_future()
 
-        def resolve(outcome: Written | TrilogueError) -> None:
+        def resolve(outcome: RunOutcome | TrilogueError) -> None:
             if not future.done():
                 future.set_result(outcome)
 

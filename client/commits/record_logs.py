@@ -1,6 +1,6 @@
 """The *record logs* of a session, which let a commit hold only the new records of its journal and its timers. Pure. Rules:
 
-1. Like a change log (``state_log``), a record log is a stream of msgpack records in chunks and a tail, with a `Manifest`.
+1. Like a change log (``state_log``), a record log is a stream of msgpack records in chunks and a tail, with a `ChunkManifest`.
    Its `cost_bytes` is the length of the stream. Each `LogKind` has a session of its own, and so is trimmed on its own.
 2. The *journal's* records are opaque entries of the unfinished event. The log ends with the first commit that has no steps.
 3. The *timers'* records are [name, `PlacedTimer` or nil]. The log begins with a snapshot in chunks, and begins anew once it is
@@ -29,7 +29,7 @@ from trilogue.client.commits.state_log import (
     SLACK_BYTES,
     TAIL_BYTES_MAX,
     TAIL_REWRITTEN_BYTES_MAX,
-    Manifest,
+    ChunkManifest,
     chunks_of,
     manifest_of,
     with_seq,
@@ -43,7 +43,7 @@ MISSING_JOURNAL: Final = "the steps cannot be loaded: a part of their log was de
 class Append:
     """Adds records to a log. They join the tail if that then fits `room_bytes`. Otherwise they and the tail are `chunks`."""
 
-    def __init__(self, log: Manifest, records: Iterable[Any], room_bytes: int, limits: Limits) -> None:
+    def __init__(self, log: ChunkManifest, records: Iterable[Any], room_bytes: int, limits: Limits) -> None:
         self.last_seq = log.last_seq
         self.chunks: Iterator[bytes] | None = None
         if len(log.tail) * log.tail_commits > TAIL_REWRITTEN_BYTES_MAX:
@@ -55,10 +55,10 @@ class Append:
         for part in stream:
             tail += part
             if len(tail) > room_bytes:
-                self._log = Manifest(log.ranges, log.crc, chunked_bytes)
+                self._log = ChunkManifest(log.ranges, log.crc, chunked_bytes)
                 self.chunks = self._counted(chunks_of(chain([tail], stream), min(CHUNK_BYTES_MAX, limits.commit_bytes_max)))
                 return
-        self._log = Manifest(log.ranges, log.crc, chunked_bytes + len(tail), log.tail_commits + bool(tail), tail)
+        self._log = ChunkManifest(log.ranges, log.crc, chunked_bytes + len(tail), log.tail_commits + bool(tail), tail)
 
     def _counted(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
         for chunk in chunks:

@@ -18,7 +18,7 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.client.commits.amending import NumberedCommit, amend_commit
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
-from trilogue.client.commits.signals import SIGNALS_BYTES_MAX, SIGNALS_MAX, SIGNALS_SINCE, Signal
+from trilogue.client.commits.signals import SIGNALS_BYTES_MAX, SIGNALS_MAX, SIGNALS_SINCE, CallSignal
 from trilogue.client.parts import ClientParts
 
 VERDICT_S_MAX: Final = 2.0
@@ -40,7 +40,7 @@ async def check_workers(access: PartitionAccess, group: str) -> bool:
     return has_workers
 
 
-async def signal_call(parts: ClientParts, group: str, session: str, signal: Signal, *, is_restricted: bool = False) -> bool:
+async def signal_call(parts: ClientParts, group: str, session: str, signal: CallSignal, *, is_restricted: bool = False) -> bool:
     """Implement `CallHandle.signal`. The call must exist."""
     _check_room(HandlerCommit(0), signal, parts.links.limits, is_restricted)
 
@@ -68,11 +68,11 @@ async def signal_call(parts: ClientParts, group: str, session: str, signal: Sign
     return is_stored
 
 
-def _has(commit: HandlerCommit, signal: Signal) -> bool:
+def _has(commit: HandlerCommit, signal: CallSignal) -> bool:
     return signal.token in commit.taken or any(one.token == signal.token for one in commit.signals)
 
 
-def _check_room(commit: HandlerCommit, signal: Signal, limits: Limits, is_restricted: bool) -> None:
+def _check_room(commit: HandlerCommit, signal: CallSignal, limits: Limits, is_restricted: bool) -> None:
     bytes_max = min(SIGNALS_BYTES_MAX, limits.body_bytes_max // BODY_SHARE)
     if signal.size_bytes > bytes_max // 2:
         text = f"the signal {signal.name!r} takes {signal.size_bytes:,} bytes, and the limit is {bytes_max // 2:,}"

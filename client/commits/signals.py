@@ -27,7 +27,7 @@ Timeouts = Mapping[tuple[int, str], Collection[bytes]]
 """{(seq, name) of a wait that has timed out: the tokens of the signals that its call knew of at that time}."""
 
 
-class Signal(NamedTuple):
+class CallSignal(NamedTuple):
     """A signal for call `seq`. Its `value` is in the value codec, or else JSON text."""
 
     seq: int
@@ -56,12 +56,12 @@ def token_of(seq: int, name: str, key: str) -> bytes:
     return blake2b(repr((seq, name, key)).encode(), digest_size=TOKEN_BYTES).digest()
 
 
-def stop_of(seq: int) -> Signal:
+def stop_of(seq: int) -> CallSignal:
     """Return the stop of a call."""
-    return Signal(seq, STOP, token_of(seq, STOP, ""))
+    return CallSignal(seq, STOP, token_of(seq, STOP, ""))
 
 
-def remaining(signals: Sequence[Signal], cursor: int, taken: Taken) -> Sequence[Signal]:
+def remaining(signals: Sequence[CallSignal], cursor: int, taken: Taken) -> Sequence[CallSignal]:
     """Return the signals that a commit with this cursor and these taken tokens keeps (rule 2)."""
     return [one for one in signals if one.seq > cursor and (one.name == STOP or one.token not in taken)] or ()
 

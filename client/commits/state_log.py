@@ -4,7 +4,7 @@
    [`ROOT`, delta] changes the root (``byte_delta``). A log begins with a *snapshot*: the records that build the whole state.
 2. The stream's beginning is stored in *chunks*, which are the messages of `$trilogue/states/GROUP/SESSION~K`. Retention never
    removes them, and workers of earlier releases never touch them. The rest of the stream, its *tail*, is in the commit.
-3. In place of the state, the commit has a `Manifest`, which lists the chunks by their seqs. Chunks are written before the
+3. In place of the state, the commit has a `ChunkManifest`, which lists the chunks by their seqs. Chunks are written before the
    commit that lists them. One that no commit lists, because its writer has crashed or lost a race, has no effect.
 4. A new log begins once the old one is twice as large as the state. Chunks are trimmed only when a stored commit lists none of
    them, and none before them. All chunks that a later commit adds are written after that commit, and so have higher seqs.
@@ -65,7 +65,7 @@ def states_of(names: GroupSessionNames, session: str, kind: LogKind = LogKind.ST
     return name_in_partition(all_states(names, kind) + plain_name(session), names.partition, names.partitions)
 
 
-class Manifest(NamedTuple):
+class ChunkManifest(NamedTuple):
     """Describes a change log. The order of the fields is the stored format."""
 
     ranges: Sequence[Sequence[int]] = ()  # [first seq, last seq] of the chunks.
@@ -85,7 +85,7 @@ class Manifest(NamedTuple):
         return max(map(max, self.ranges), default=0)
 
 
-NO_LOG: Final = Manifest()
+NO_LOG: Final = ChunkManifest()
 
 
 def is_manifest(packed: bytes) -> bool:
@@ -93,9 +93,9 @@ def is_manifest(packed: bytes) -> bool:
     return packed.startswith(MANIFEST)
 
 
-def manifest_of(packed: bytes) -> Manifest:
+def manifest_of(packed: bytes) -> ChunkManifest:
     """Return the manifest in a commit's `state` field, or `NO_LOG`."""
-    return Manifest(*unpack(packed[len(MANIFEST) :])[: len(Manifest._fields)]) if is_manifest(packed) else NO_LOG
+    return ChunkManifest(*unpack(packed[len(MANIFEST) :])[: len(ChunkManifest._fields)]) if is_manifest(packed) else NO_LOG
 
 
 def with_seq(ranges: Sequence[Sequence[int]], seq: int) -> Sequence[Sequence[int]]:
@@ -104,7 +104,7 @@ def with_seq(ranges: Sequence[Sequence[int]], seq: int) -> Sequence[Sequence[int
     return [*others, (first, seq)] if seq == last + 1 else [*ranges, (seq, seq)]
 
 
-def trimmed_before(former: Manifest, manifest: Manifest) -> int:
+def trimmed_before(former: ChunkManifest, manifest: ChunkManifest) -> int:
     """Return the seq before which chunks are trimmed once `manifest` has replaced `former` in a stored commit, or 0."""
     if manifest.first_seq == former.first_seq:
         return 0
@@ -126,7 +126,7 @@ class StoredState(NamedTuple):
 
     packed: bytes
     state: State
-    manifest: Manifest = NO_LOG
+    manifest: ChunkManifest = NO_LOG
     logged_root: bytes = b""
 
     @property
@@ -148,7 +148,7 @@ def _as_logged(root: bytes) -> bytes:
 class LogWrite:
     """Extends a change log. Write all `chunks`, if there are any, and then call `stored`."""
 
-    def __init__(self, state: State, logged_root: bytes, log: Manifest, chunks: Iterator[bytes] | None = None) -> None:
+    def __init__(self, state: State, logged_root: bytes, log: ChunkManifest, chunks: Iterator[bytes] | None = None) -> None:
         self._state = state
         self._logged_root = logged_root
         self._log = log
@@ -213,7 +213,7 @@ def snapshot(state: State, limits: Limits) -> LogWrite:
         changes = chain(changes, _contents_of(state))
         size_bytes += state.size_bytes - len(state.root)
     room_bytes = min(2 * TAIL_SNAPSHOT_BYTES_MAX, _tail_bytes_max(limits))
-    return _appending(state, logged_root, Manifest(cost_bytes=size_bytes), changes, room_bytes, limits)
+    return _appending(state, logged_root, ChunkManifest(cost_bytes=size_bytes), changes, room_bytes, limits)
 
 
 def _contents_of(state: SplitState) -> Iterator[Change]:
@@ -240,7 +240,7 @@ def _size_of(change: Change) -> int:
 
 
 def _appending(
-    state: State, logged_root: bytes, log: Manifest, changes: Iterable[Change], room_bytes: int, limits: Limits
+    state: State, logged_root: bytes, log: ChunkManifest, changes: Iterable[Change], room_bytes: int, limits: Limits
 ) -> LogWrite:
     """Add the changes to the tail if it then fits `room_bytes`. Otherwise move the tail and the changes to chunks."""
     records = _records_of(changes)

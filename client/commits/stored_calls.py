@@ -18,7 +18,7 @@ from trilogue.client.commits.event_reader import EventReader
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.commits.record_io import with_timers
 from trilogue.client.commits.signalling import signal_call
-from trilogue.client.commits.signals import Signal, token_of
+from trilogue.client.commits.signals import CallSignal, token_of
 from trilogue.client.commits.timers import UnreadTimers
 from trilogue.client.parts import ClientParts
 
@@ -56,7 +56,7 @@ class CommittedCalls:
         self._parts.links.routes.trust.need_all_rights("signal calls")
         await check_call_exists(self._parts.history, session, seq)
         token = token_of(seq, name, secrets.token_hex() if key is None else key)
-        return await signal_call(self._parts, group, session, Signal(seq, name, token, value))
+        return await signal_call(self._parts, group, session, CallSignal(seq, name, token, value))
 
     def events(self, group: str, session: str, seq: int, after: int) -> EventReader:
         """See `StoredCalls`."""

@@ -65,7 +65,7 @@ class Delivery(NamedTuple):
     size_bytes: int  # The number of bytes charged to a subscription's flow-control credit.
 
 
-class Signal(NamedTuple):
+class SessionSignal(NamedTuple):
     """A transient value for a session's current subscribers (``signals``). `value` is one line of JSON."""
 
     session: str
@@ -507,7 +507,7 @@ class PartitionLink:
                     self.readers[number].changed(session)
             case MessageType.SIGNALLED:
                 if self._links.on_signal is not None:
-                    self._links.on_signal(Signal(*message[1:]))
+                    self._links.on_signal(SessionSignal(*message[1:]))
             case MessageType.ASKED if self.on_asked is not None:
                 _, ticket, session, number, body = message
                 self.on_asked(connection, ticket, session, number, body)
@@ -655,7 +655,7 @@ class Links:
         self.heads = outbox.heads
         self.limits = outbox.limits
         self.window = outbox.window
-        self.on_signal: Callable[[Signal], None] | None = None  # Gets each signal of a subscribed session once.
+        self.on_signal: Callable[[SessionSignal], None] | None = None  # Gets each signal of a subscribed session once.
         self.bulk = BulkWork(routes, outbox, tasks, self._connection_of, self.pump)
         self._outbox = outbox
         self._tasks = tasks

@@ -10,7 +10,7 @@ import asyncio
 from typing import Final
 
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.client.connection.links import Links, Signal
+from trilogue.client.connection.links import Links, SessionSignal
 from trilogue.client.connection.queries import needs
 
 SIGNAL_WAIT_S: Final = 2.0
@@ -18,7 +18,7 @@ SIGNAL_WAIT_S: Final = 2.0
 _check_version = needs(MessageType.SIGNAL, "signals")
 
 
-async def send_signal(links: Links, signal: Signal) -> None:
+async def send_signal(links: Links, signal: SessionSignal) -> None:
     """Return when the session's SessionActor has passed the signal on. Raises `Unavailable` or `VersionMismatch`."""
     deadline = asyncio.get_running_loop().time() + SIGNAL_WAIT_S
     await links.ask(signal.session, lambda _: None, MessageType.SIGNAL, *signal, check=_check_version, deadline=deadline)

@@ -33,16 +33,16 @@ from trilogue.actors.protocol.format.wire_messages import Code, MessageType, err
 from trilogue.actors.protocol.ids import sender_id_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Ack
-from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, Written
+from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, RunOutcome
 from trilogue.actors.protocol.sequencing.sequencer import MESSAGE_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, RUN_ITEMS
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.connection.queries import History
 from trilogue.client.connection.routes import Divided
 
 UNKNOWN = "may be stored (repeat the call to find out)"
-OnOutcome = Callable[[Written | TrilogueError], object]
+OnOutcome = Callable[[RunOutcome | TrilogueError], object]
 """A callback that receives a run's outcome, or the error that left the outcome unknown."""
-_Response = tuple[tuple[int, int, int], list[Written | TrilogueError]]
+_Response = tuple[tuple[int, int, int], list[RunOutcome | TrilogueError]]
 
 
 class _Write(NamedTuple):
@@ -120,7 +120,7 @@ class Writes:
         for done in self._callers:
             self._resolve(done, type(error)(*error.args))
 
-    def _resolve(self, done: asyncio.Future[Any], outcome: Written | TrilogueError) -> None:
+    def _resolve(self, done: asyncio.Future[Any], outcome: RunOutcome | TrilogueError) -> None:
         if not done.done():
             done.set_result((outcome, self._stored_on))
 
@@ -167,19 +167,19 @@ class Writes:
 
     async def _ask(self, write: _Write) -> None:
         log, runs, _, deadline = write
-        outcomes: list[Written | TrilogueError]
+        outcomes: list[RunOutcome | TrilogueError]
         check = _HeadersCheck() if len(runs[0]) > RUN_ITEMS else None
         try:
             response = await self._links.ask(log, _read, MessageType.WRITE, runs, check=check, deadline=deadline)
             self._stored_on, outcomes = response
         except _TooOld:
-            outcomes = [Written(Code.TOO_OLD, 0, False)] * len(runs)
+            outcomes = [RunOutcome(Code.TOO_OLD, 0, False)] * len(runs)
         except TrilogueError as error:
             outcomes = [error] * len(runs)
         self._in_tasks[log] -= 1
         self._notify(write, outcomes)
 
-    def _notify(self, write: _Write, outcomes: list[Written | TrilogueError]) -> None:
+    def _notify(self, write: _Write, outcomes: list[RunOutcome | TrilogueError]) -> None:
         self._in_flight[write.log] -= 1
         for notify, outcome in zip(write.callbacks, outcomes, strict=True):
             notify(outcome)
@@ -231,4 +231,4 @@ def _read(response: Any) -> _Response:
     for code, _, _ in items:
         if code and code != Code.OUT_OF_ORDER and not is_final(code):
             raise Unavailable(f"a write was temporarily refused: {Code(code).name}")
-    return (epoch, copies, machines), [*map(Written._make, items)]
+    return (epoch, copies, machines), [*map(RunOutcome._make, items)]

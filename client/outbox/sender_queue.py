@@ -50,7 +50,7 @@ class SubmitOutcome(NamedTuple):
     machines: int = 1
 
 
-class Batch(Protocol):
+class SavedBatch(Protocol):
     """Messages that were committed to the file together. `unsettled` counts the queues with a pending message in it."""
 
     unsettled: int
@@ -166,7 +166,7 @@ class SenderQueue:
         self.refusals: dict[int, TrilogueError] = {}  # Given-up numbers, with the errors for their waiters.
         self.early: dict[int, SubmitOutcome] = {}  # Out-of-order outcomes, by their first n.
         self.flushes: list[tuple[int, Flush]] | None = None  # Pending flushes, each with its last message's `n + shift`.
-        self.batches: deque[tuple[int, Batch]] | None = None  # Batches in the file, each with this queue's last n in it.
+        self.batches: deque[tuple[int, SavedBatch]] | None = None  # Batches in the file, each with this queue's last n in it.
 
     def rename(self, outbox_id: str) -> None:
         """Use this outbox id for all further submissions."""

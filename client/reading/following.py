@@ -22,7 +22,7 @@ from types import TracebackType
 from typing import Any, Protocol
 
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.delivery.pattern_pages import Filters, Gap, LogPosition
+from trilogue.actors.protocol.delivery.pattern_pages import Filters, LogPosition, RemovedMessages
 from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError, UsageError
 from trilogue.actors.protocol.format.marks import Mark
 from trilogue.actors.protocol.layout import Layout
@@ -45,7 +45,7 @@ def steps_of(partition: int, page: MessagePage) -> list[Step]:
     """Convert a page to `Step` tuples. Consecutive ranges of trimmed messages become one `HistoryTrimmed`."""
     steps: list[Step] = []
     for frame, passed, entry in page.entries:
-        if isinstance(entry, Gap):
+        if isinstance(entry, RemovedMessages):
             if isinstance(error := _last_item(steps), HistoryTrimmed):
                 error.gone[entry.session] = entry.first_available
                 steps.pop()

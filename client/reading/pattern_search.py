@@ -8,7 +8,7 @@ from functools import partial
 from heapq import merge
 from typing import Final
 
-from trilogue.actors.protocol.delivery.pattern_pages import Gap, LogPosition
+from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, RemovedMessages
 from trilogue.actors.protocol.format.marks import Mark
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Message
@@ -49,7 +49,7 @@ async def _last_messages(source: PatternSource, last: int, count: int) -> list[M
         window = deque[Message](maxlen=count - len(found))
         above = max(expired, last - frames)
         async for page in source.stored_messages(LogSpan(LogPosition(above), last)):
-            window.extend(message for *_, entry in page.entries if not isinstance(entry, Gap) for message in entry)
+            window.extend(message for *_, entry in page.entries if not isinstance(entry, RemovedMessages) for message in entry)
         found = [*window, *found]
         last = above
         frames = min(2 * frames, WINDOW_FRAMES_MAX)
@@ -84,6 +84,6 @@ async def _first_match(source: PatternSource, above: int, last: int) -> tuple[in
     async with aclosing(source.stored(LogSpan(LogPosition(above), last))) as pages:
         async for page in pages:
             for frame, _, run in page.entries:
-                if not isinstance(run, Gap):
+                if not isinstance(run, RemovedMessages):
                     return frame, run.stored_at_us
     return None

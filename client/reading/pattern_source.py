@@ -18,9 +18,9 @@ from trilogue.actors.protocol.delivery.pattern_pages import (
     LARGE_FILTERS_SINCE,
     PATTERNS_MAX,
     Filters,
-    Gap,
     LogPosition,
     PageQuery,
+    RemovedMessages,
     is_large,
 )
 from trilogue.actors.protocol.errors import InvalidSession, ProtocolError, VersionMismatch
@@ -49,7 +49,7 @@ class PatternPage(NamedTuple, Generic[Entry]):
     the page, and `mark` vouches for it.
     """
 
-    entries: list[tuple[int, int, Entry | Gap]]
+    entries: list[tuple[int, int, Entry | RemovedMessages]]
     end: LogPosition
     mark: Mark = NO_MARK
 
@@ -76,7 +76,7 @@ class MarkedSpan(NamedTuple):
     last_mark: Mark
 
 
-class Origin(NamedTuple):
+class LogOrigin(NamedTuple):
     """The frame up to which retention has removed all messages of a partition, and the current `LogSpan.baseline`."""
 
     expired: int
@@ -115,7 +115,9 @@ def _page_of(response: Any, decode: Callable[[Any], Entry]) -> PatternPage[Entry
     try:
         entries, end = response
         # A hot path: an item is a packed chunk or a record's array, so its kind is read by index, before it is decoded.
-        parsed = [(frame, passed, Gap(*item) if item[0] == GONE else decode(item)) for frame, passed, item in entries]
+        parsed = [
+            (frame, passed, RemovedMessages(*item) if item[0] == GONE else decode(item)) for frame, passed, item in entries
+        ]
         return PatternPage(parsed, LogPosition(*end))
     except (ValueError, TypeError, IndexError) as error:
         raise ProtocolError(f"a page of a pattern is malformed: {error}") from None
@@ -126,9 +128,9 @@ def _last_frame_of(response: Any) -> int:
     return int(last)
 
 
-def _origin_of(response: Any) -> Origin:
+def _origin_of(response: Any) -> LogOrigin:
     expired, baseline, *_ = response
-    return Origin(expired, baseline)
+    return LogOrigin(expired, baseline)
 
 
 class PatternSource:
@@ -180,7 +182,7 @@ class PatternSource:
         """Return a store's page with its mark. `last_mark` must vouch for the page, and be older than the request for it."""
         return page._replace(mark=await self.marks.at(page.end.last_frame_read, last_mark))
 
-    async def origin(self) -> Origin:
+    async def origin(self) -> LogOrigin:
         """Return how much of the partition retention has removed."""
         stores = self._bulk.stores_of(self._log, self._host)
         return await stores.ask(_origin_of, MessageType.ORIGIN)

@@ -37,7 +37,7 @@ class Tables(BulkReader):
         return await self.with_stores_of(session, partial(self._table, SeqRange(session, after, upto)))
 
     async def _table(self, span: SeqRange, stores: PartitionStores) -> pa.Table:
-        columns = Columns()
+        columns = RowCollector()
         parts = []
         async for runs in self.runs(stores, each([span])):
             for run in runs:
@@ -66,7 +66,7 @@ SCHEMA: Final = pa.schema(
 
 INT64_MIN = -(2**63)
 INT64_MAX = 2**63 - 1
-_HEAD_NUMBERS: Final = 7  # How many numbers `Columns.take` records for each run.
+_HEAD_NUMBERS: Final = 7  # How many numbers `RowCollector.take` records for each run.
 Ints = NDArray[np.int64]
 
 
@@ -103,7 +103,7 @@ class RowChunk(NamedTuple):
     headers: pa.Array
 
 
-class Columns:
+class RowCollector:
     """Collects runs and converts them into table rows."""
 
     def __init__(self) -> None:

@@ -8,16 +8,16 @@ from typing import Any, Final
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.layout import partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.cluster.backups.manifest import FOLDER, Manifest
+from trilogue.cluster.backups.manifest import FOLDER, BackupManifest
 from trilogue.cluster.backups.pieces import evident_problems, read_piece
-from trilogue.cluster.backups.places import Place, read_manifest
+from trilogue.cluster.backups.places import BackupPlace, read_manifest
 from trilogue.cluster.terminal import Bars
 from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
 
 THE_BACKUP: Final = "the backup"
 
 
-def verify_backup(place: Place, bars: Bars) -> dict[str, Any]:
+def verify_backup(place: BackupPlace, bars: Bars) -> dict[str, Any]:
     """Return a report with the keys of that for a stopped system, and `backup`: its time, or "" if that is unknown."""
     started = time.monotonic()
     findings = Findings()
@@ -39,7 +39,7 @@ def verify_backup(place: Place, bars: Bars) -> dict[str, Any]:
     return report | {"offline": True, "damaged_files": {}, "mendable": False, "repairs": []}
 
 
-def _check_logs(place: Place, manifest: Manifest, named: set[str], findings: Findings, bars: Bars) -> None:
+def _check_logs(place: BackupPlace, manifest: BackupManifest, named: set[str], findings: Findings, bars: Bars) -> None:
     """Check each log up to its first bad piece, and the checksums of the rest. The files in `named` are known to be bad."""
     record = manifest.record
     for log in manifest.logs:

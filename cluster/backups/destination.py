@@ -19,8 +19,8 @@ from typing import Final
 
 from trilogue.actors.protocol.errors import Corrupt, DirectoryInUse, TrilogueError, WrongCluster
 from trilogue.cluster.backups import manifest as names
-from trilogue.cluster.backups.manifest import APPS, RECORD, TOKEN, ChainEnd, Manifest, Piece, checksum, run_of
-from trilogue.cluster.backups.places import Place, is_backup, read_file, read_manifest
+from trilogue.cluster.backups.manifest import APPS, RECORD, TOKEN, BackupManifest, ChainEnd, Piece, checksum, run_of
+from trilogue.cluster.backups.places import BackupPlace, is_backup, read_file, read_manifest
 from trilogue.cluster.backups.restoring import BUILDING, BUILT
 from trilogue.cluster.files import PRIVATE_FILES, ClusterRecord, record_text
 
@@ -34,7 +34,7 @@ _TEMPORARY: Final = re.compile(r"(.*/|)(?:\.(.+)\.[0-9a-f]{8}|_writing-(.+))")
 class Destination:
     """One run's access to a place. All methods block, and raise `DataError`."""
 
-    def __init__(self, place: Place, record: ClusterRecord, *, is_locked: bool) -> None:
+    def __init__(self, place: BackupPlace, record: ClusterRecord, *, is_locked: bool) -> None:
         """Claim the place for a backup of the system with this record."""
         self.place = place
         self.bytes_written = 0
@@ -70,7 +70,7 @@ class Destination:
         if cluster != self._cluster:
             raise WrongCluster(f"{self.place.name} holds the backup of another system: use another place")
 
-    def _read_previous(self) -> Manifest | None:
+    def _read_previous(self) -> BackupManifest | None:
         if (path := names.valid_manifest(self.files)) is None:
             return None
         try:
@@ -96,7 +96,7 @@ class Destination:
         self._add(path, content)
         return Piece(path, len(content), digest, end)
 
-    def commit(self, manifest: Manifest) -> str:
+    def commit(self, manifest: BackupManifest) -> str:
         """Make `manifest` the valid one, and remove what it replaces. Return a warning, or ""."""
         copies = names.copies_of(manifest)
         found = {path: read_file(self.place, path) for path in copies}
@@ -122,7 +122,7 @@ class Destination:
         self._remove_all_but(files, {names.manifest_path(self._run)}, manifest)
         return ""
 
-    def _remove_all_but(self, files: dict[str, int], kept: set[str | None], manifest: Manifest | None) -> None:
+    def _remove_all_but(self, files: dict[str, int], kept: set[str | None], manifest: BackupManifest | None) -> None:
         kept = kept | {piece.path for piece in (manifest.pieces if manifest is not None else ())}
         for path in sorted(files, reverse=True):  # Manifests go before their pieces.
             if path not in kept and (run_of(path) or (self._is_locked and _is_temporary(path))):

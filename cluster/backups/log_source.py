@@ -30,12 +30,12 @@ POLL_S: Final = 0.2
 Result = TypeVar("Result")
 
 
-class Divided(Exception):
+class LogDivided(Exception):
     """Partitions have been added, so the log no longer serves."""
 
 
 class LogSource:
-    """One log of a running system. The async methods raise `Divided`, or `Unavailable` if no store serves it for long."""
+    """One log of a running system. The async methods raise `LogDivided`, or `Unavailable` if no store serves it for long."""
 
     def __init__(self, system: LocatedSystem, cut: Cut, previous: LogCopy) -> None:
         self.log = previous.log
@@ -123,7 +123,7 @@ class LogSource:
         with contextlib.suppress(Unavailable):
             status = await self._poller.status()
             if layout_in(status).generation > self._cut.layout.generation:
-                raise Divided
+                raise LogDivided
             self._names = {one["address"]: name for name, one in status["actors"].items()}
             if writer := status["partitions"][partition_number(self.log)]["address"]:
                 _, self._holders = await ask(writer, self._poller.system.trust, MessageType.HOLDERS, self.log)

@@ -65,7 +65,7 @@ class LogCopy(NamedTuple):
         return self.pieces[-1].end if self.pieces else ChainEnd()
 
 
-class Manifest(NamedTuple):
+class BackupManifest(NamedTuple):
     """A whole backup.
 
     Attributes:
@@ -104,12 +104,12 @@ def checksum(content: bytes) -> str:
     return sha256(content).hexdigest()
 
 
-def encode_manifest(manifest: Manifest) -> bytes:
+def encode_manifest(manifest: BackupManifest) -> bytes:
     fields = {"format": FORMAT, "written_by": RELEASE, **manifest._asdict(), "logs": [log._asdict() for log in manifest.logs]}
     return json.dumps({**fields, "sha256": checksum(json.dumps(fields).encode())}).encode()
 
 
-def decode_manifest(content: bytes, name: str) -> Manifest:
+def decode_manifest(content: bytes, name: str) -> BackupManifest:
     """Parse the manifest that users know as `name`. Raises `Corrupt` or `NewerFormat`."""
     try:
         fields = json.loads(content)
@@ -118,7 +118,7 @@ def decode_manifest(content: bytes, name: str) -> Manifest:
         if fields["format"] > FORMAT:
             raise NewerFormat(f"{name} has format {fields['format']}: upgrade trilogue to {fields['written_by']}")
         logs = tuple(map(_log_of, fields["logs"]))
-        return Manifest(**{**{key: fields[key] for key in Manifest._fields}, "logs": logs})
+        return BackupManifest(**{**{key: fields[key] for key in BackupManifest._fields}, "logs": logs})
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         raise Corrupt(f"{name} is damaged: it is not a whole manifest") from None
 
@@ -130,7 +130,7 @@ def _log_of(fields: dict[str, Any]) -> LogCopy:
     return LogCopy(**{**{key: fields[key] for key in LogCopy._fields}, "pieces": pieces})
 
 
-def copies_of(manifest: Manifest) -> dict[str, bytes]:
+def copies_of(manifest: BackupManifest) -> dict[str, bytes]:
     """Return the content of each copy."""
     texts = {**manifest.files, RECORD: record_text(manifest.record, in_backup=True)}
     return {path: text.encode() for path, text in texts.items()}

@@ -9,8 +9,8 @@ from trilogue.actors.protocol.errors import Corrupt, ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import encode_at_location, is_compacted
 from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES, decode_header
 from trilogue.actors.protocol.format.spans import ChainFollower
-from trilogue.cluster.backups.manifest import ChainEnd, Manifest, Piece, checksum
-from trilogue.cluster.backups.places import Place, read_file
+from trilogue.cluster.backups.manifest import BackupManifest, ChainEnd, Piece, checksum
+from trilogue.cluster.backups.places import BackupPlace, read_file
 
 
 def follow(end: ChainEnd, frame: bytes, stop: ChainEnd | None) -> tuple[ChainEnd, bytes]:
@@ -25,7 +25,7 @@ def follow(end: ChainEnd, frame: bytes, stop: ChainEnd | None) -> tuple[ChainEnd
     return ChainEnd(chain.index, chain.crc, chain.epoch), encode_at_location(taken, 0, 0) if is_compacted(taken) else taken
 
 
-def read_piece(place: Place, piece: Piece) -> list[bytes]:
+def read_piece(place: BackupPlace, piece: Piece) -> list[bytes]:
     """Return a piece's frames. Raises `Corrupt`."""
     content = read_file(place, piece.path)
     if problem := _size_problem(piece, None if content is None else len(content)):
@@ -44,7 +44,7 @@ def read_piece(place: Place, piece: Piece) -> list[bytes]:
     return frames
 
 
-def evident_problems(place: Place, manifest: Manifest, files: dict[str, int]) -> Iterator[tuple[str, str]]:
+def evident_problems(place: BackupPlace, manifest: BackupManifest, files: dict[str, int]) -> Iterator[tuple[str, str]]:
     """Yield (path, problem) for each missing or damaged file that can be found without reading the pieces."""
     for path, checksums in manifest.copies.items():
         if (content := read_file(place, path)) is None:

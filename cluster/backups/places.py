@@ -14,7 +14,7 @@ from trilogue.actors.runtime.locks import holder_of, lock_directory
 from trilogue.cluster.backups.manifest import (
     FOLDER,
     RECORD,
-    Manifest,
+    BackupManifest,
     backed_up_cluster,
     decode_manifest,
     run_of,
@@ -26,7 +26,7 @@ BLOCK_BYTES: Final = 4 << 20
 _NO_LOCKS: Final = errno.ENOLCK, errno.ENOTSUP, errno.EINVAL, errno.ENOSYS, errno.EROFS
 
 
-class Place(Protocol):
+class BackupPlace(Protocol):
     """All methods block, and raise `DirectoryUnusable` if the place is unusable. Paths are relative to the place."""
 
     name: str
@@ -49,7 +49,7 @@ class Place(Protocol):
 
 
 class Directory:
-    """A `Place` on a disk. Only its owner can read the files, because they hold the token and the messages."""
+    """A `BackupPlace` on a disk. Only its owner can read the files, because they hold the token and the messages."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -103,7 +103,7 @@ class Directory:
             raise DirectoryUnusable(f"cannot {verb} {self.path / path}: {error.strerror}") from None
 
 
-def read_file(place: Place, path: str) -> bytes | None:
+def read_file(place: BackupPlace, path: str) -> bytes | None:
     """Return the content of a file, or None if it is missing."""
     try:
         return b"".join(place.blocks(path))
@@ -111,12 +111,12 @@ def read_file(place: Place, path: str) -> bytes | None:
         return None
 
 
-def is_backup(place: Place, files: dict[str, int]) -> bool:
+def is_backup(place: BackupPlace, files: dict[str, int]) -> bool:
     """Return whether the place has a backup with a manifest, or any part of one. Earlier releases wrote no manifests."""
     return any(map(run_of, files)) or (RECORD in files and backed_up_cluster(read_file(place, RECORD)) is not None)
 
 
-def read_manifest(place: Place, files: dict[str, int]) -> Manifest:
+def read_manifest(place: BackupPlace, files: dict[str, int]) -> BackupManifest:
     """Read the valid manifest among `files`. Raises `Corrupt` or `NewerFormat`."""
     path = valid_manifest(files)
     content = read_file(place, path) if path is not None else None

@@ -11,7 +11,7 @@ from pyarrow import fs
 
 from trilogue.actors.protocol.errors import DirectoryUnusable
 from trilogue.cluster.backups.manifest import FOLDER
-from trilogue.cluster.backups.places import BLOCK_BYTES, Directory, Place
+from trilogue.cluster.backups.places import BLOCK_BYTES, BackupPlace, Directory
 from trilogue.cluster.file_trees import FileTree
 from trilogue.cluster.urls import without_secrets
 
@@ -19,14 +19,14 @@ _ATOMIC_WRITES = "s3", "gcs", "abfs"
 """The file systems on which a file appears only once it is whole."""
 
 
-def place_at(url: str) -> Place:
+def place_at(url: str) -> BackupPlace:
     """Return the place that a URL names. Raises `UsageError`."""
     target = FileTree.open(url)
     return Directory(Path(target.root)) if target.is_local else RemotePlace(target, url)
 
 
 class RemotePlace:
-    """A `Place` without locks."""
+    """A `BackupPlace` without locks."""
 
     def __init__(self, target: FileTree, url: str) -> None:
         self.name = target.name

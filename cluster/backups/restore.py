@@ -10,14 +10,14 @@ from trilogue.actors.protocol.errors import Corrupt, DirectoryInUse, DirectoryUn
 from trilogue.cluster.backups.checking import verify_backup
 from trilogue.cluster.backups.destination import OF_A_FILE_SYSTEM
 from trilogue.cluster.backups.manifest import APPS, FOLDER, RECORD, TOKEN, valid_manifest
-from trilogue.cluster.backups.places import Directory, Place, is_backup
+from trilogue.cluster.backups.places import BackupPlace, Directory, is_backup
 from trilogue.cluster.backups.restoring import BUILDING, building, unpack, whole_manifest
 from trilogue.cluster.files import make_directory, read_record, sync
 from trilogue.cluster.terminal import Bars, shell_command_line
 from trilogue.cluster.verify.stopped_system import verify_down
 
 
-def restore_backup(place: Place, data: Path, bars: Bars) -> dict[str, Any]:
+def restore_backup(place: BackupPlace, data: Path, bars: Bars) -> dict[str, Any]:
     """Restore the backup into the new or empty directory `data`. Return the `--json` report. Raises `DataError`."""
     files = place.files()
     has_manifest = _has_manifest(place, files)
@@ -48,7 +48,7 @@ def restore_backup(place: Place, data: Path, bars: Bars) -> dict[str, Any]:
     }
 
 
-def verify_place(place: Place, bars: Bars) -> dict[str, Any]:
+def verify_place(place: BackupPlace, bars: Bars) -> dict[str, Any]:
     """Return the report of `trilogue verify --backup`. Raises `DataError`."""
     if _has_manifest(place, place.files()):
         return verify_backup(place, bars)
@@ -57,7 +57,7 @@ def verify_place(place: Place, bars: Bars) -> dict[str, Any]:
     return verify_down(place.path, bars)
 
 
-def _has_manifest(place: Place, files: dict[str, int]) -> bool:
+def _has_manifest(place: BackupPlace, files: dict[str, int]) -> bool:
     """Return False for the backup of an earlier release. Raises `DirectoryUnusable` if there is no backup at all."""
     if is_backup(place, files):
         return True
@@ -66,7 +66,7 @@ def _has_manifest(place: Place, files: dict[str, int]) -> bool:
     return False
 
 
-def _copy_earlier(place: Place, files: dict[str, int], data: Path, bars: Bars) -> int:
+def _copy_earlier(place: BackupPlace, files: dict[str, int], data: Path, bars: Bars) -> int:
     """Copy and check the backup of a release that wrote no manifest, which is a plain data directory. Return its size."""
     _copy_file(place, RECORD, data)
     record = read_record(data)
@@ -92,7 +92,7 @@ def _copy_earlier(place: Place, files: dict[str, int], data: Path, bars: Bars) -
     return total
 
 
-def _copy_file(place: Place, path: str, data: Path) -> None:
+def _copy_file(place: BackupPlace, path: str, data: Path) -> None:
     with open(os.open(data / path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
         file.writelines(place.blocks(path))
         file.flush()

@@ -36,9 +36,9 @@ from trilogue.actors.protocol.replication.partition_record import (
     record_key,
 )
 from trilogue.actors.store.acceptor import Acceptor
-from trilogue.cluster.backups.manifest import APPS, FOLDER, RECORD, TOKEN, Manifest
+from trilogue.cluster.backups.manifest import APPS, FOLDER, RECORD, TOKEN, BackupManifest
 from trilogue.cluster.backups.pieces import evident_problems, read_piece
-from trilogue.cluster.backups.places import Directory, Place, is_backup, read_manifest
+from trilogue.cluster.backups.places import BackupPlace, Directory, is_backup, read_manifest
 from trilogue.cluster.files import ClusterRecord, make_directory, store_name, sync, write_whole
 from trilogue.cluster.terminal import run, shell_command_line
 
@@ -66,7 +66,7 @@ def restore_in_place(data: Path, check: Callable[[ClusterRecord], object] = lamb
         raise DirectoryUnusable(f"the restore into {data} was interrupted: repeat `{command}`")
 
 
-def whole_manifest(place: Place, files: dict[str, int]) -> Manifest:
+def whole_manifest(place: BackupPlace, files: dict[str, int]) -> BackupManifest:
     """Return the manifest, if all files that it lists exist. Raises `Corrupt`, which names the others."""
     try:
         manifest = read_manifest(place, files)
@@ -77,7 +77,7 @@ def whole_manifest(place: Place, files: dict[str, int]) -> Manifest:
     return manifest
 
 
-def _not_whole(place: Place, problems: list[str]) -> Corrupt:
+def _not_whole(place: BackupPlace, problems: list[str]) -> Corrupt:
     more = [f"{len(problems) - PROBLEMS_NAMED_MAX} more files"] if len(problems) > PROBLEMS_NAMED_MAX else []
     named = "; ".join([*problems[:PROBLEMS_NAMED_MAX], *more])
     return Corrupt(f"the backup in {place.name} is not whole: {named}; copy it again, or use another backup")
@@ -134,7 +134,7 @@ def finish_move(data: Path) -> None:
         raise DirectoryUnusable(f"cannot finish the restore into {data}: {error}") from None
 
 
-def unpack(place: Place, manifest: Manifest, data: Path, on_bytes: OnBytes) -> None:
+def unpack(place: BackupPlace, manifest: BackupManifest, data: Path, on_bytes: OnBytes) -> None:
     """Write the backup's data into the empty directory `data`. Raises `Corrupt` if a piece is damaged."""
     record, directory = manifest.record, data / FOLDER
     make_directory(directory)
@@ -160,7 +160,7 @@ def unpack(place: Place, manifest: Manifest, data: Path, on_bytes: OnBytes) -> N
             write_whole(data / name, manifest.files[name].encode(), mode=0o600 if name == TOKEN else 0o644)
 
 
-async def _create_register(directory: Path, manifest: Manifest, replica: Replica) -> None:
+async def _create_register(directory: Path, manifest: BackupManifest, replica: Replica) -> None:
     """Create the metadata quorum, and write the partition records to it (rules 1 and 2)."""
     name, record = uuid.uuid4().hex, manifest.record
     acceptor = Acceptor.open(directory, cluster=record.cluster, fresh_acceptor=name, limits=DEFAULT_LIMITS)

@@ -25,9 +25,9 @@ from trilogue.actors.protocol.layout import partition_number
 from trilogue.cluster.backups.cut import Cut, read_cut
 from trilogue.cluster.backups.destination import Destination
 from trilogue.cluster.backups.last_backup import note_backup
-from trilogue.cluster.backups.log_source import Divided, LogSource
-from trilogue.cluster.backups.manifest import APPS, RECORD, TOKEN, ChainEnd, LogCopy, Manifest, Piece
-from trilogue.cluster.backups.places import Directory, Place, read_file
+from trilogue.cluster.backups.log_source import LogDivided, LogSource
+from trilogue.cluster.backups.manifest import APPS, RECORD, TOKEN, BackupManifest, ChainEnd, LogCopy, Piece
+from trilogue.cluster.backups.places import BackupPlace, Directory, read_file
 from trilogue.cluster.backups.planning import PIECE_BYTES_MAX, merges, piece_bytes, touched
 from trilogue.cluster.files import MEMORY_DEFAULT, ClusterRecord, record_text
 from trilogue.cluster.locate import LocatedSystem, connection_to
@@ -36,7 +36,7 @@ from trilogue.cluster.terminal import Bars
 ROUNDS_MAX: Final = 32
 
 
-def open_place(where: str) -> Place:
+def open_place(where: str) -> BackupPlace:
     """Return the place that a directory's name or a URL names. Raises `UsageError`."""
     if "://" not in where:
         return Directory(Path(where).absolute())
@@ -45,7 +45,7 @@ def open_place(where: str) -> Place:
     return place_at(where)
 
 
-async def write_backup(system: LocatedSystem, place: Place, bars: Bars) -> dict[str, Any]:
+async def write_backup(system: LocatedSystem, place: BackupPlace, bars: Bars) -> dict[str, Any]:
     """Write a backup to `place`. Return the `--json` report. Raises `Unavailable` or `DataError`."""
     cut = await read_cut(system)
     with place.lock() as is_locked:
@@ -55,7 +55,7 @@ async def write_backup(system: LocatedSystem, place: Place, bars: Bars) -> dict[
             while True:
                 # This cut is later than the previous manifest, even if a concurrent run has just written that.
                 copy = _Copy(system, await read_cut(system), destination, bars)
-                with contextlib.suppress(Divided):
+                with contextlib.suppress(LogDivided):
                     await copy.run()
                     break
             manifest = await _manifest_of(copy, system)
@@ -87,7 +87,7 @@ class _Copy:
         self._has_read_compacted = False
 
     async def run(self) -> None:
-        """Raises `Divided`."""
+        """Raises `LogDivided`."""
         async with contextlib.AsyncExitStack() as stack:
             for source in self.sources.values():
                 stack.push_async_callback(source.close)
@@ -156,7 +156,7 @@ class _Copy:
             if self.cut.record.cluster != before.record.cluster:
                 raise WrongCluster("another system has replaced the one that was being backed up")
             if self.cut.layout != before.layout:
-                raise Divided
+                raise LogDivided
             if any(self.cut.ends[log] < _end_of(pieces).frame for log, pieces in self.pieces.items()):
                 raise Unavailable("the system was set back during the backup: make it again")
         raise Unavailable("the logs are compacted faster than they can be copied: try again under less load")
@@ -196,7 +196,7 @@ def _record_of(cut: Cut) -> ClusterRecord:
     return record
 
 
-async def _manifest_of(copy: _Copy, system: LocatedSystem) -> Manifest:
+async def _manifest_of(copy: _Copy, system: LocatedSystem) -> BackupManifest:
     cut, record = copy.cut, _record_of(copy.cut)
     files = {RECORD: record_text(record), TOKEN: "\n".join(system.trust.tokens()) + "\n"}
     if apps := await _read_apps(system, cut, copy.warnings):
@@ -206,7 +206,7 @@ async def _manifest_of(copy: _Copy, system: LocatedSystem) -> Manifest:
         for (log, source), partition in zip(copy.sources.items(), cut.status["partitions"], strict=True)
     )
     made_at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(record.backed_up_ms / 1000))
-    return Manifest(made_at, files, {}, cut.status["register"]["charter"], cut.doubt, logs)
+    return BackupManifest(made_at, files, {}, cut.status["register"]["charter"], cut.doubt, logs)
 
 
 async def _read_apps(system: LocatedSystem, cut: Cut, warnings: list[str]) -> str:

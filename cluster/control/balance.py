@@ -40,14 +40,14 @@ class Move(NamedTuple):
     target: str
 
 
-class Plan(NamedTuple):
+class MovePlan(NamedTuple):
     """The moves to begin now, and the number of moves until the system is even, including those that are under way."""
 
     begin: list[Move]
     moves_left: int
 
 
-def plan_moves(sites: Mapping[str, Site], replicas: Mapping[int, Collection[str]], moving: Sequence[Move] = ()) -> Plan:
+def plan_moves(sites: Mapping[str, Site], replicas: Mapping[int, Collection[str]], moving: Sequence[Move] = ()) -> MovePlan:
     """Plan the next moves. `replicas` has each log's stores, all of which must be in `sites`. `moving` are under way.
 
     Each log and each store takes part in one move at a time.
@@ -68,7 +68,7 @@ def plan_moves(sites: Mapping[str, Site], replicas: Mapping[int, Collection[str]
             begin.append(move)
             busy_stores |= {move.source, move.target}
         busy_logs.add(move.log)
-    return Plan(begin, len(moving) + len(needed))
+    return MovePlan(begin, len(moving) + len(needed))
 
 
 _NO_CHANGE: Final = (0, 0, 0, 0)

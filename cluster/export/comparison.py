@@ -31,7 +31,7 @@ from trilogue.actors.protocol.format.marks import NO_MARK
 from trilogue.actors.protocol.layout import Layout
 from trilogue.client.client import parts_of
 from trilogue.client.reading.bulk import PartitionStores, SeqRange
-from trilogue.client.reading.tables import SCHEMA, Columns, Tables, headers_column
+from trilogue.client.reading.tables import SCHEMA, RowCollector, Tables, headers_column
 from trilogue.cluster.export.columns import FILE_SCHEMA, text_of
 from trilogue.cluster.export.formats import DAMAGED, read_manifest, read_ranges
 from trilogue.cluster.export.history_checks import SET_BACK, HistoryChecks
@@ -39,7 +39,7 @@ from trilogue.cluster.export.manifest import (
     MANIFEST,
     Coverage,
     DataFile,
-    Manifest,
+    ExportManifest,
     Rows,
     coverage,
     deleted_among,
@@ -112,7 +112,9 @@ def _report_unlisted_files(target: ExportTarget, findings: Findings) -> None:
 
 
 class _Comparison:
-    def __init__(self, target: ExportTarget, manifest: Manifest, tables: Tables, checks: HistoryChecks, bars: Bars) -> None:
+    def __init__(
+        self, target: ExportTarget, manifest: ExportManifest, tables: Tables, checks: HistoryChecks, bars: Bars
+    ) -> None:
         self._checks = checks
         self._target = target
         self._manifest = manifest
@@ -280,7 +282,7 @@ class _Comparison:
                 yield SeqRange(session, max(first, lowest) - 1, min(last, highest))
 
         async for runs in self._tables.runs(stores, spans(), passes_over_gone=True):
-            columns = Columns()
+            columns = RowCollector()
             for run in runs:
                 columns.take(run)
             yield pa.Table.from_batches([columns.batch(columns.cut())])

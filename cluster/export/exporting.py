@@ -55,7 +55,7 @@ from trilogue.cluster.export.manifest import (
     RANGES,
     DataFile,
     Exported,
-    Manifest,
+    ExportManifest,
     deleted_among,
     is_ours,
     messages_in,
@@ -121,7 +121,7 @@ async def export(
     return work.report() | {"warnings": selector.warnings, "seconds": round(time.monotonic() - started, 3)}
 
 
-async def _checked_mark(checks: HistoryChecks, target: ExportTarget, manifest: Manifest, partition: int) -> Mark:
+async def _checked_mark(checks: HistoryChecks, target: ExportTarget, manifest: ExportManifest, partition: int) -> Mark:
     deadline = asyncio.get_running_loop().time() + OUTAGE_RETRIES_S + DEFAULT_LIMITS.answer_s
     if (mark := await retry_until(deadline, partial(checks.current_mark, manifest, partition))) is None:
         raise _set_back(target, partition)
@@ -138,18 +138,18 @@ def _set_back(target: ExportTarget, partition: int) -> WrongCluster:
     )
 
 
-def _check(target: ExportTarget, cluster: str, layout: Layout) -> tuple[Manifest, set[str]]:
+def _check(target: ExportTarget, cluster: str, layout: Layout) -> tuple[ExportManifest, set[str]]:
     """Return the manifest (a new one if none exists), and the export files that the manifest does not list."""
     manifest = read_manifest(target)
     present = {name for name in target.files() if is_ours(name)}
     if manifest is None:
         if any(UNFINISHED not in name for name in present):
             raise UsageError(f"{target.name} has files of an export, and no {MANIFEST}: name another directory")
-        manifest = Manifest(cluster, layout.partitions, 0)
+        manifest = ExportManifest(cluster, layout.partitions, 0)
     return manifest.continued_in(cluster, layout, target.name), present - manifest.names
 
 
-def begin(target: ExportTarget, cluster: str, layout: Layout, *, is_alone: bool) -> Manifest:
+def begin(target: ExportTarget, cluster: str, layout: Layout, *, is_alone: bool) -> ExportManifest:
     """Start an export and write its manifest.
 
     `is_alone` means that the caller holds the lock. In that case, the files left by interrupted exports are removed first.
@@ -172,7 +172,7 @@ class _Superseded(TrilogueError):
 class _ExportRun:
     """One execution of `trilogue export`: the owner of the manifest, with counters for what it has written."""
 
-    manifest: Manifest  # Set when the export begins.
+    manifest: ExportManifest  # Set when the export begins.
 
     def __init__(self, target: ExportTarget, after: int, progress: Progress) -> None:
         self.target = target
@@ -216,13 +216,13 @@ class _ExportRun:
         if found is None or (found.run_id, len(found.files)) != (self.manifest.run_id, len(self.manifest.files)):
             raise _Superseded(self.target)
 
-    def write_manifest(self, manifest: Manifest) -> None:
+    def write_manifest(self, manifest: ExportManifest) -> None:
         """Replace the manifest, unless another export has taken it over."""
         self.check_ownership()
         self.manifest = manifest
         self.target.write(MANIFEST, manifest.as_json())
 
-    def list_files(self, manifest: Manifest, *paths: str) -> None:
+    def list_files(self, manifest: ExportManifest, *paths: str) -> None:
         """Write a manifest that lists the new files at `paths` (rule 2)."""
         before = self.manifest
         try:

@@ -10,7 +10,7 @@ import pyarrow as pa
 
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.limits import Limits
-from trilogue.client.reading.tables import SCHEMA, Columns, RowChunk
+from trilogue.client.reading.tables import SCHEMA, RowChunk, RowCollector
 from trilogue.cluster.export.columns import file_rows, parquet_writer
 from trilogue.cluster.export.formats import write_ranges
 from trilogue.cluster.export.manifest import DataFile, Ranges
@@ -31,7 +31,7 @@ class FileWriter:
         self._parquet: Any = None
         self._ranges = Ranges()
         self._first_session = self._last_session = ""
-        self._columns = Columns()
+        self._columns = RowCollector()
         self._part: list[RowChunk] = []
         self._part_rows = self._part_bytes = 0
         self._writing: asyncio.Task[None] | None = None
@@ -68,7 +68,7 @@ class FileWriter:
         columns = self._columns
         part = self._part
         rows = self._part_rows
-        self._columns = Columns()
+        self._columns = RowCollector()
         self._part = []
         self._part_rows = 0
         self._part_bytes = 0

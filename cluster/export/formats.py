@@ -13,7 +13,7 @@ import pyarrow as pa
 
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.cluster.export.columns import FILE_SCHEMA, file_rows, parquet_writer
-from trilogue.cluster.export.manifest import FORMAT, MANIFEST, RANGES, DataFile, Manifest, is_ours, messages_in
+from trilogue.cluster.export.manifest import FORMAT, MANIFEST, RANGES, DataFile, ExportManifest, is_ours, messages_in
 from trilogue.cluster.export.target import ExportTarget
 from trilogue.cluster.terminal import Progress
 
@@ -24,11 +24,11 @@ DAMAGED: Final = (OSError, pa.lib.ArrowException, UnicodeDecodeError)
 
 
 class _StoredManifest(NamedTuple):
-    manifest: Manifest
+    manifest: ExportManifest
     format: int  # the export's format version on disk
 
 
-def read_manifest(target: ExportTarget) -> Manifest | None:
+def read_manifest(target: ExportTarget) -> ExportManifest | None:
     """Return the manifest of an export, or None if there is none. Changes nothing. Raises `NewerFormat` or `UsageError`."""
     stored = _stored_manifest(target)
     return stored.manifest if stored is not None else None
@@ -92,14 +92,14 @@ def _stored_manifest(target: ExportTarget) -> _StoredManifest | None:
         raise UsageError(f"{target.name} has a {MANIFEST} that is no manifest: {error}; name another directory") from None
     stored = None
     if data is not None:
-        stored = _StoredManifest(Manifest.of_json(data, target.name), json.loads(data)["trilogue_export"])
+        stored = _StoredManifest(ExportManifest.of_json(data, target.name), json.loads(data)["trilogue_export"])
     if not target.has_folder(EARLIER_FOLDER):
         return stored
     from trilogue.actors.migrations import export as earlier
 
     if (data := earlier.read_file(target, earlier.JSON_MANIFEST)) is None:
         return stored
-    manifest = Manifest.of_json(data, target.name, earlier.JSON_MANIFEST)
+    manifest = ExportManifest.of_json(data, target.name, earlier.JSON_MANIFEST)
     if foreign := [file.path for file in manifest.files if not is_ours(file.path)]:
         text = f"{earlier.JSON_MANIFEST} in {target.name} names {foreign[0]!r}, which is not a data file of an export"
         raise UsageError(f"{text}; name another directory")
@@ -108,5 +108,5 @@ def _stored_manifest(target: ExportTarget) -> _StoredManifest | None:
     return stored
 
 
-def _paths(manifest: Manifest) -> set[str]:
+def _paths(manifest: ExportManifest) -> set[str]:
     return {file.path for file in manifest.files}

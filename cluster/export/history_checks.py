@@ -26,7 +26,7 @@ from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange, each
 from trilogue.client.reading.tables import Tables
 from trilogue.cluster.export.formats import DAMAGED
-from trilogue.cluster.export.manifest import DataFile, Manifest, rows_of
+from trilogue.cluster.export.manifest import DataFile, ExportManifest, rows_of
 from trilogue.cluster.export.target import ExportTarget
 
 SESSIONS_AT_ONCE: Final = 4096
@@ -61,7 +61,7 @@ class HistoryChecks:
         while some := [*islice(allowed, SESSIONS_AT_ONCE)]:
             yield some
 
-    async def current_mark(self, manifest: Manifest, partition: int) -> Mark | None:
+    async def current_mark(self, manifest: ExportManifest, partition: int) -> Mark | None:
         """Return the partition's newest mark, which is `NO_MARK` if the system is too old. Return None if it was set back."""
         saved = manifest.mark_of(partition)
         try:

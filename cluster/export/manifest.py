@@ -77,7 +77,7 @@ class DataFile:
 
 
 @dataclass(frozen=True, slots=True)
-class Manifest:
+class ExportManifest:
     """The list of an export's files. `run` is the number of the latest execution of `trilogue export`."""
 
     cluster: str
@@ -103,7 +103,7 @@ class Manifest:
         return json.dumps({"trilogue_export": FORMAT, **value}, indent=1).encode()
 
     @classmethod
-    def of_json(cls, data: bytes, where: str, path: str = MANIFEST) -> Manifest:
+    def of_json(cls, data: bytes, where: str, path: str = MANIFEST) -> ExportManifest:
         """Parse a manifest of the current or an earlier format. Raises `NewerFormat`, or `UsageError` if it is invalid."""
         try:
             value: dict[str, Any] = json.loads(data)
@@ -118,7 +118,7 @@ class Manifest:
             why = str(error)
         raise UsageError(f"{where} has a {path} that is no manifest: {why}; name another directory")
 
-    def continued_in(self, cluster: str, layout: Layout, where: str) -> Manifest:
+    def continued_in(self, cluster: str, layout: Layout, where: str) -> ExportManifest:
         """Return the manifest for the system's current partitions (rule 6). Raises `WrongCluster` if it cannot fit them."""
         if self.cluster != cluster:
             raise WrongCluster(f"{where} is an export of the system {self.cluster}, not of {cluster}: name another one")
@@ -138,15 +138,15 @@ class Manifest:
             shared_upto={new: self.shared_upto[old] for new, old in ancestors.items() if old in self.shared_upto},
         )
 
-    def next_run(self, run_id: str) -> Manifest:
+    def next_run(self, run_id: str) -> ExportManifest:
         """Return the manifest with which the next execution of `trilogue export` starts."""
         return replace(self, run=self.run + 1, run_id=run_id)
 
-    def with_file(self, file: DataFile, after: int = 0) -> Manifest:
+    def with_file(self, file: DataFile, after: int = 0) -> ExportManifest:
         """Return the manifest with `file` added. `after` is the `--after` value with which the file was written."""
         return replace(self, files=(*self.files, file), after=max(self.after, after))
 
-    def edited(self, partition: int, upto: int) -> Manifest:
+    def edited(self, partition: int, upto: int) -> ExportManifest:
         """Return the manifest with the partition's files marked as including all edits up to frame `upto`."""
 
         def edited(file: DataFile) -> DataFile:
@@ -159,7 +159,7 @@ class Manifest:
         """Return the frame up to which one of the partition's files includes all edits of the partition's sessions."""
         return max(file.upto, self.shared_upto.get(partition, 0)) if file.partitions else file.upto
 
-    def with_changed(self, file: DataFile) -> Manifest:
+    def with_changed(self, file: DataFile) -> ExportManifest:
         """Return the manifest with `file` in place of the entry that has the same path."""
         return replace(self, files=tuple(file if one.path == file.path else one for one in self.files))
 
@@ -167,7 +167,7 @@ class Manifest:
         """Return the partition's mark, which is `NO_MARK` if it has none."""
         return Mark(*self.marks.get(partition, ()))
 
-    def marked(self, partition: int, mark: Mark) -> Manifest:
+    def marked(self, partition: int, mark: Mark) -> ExportManifest:
         """Return the manifest with the partition's new mark. `NO_MARK` removes the old one, which covers too little."""
         return replace(self, marks={**self.marks, partition: (mark.frame, mark.crc)})
 
@@ -189,7 +189,7 @@ class Manifest:
         return f"partition={partition:05d}/{name}", f"partition={partition:05d}/_{name}"
 
 
-_SHAPE: Final = TypeAdapter(Manifest)
+_SHAPE: Final = TypeAdapter(ExportManifest)
 
 
 def is_ours(path: str) -> bool:

@@ -27,7 +27,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import pyarrow as pa
 
-from trilogue.actors.protocol.delivery.pattern_pages import Gap, LogPosition
+from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, RemovedMessages
 from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError
 from trilogue.actors.protocol.format.headers import joined
 from trilogue.actors.protocol.format.records import Run, part_of, size_of
@@ -38,7 +38,7 @@ from trilogue.client.client import parts_of
 from trilogue.client.connection.routes import Divided
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.reading.pattern_source import LogSpan, PatternSource
-from trilogue.client.reading.tables import SCHEMA, Columns
+from trilogue.client.reading.tables import SCHEMA, RowCollector
 from trilogue.cluster.export.manifest import rows_of
 
 PLAIN: Final = pa.schema([f.with_type(pa.string()) if pa.types.is_dictionary(f.type) else f for f in SCHEMA])
@@ -77,7 +77,7 @@ class SpanPart(NamedTuple):
 
 
 AnyPart = Part | SpanPart
-Entry = tuple[int, int, Run | Gap]
+Entry = tuple[int, int, Run | RemovedMessages]
 """An entry of a `PatternPage`."""
 Item = TypeVar("Item")
 
@@ -173,7 +173,7 @@ async def _entries(client: Client, part: SpanPart) -> AsyncIterator[list[Entry]]
         with suppress(Divided):
             async for entries in _merged([of_log(log, span) for log in logs], itemgetter(0, 1)):
                 frame, passed, last = entries[-1]
-                messages = last.messages if isinstance(last, Gap) else len(last.bodies)
+                messages = last.messages if isinstance(last, RemovedMessages) else len(last.bodies)
                 span = span._replace(start=LogPosition(frame, passed + messages))
                 yield entries
             return
@@ -182,7 +182,7 @@ async def _entries(client: Client, part: SpanPart) -> AsyncIterator[list[Entry]]
 async def _span(client: Client, part: SpanPart, is_retry: bool) -> AsyncIterator[list[Run]]:
     async for page in _entries(client, part):
         entries = [one for *_, one in page if part.sessions is None or one.session in part.sessions]
-        if (gap := next((one for one in entries if isinstance(one, Gap)), None)) is not None:
+        if (gap := next((one for one in entries if isinstance(one, RemovedMessages)), None)) is not None:
             if not part.skips_trimmed:
                 raise TrilogueError(
                     f"messages of session {gap.session!r} were removed since the cursor, from seq {gap.first_seq} onward: "
@@ -190,7 +190,7 @@ async def _span(client: Client, part: SpanPart, is_retry: bool) -> AsyncIterator
                 )
             if is_retry:
                 raise HistoryTrimmed(gap.session, gap.first_seq, gap.first_available)
-        yield [one for one in entries if not isinstance(one, Gap)]
+        yield [one for one in entries if not isinstance(one, RemovedMessages)]
 
 
 def source_of(client: Client, log: int, host: str | None = None) -> PatternSource:
@@ -204,7 +204,7 @@ class Cutter:
 
     def __init__(self, limits: Limits) -> None:
         self._rows_max, self._bytes = limits.part_rows_max, limits.part_bytes
-        self._columns, self._blocks = Columns(), 0
+        self._columns, self._blocks = RowCollector(), 0
 
     def take(self, run: Run) -> Iterator[pa.Table]:
         """Add a run, and yield the blocks that it completes."""
@@ -226,7 +226,7 @@ class Cutter:
         return self._cut() if self._columns.count or not self._blocks else None
 
     def _cut(self) -> pa.Table:
-        columns, self._columns = self._columns, Columns()
+        columns, self._columns = self._columns, RowCollector()
         self._blocks += 1
         return pa.Table.from_batches([columns.batch(columns.cut())]).cast(PLAIN)
 

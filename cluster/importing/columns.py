@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.cluster.importing.findings import Findings, short
+from trilogue.cluster.importing.findings import InputFindings, short
 
 FIELDS: Final = ("session", "sender", "body", "body_base64", "headers", "seq", "sent_at", "sent_at_us", "sender_id", "edit")
 ORDER: Final = "order"
@@ -26,7 +26,7 @@ COLUMNS_SHOWN_MAX: Final = 20
 _DERIVED: Final = {"n", "stored_at", "stored_at_us", "partition"}
 
 
-class Place(NamedTuple):
+class FieldLocation(NamedTuple):
     """The location of a field in a record."""
 
     column: str
@@ -48,17 +48,17 @@ class Place(NamedTuple):
         return keys
 
 
-class Layout(NamedTuple):
+class RecordLayout(NamedTuple):
     """The fields of the records that have certain columns. `is_exported` is true if those are the columns of an export."""
 
-    places: dict[str, Place]
+    places: dict[str, FieldLocation]
     is_exported: bool
 
 
 class Columns:
     """`named` maps a field to its column, or to "" if it is to be ignored. `defaults` has the values of missing fields."""
 
-    def __init__(self, named: Mapping[str, str], defaults: Mapping[str, str], findings: Findings) -> None:
+    def __init__(self, named: Mapping[str, str], defaults: Mapping[str, str], findings: InputFindings) -> None:
         for field in named:
             if field not in (*FIELDS, ORDER):
                 raise UsageError(f"there is no field {field!r}: the fields are {', '.join((*FIELDS, ORDER))}")
@@ -72,7 +72,7 @@ class Columns:
         self._has_seen_body = False
         self._first_names: Sequence[str] = ()
         self.layout = lru_cache(maxsize=256)(self._layout)
-        """Maps a tuple of column names to a `Layout`. Raises `ValueError` if a column is missing or ambiguous."""
+        """Maps a tuple of column names to a `RecordLayout`. Raises `ValueError` if a column is missing or ambiguous."""
 
     def missing(self, names: Iterable[str]) -> list[str]:
         """Return the required fields that are missing from these columns, even if they have defaults."""
@@ -85,7 +85,7 @@ class Columns:
         names = [found[field].column for field in ("session", "sender") if field in found]
         return {name: outer[name] for name in names}
 
-    def _match(self, names: Iterable[str]) -> dict[str, Place]:
+    def _match(self, names: Iterable[str]) -> dict[str, FieldLocation]:
         present = {_normal(name): name for name in names if name.strip()}
         taken = {*map(_normal, self.named.values())}
         wanted = {field: field for field in FIELDS if field not in taken} | self.named
@@ -96,11 +96,11 @@ class Columns:
             steps = name.split(".")
             for length in range(len(steps), 0, -1):
                 if (column := present.get(_normal(".".join(steps[:length])))) is not None:
-                    found[field] = Place(column, tuple(steps[length:]))
+                    found[field] = FieldLocation(column, tuple(steps[length:]))
                     break
         return found
 
-    def _layout(self, names: tuple[str, ...]) -> Layout:
+    def _layout(self, names: tuple[str, ...]) -> RecordLayout:
         self._first_names = self._first_names or names
         found, normal = self._match(names), [*map(_normal, names)]
         is_exported = "seq" in normal and not {"stored_at", "stored_at_us"}.isdisjoint(normal)
@@ -119,7 +119,7 @@ class Columns:
                 self._findings.note(f"the column {short(name)} is not imported")
         self._has_seen_body |= "body" in found or "body_base64" in found
         self._unseen -= {field for field, place in found.items() if not place.path}
-        return Layout(found, is_exported)
+        return RecordLayout(found, is_exported)
 
     def check_header(self, names: Collection[str]) -> None:
         """Raise `ValueError` if the only header of the input lacks a named column, or the body."""
@@ -128,7 +128,7 @@ class Columns:
         if absent := absent or [field for field in self.missing(names) if field == "body"]:
             raise ValueError(self._no_column(absent[0], [*names]))
 
-    def values(self, record: Mapping[str, Any], layout: Layout) -> dict[str, Any]:
+    def values(self, record: Mapping[str, Any], layout: RecordLayout) -> dict[str, Any]:
         """Return {field: value} for the fields that the record has. Raises `ValueError` if a required one is missing."""
         values = {}
         for field, place in layout.places.items():

@@ -16,7 +16,7 @@ from functools import partial
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
-from trilogue.cluster.importing.dialects import CSV, POSTGRES, SPARK, Cells, Choice, Shape, choose, rows_of
+from trilogue.cluster.importing.dialects import CSV, POSTGRES, SPARK, Cells, Choice, HeaderShape, choose, rows_of
 from trilogue.cluster.importing.findings import Unreadable
 from trilogue.cluster.importing.reading import EMPTY, Reading, Records
 
@@ -33,7 +33,7 @@ _FIXES: Final = {
 class _Header(NamedTuple):
     number: int
     names: tuple[str, ...]
-    shape: Shape
+    shape: HeaderShape
 
 
 def csv_records(lines: Iterator[str], reading: Reading, dialect: str | None) -> Records:
@@ -80,7 +80,7 @@ def _find_header(top: list[str], reading: Reading) -> _Header:
             )
     (_, _, index, _, _), delimiter, names = min(candidates)
     is_spaced = len(names) > 1 and top[index].count(f"{delimiter} ") == len(names) - 1
-    return _Header(index + 1, names, Shape(delimiter, len(names), is_spaced, '"' in top[index]))
+    return _Header(index + 1, names, HeaderShape(delimiter, len(names), is_spaced, '"' in top[index]))
 
 
 def _records(rows: Iterator[Cells], header: _Header, dialect: str, reading: Reading) -> Records:
@@ -113,7 +113,7 @@ def _records(rows: Iterator[Cells], header: _Header, dialect: str, reading: Read
         raise Unreadable(reading.at(f"line {number}"), f"it is not valid CSV ({error}): {fix}") from None
 
 
-def _looks_like_rows(lines: list[str], shape: Shape) -> bool:
+def _looks_like_rows(lines: list[str], shape: HeaderShape) -> bool:
     return all(line.count(shape.delimiter) >= shape.width - 1 > 0 for line in lines)
 
 

@@ -31,7 +31,7 @@ _NULL: Final = "\\N"
 _END_OF_DATA: Final = "\\."
 
 
-class Shape(NamedTuple):
+class HeaderShape(NamedTuple):
     """What the header shows about a file."""
 
     delimiter: str
@@ -58,7 +58,7 @@ class Choice(NamedTuple):
     doubt: str = ""
 
 
-def rows_of(lines: Iterable[str], dialect: str, shape: Shape) -> Iterator[Cells]:
+def rows_of(lines: Iterable[str], dialect: str, shape: HeaderShape) -> Iterator[Cells]:
     """Split the lines into rows. Raises `csv.Error` at a row that is invalid in this dialect."""
     if dialect == PLAIN:
         return (Cells(line.rstrip("\r\n").split(shape.delimiter), [line]) for line in lines)
@@ -67,7 +67,7 @@ def rows_of(lines: Iterable[str], dialect: str, shape: Shape) -> Iterator[Cells]
     return _quoted_rows(_requoted(lines, shape.delimiter) if dialect == SPARK else lines, shape)
 
 
-def _quoted_rows(lines: Iterable[str], shape: Shape) -> Iterator[Cells]:
+def _quoted_rows(lines: Iterable[str], shape: HeaderShape) -> Iterator[Cells]:
     taken: list[str] = []
 
     def taking() -> Iterator[str]:
@@ -130,7 +130,7 @@ def _is_continued(line: str) -> bool:
     return (len(text) - len(text.rstrip("\\"))) % 2 == 1
 
 
-def choose(read: Callable[[], Iterable[str]], shape: Shape, file_name: str) -> Choice:
+def choose(read: Callable[[], Iterable[str]], shape: HeaderShape, file_name: str) -> Choice:
     """Return the dialect of the lines below the header. `read` yields them, and may be called several times."""
 
     def fits(dialect: str) -> bool:
@@ -162,7 +162,7 @@ def choose(read: Callable[[], Iterable[str]], shape: Shape, file_name: str) -> C
     return Choice(CSV, doubt)
 
 
-def _both_readings(read: Callable[[], Iterable[str]], shape: Shape) -> Iterator[tuple[Cells, Cells]]:
+def _both_readings(read: Callable[[], Iterable[str]], shape: HeaderShape) -> Iterator[tuple[Cells, Cells]]:
     return zip(rows_of(read(), CSV, shape), rows_of(read(), SPARK, shape), strict=False)
 
 

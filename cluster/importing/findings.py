@@ -30,7 +30,7 @@ class _Note:
         return f"{text}: {', '.join(map(repr, self.sessions))}" + (f" and {more:,} more" if more else "")
 
 
-class Findings:
+class InputFindings:
     """The bad rows of an input, and notes on everything that is left out or assumed.
 
     A *warning* is a note that the user must see before anything is stored.

@@ -8,21 +8,21 @@ from urllib.parse import unquote
 
 from pyarrow import fs
 
-from trilogue.cluster.importing.findings import Findings, Unreadable, short
+from trilogue.cluster.importing.findings import InputFindings, Unreadable, short
 
 _NULL: Final = "__HIVE_DEFAULT_PARTITION__"
 _TABLE_METADATA: Final = re.compile(r"(^|/)(_delta_log/|\.hoodie/|metadata/[^/]*\.metadata\.json$)")
 _BOOKKEEPING: Final = re.compile(r"(^|/)(_SUCCESS|_(common_)?metadata|_(started|committed)_[0-9]+|\..*\.crc)$|_\$folder\$$")
 
 
-class Part(NamedTuple):
+class FolderFile(NamedTuple):
     """A data file. `partition` has the columns that folders named `COLUMN=VALUE` give to its rows."""
 
     path: str
     partition: dict[str, str | None]
 
 
-def parts_in(system: Any, root: str, findings: Findings) -> list[Part]:
+def parts_in(system: Any, root: str, findings: InputFindings) -> list[FolderFile]:
     """Return the data files below `root`, sorted by name, with `part-2` before `part-10`. Raises `Unreadable` or `OSError`."""
     parts = []
     for info in system.get_file_info(fs.FileSelector(root, recursive=True)):
@@ -41,7 +41,7 @@ def parts_in(system: Any, root: str, findings: Findings) -> list[Part]:
             findings.note(f"the hidden file {short(path)} is not imported")
         else:
             pairs = (folder.split("=", 1) for folder in folders if "=" in folder)
-            parts.append(Part(path, {unquote(name): None if value == _NULL else unquote(value) for name, value in pairs}))
+            parts.append(FolderFile(path, {unquote(name): None if value == _NULL else unquote(value) for name, value in pairs}))
     return sorted(parts, key=lambda part: (_numbers_by_value(part.path), part.path))
 
 

@@ -10,7 +10,7 @@ from operator import itemgetter
 from typing import Final
 
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, CallMessage, unpack_call
-from trilogue.cluster.importing.findings import Findings
+from trilogue.cluster.importing.findings import InputFindings
 from trilogue.cluster.importing.staging import StagedMessage, StagedSession, Staging
 
 ACTORS_CACHED_MAX: Final = 4096
@@ -35,7 +35,7 @@ def has_calls(staging: Staging, session: str) -> bool:
     return "/" in session and any(map(_call_in, staging.messages(session, 0)))
 
 
-def warn_about_workers(staging: Staging, findings: Findings, on_step: Callable[[], object]) -> None:
+def warn_about_workers(staging: Staging, findings: InputFindings, on_step: Callable[[], object]) -> None:
     """Warn about the planned sessions that get new messages."""
     is_actor = lru_cache(maxsize=ACTORS_CACHED_MAX)(partial(has_calls, staging))
     for session in staging.sessions():
@@ -52,7 +52,7 @@ def warn_about_workers(staging: Staging, findings: Findings, on_step: Callable[[
         on_step()
 
 
-def _warn_about_actor(session: StagedSession, staging: Staging, findings: Findings) -> None:
+def _warn_about_actor(session: StagedSession, staging: Staging, findings: InputFindings) -> None:
     findings.warn(_PAUSED, session=session.name)
     is_incomplete = session.first_seq > 1
     has_schedule = False

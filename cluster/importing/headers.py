@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import InvalidHeaders
 from trilogue.actors.protocol.format.headers import HEADERS_BYTES_MAX, pack_headers
-from trilogue.cluster.importing.findings import Findings, short
+from trilogue.cluster.importing.findings import InputFindings, short
 from trilogue.cluster.importing.json_text import former_json_of, json_of
 from trilogue.cluster.importing.values import is_null
 
@@ -21,7 +21,7 @@ _DUCKDB_WORD: Final = r"'(?:[^'\\]|\\.)*'|[^\s'\"{}\[\](),=:][^'\"{}\[\](),=:]*"
 _DUCKDB_PAIR: Final = re.compile(rf"({_DUCKDB_WORD})(?:=|: )({_DUCKDB_WORD})(?:, |\}}\Z)", re.DOTALL)
 
 
-def packed_headers(value: Any, findings: Findings) -> tuple[bytes, bytes | None]:
+def packed_headers(value: Any, findings: InputFindings) -> tuple[bytes, bytes | None]:
     """Return the packed headers, and their former form (``json_text``) if it differs. A null value is no header.
 
     Raises `ValueError` or `InvalidHeaders`.

@@ -18,13 +18,13 @@ from trilogue.actors.protocol.format.headers import unpack_headers
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.client.client import Client, parts_of
 from trilogue.cluster.importing.columns import ORDER, Columns
-from trilogue.cluster.importing.findings import Findings, Unreadable
+from trilogue.cluster.importing.findings import InputFindings, Unreadable
 from trilogue.cluster.importing.handled import warn_about_workers
 from trilogue.cluster.importing.loading import Loader
 from trilogue.cluster.importing.meter import Meter
 from trilogue.cluster.importing.reading import FileRecords
 from trilogue.cluster.importing.rows import Row, RowParser
-from trilogue.cluster.importing.sources import Source
+from trilogue.cluster.importing.sources import InputSource
 from trilogue.cluster.importing.staging import StagedMessage, Staging
 from trilogue.cluster.importing.times import TimeReader
 from trilogue.cluster.terminal import run
@@ -133,11 +133,11 @@ class ImportJob:
         self._options = options
         self._meter = meter
         self._revived = _patterns("revive", options.revive)
-        self._findings = findings = Findings("standard input" if options.source == "-" else shown_url(options.source))
+        self._findings = findings = InputFindings("standard input" if options.source == "-" else shown_url(options.source))
         self._columns = Columns(options.columns, options.defaults, findings)
         times = TimeReader(options.time_format, findings)
         self._parser = RowParser(self._columns, times, _patterns("exclude", options.exclude), limits.body_bytes_max, findings)
-        self._source = Source(options.source, options.encoding, options.dialect, self._columns, findings)
+        self._source = InputSource(options.source, options.encoding, options.dialect, self._columns, findings)
         self._rows_read = 0
 
     def run(self, new_client: Callable[[], Client]) -> ImportReport:

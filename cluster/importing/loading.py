@@ -23,7 +23,7 @@ from trilogue.actors.protocol.sequencing.mutations import MutationOutcome
 from trilogue.actors.protocol.sequencing.placements import PlacedMessage, Placement
 from trilogue.client.client import Client, parts_of
 from trilogue.cluster.importing import markers
-from trilogue.cluster.importing.findings import PROBLEMS_SHOWN_MAX, Findings
+from trilogue.cluster.importing.findings import PROBLEMS_SHOWN_MAX, InputFindings
 from trilogue.cluster.importing.planning import CLOSED, Conflict, Planner
 from trilogue.cluster.importing.requests import Requests
 from trilogue.cluster.importing.staging import FILLED, IMPORT_SENDER, StagedMessage, StagedSession, Staging, filler
@@ -43,7 +43,7 @@ class Loader:
         self,
         client: Client,
         staging: Staging,
-        findings: Findings,
+        findings: InputFindings,
         *,
         is_export: bool,
         is_copy: bool = False,

@@ -13,7 +13,7 @@ from __future__ import annotations
 import sqlite3
 from typing import Final, NamedTuple
 
-from trilogue.cluster.importing.findings import Findings
+from trilogue.cluster.importing.findings import InputFindings
 
 BACKWARD_STEPS_PER_FORWARD_STEP_MIN: Final = 20
 """An input is reversed despite a few steps forward in time, because the clocks of senders differ."""
@@ -38,7 +38,7 @@ class Ordering(NamedTuple):
     drops_seqs: bool = False
 
 
-def choose_ordering(database: sqlite3.Connection, findings: Findings, *, has_order: bool, trusts_seqs: bool) -> Ordering:
+def choose_ordering(database: sqlite3.Connection, findings: InputFindings, *, has_order: bool, trusts_seqs: bool) -> Ordering:
     """Apply the rules. `has_order` is true if the user has chosen the order of rows without seqs."""
     [(rows, with_seq, with_time)] = database.execute("SELECT count(*), count(seq), count(sent_at_us) FROM rows")
     if with_seq:
@@ -46,7 +46,7 @@ def choose_ordering(database: sqlite3.Connection, findings: Findings, *, has_ord
     return Ordering(is_reversed=bool(with_time) and not has_order and _is_newest_first(database, findings))
 
 
-def _is_newest_first(database: sqlite3.Connection, findings: Findings) -> bool:
+def _is_newest_first(database: sqlite3.Connection, findings: InputFindings) -> bool:
     [(forward, backward)] = database.execute(_STEPS)
     if not backward:
         return False
@@ -58,7 +58,7 @@ def _is_newest_first(database: sqlite3.Connection, findings: Findings) -> bool:
     return False
 
 
-def _count_across(database: sqlite3.Connection, findings: Findings, all_rows: int) -> bool:
+def _count_across(database: sqlite3.Connection, findings: InputFindings, all_rows: int) -> bool:
     [(sessions, rows, missing, overlaps, span)] = database.execute(_RANGES)
     keep = "if these are the messages' seqs, add --column seq=seq"
     if sessions > 1 and database.execute("SELECT count(DISTINCT seq) FROM rows").fetchone() == (all_rows,):

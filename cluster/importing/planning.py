@@ -24,10 +24,17 @@ from trilogue.actors.protocol.format.headers import unpack_headers
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.mutations import MutationOutcome, MutationResult
 from trilogue.cluster.importing import markers
-from trilogue.cluster.importing.findings import Findings
+from trilogue.cluster.importing.findings import InputFindings
 from trilogue.cluster.importing.handled import has_calls
 from trilogue.cluster.importing.requests import Requests
-from trilogue.cluster.importing.staging import FILLERS_PER_SESSION_MAX, Plan, StagedMessage, StagedSession, Staging, filler
+from trilogue.cluster.importing.staging import (
+    FILLERS_PER_SESSION_MAX,
+    SessionPlan,
+    StagedMessage,
+    StagedSession,
+    Staging,
+    filler,
+)
 
 PROBES_AT_ONCE: Final = 256
 CLOSED: Final = "is closed"
@@ -43,7 +50,13 @@ class Planner:
     """Plans sessions. `is_copy` is true if the input's seqs are those of a system. `revived` has patterns of sessions."""
 
     def __init__(
-        self, requests: Requests, staging: Staging, findings: Findings, is_export: bool, is_copy: bool, revived: Sequence[str]
+        self,
+        requests: Requests,
+        staging: Staging,
+        findings: InputFindings,
+        is_export: bool,
+        is_copy: bool,
+        revived: Sequence[str],
     ) -> None:
         self._requests = requests
         self._staging = staging
@@ -52,7 +65,7 @@ class Planner:
         self._is_copy = is_copy or is_export
         self._revived = revived
 
-    async def plan(self, session: StagedSession) -> Plan:
+    async def plan(self, session: StagedSession) -> SessionPlan:
         """Return the session's plan, and stage the edits that it needs. Raises `Conflict`."""
         name, first_seq, last_seq = session.name, session.first_seq, session.last_seq
         last = self._staging.message(name, last_seq)
@@ -63,12 +76,12 @@ class Planner:
         if was_completed and not is_revived:
             if deleted >= first_seq and head - deleted <= last_seq - first_seq:
                 self._findings.warn(_STAY_DELETED, session=name)
-            return Plan(last_seq)
+            return SessionPlan(last_seq)
         shift = deleted + 1 - first_seq if is_revived else 0
         if deleted >= first_seq and not is_revived:
             if head == deleted and await self._requests.has(name, markers.begun(last)):
                 self._findings.warn(_STAY_DELETED, session=name)
-                return Plan(last_seq)
+                return SessionPlan(last_seq)
             shift = await self._shift(session, found)
         done = await self._check_stored(session, head, deleted, shift)
         if done < last_seq and found.properties.closed:
@@ -78,7 +91,7 @@ class Planner:
             raise Conflict("is a deleted actor, whose imported calls would run at once: to allow that, name it with --revive")
         if shift and head == deleted:
             self._findings.warn("sessions were deleted, so their rows follow the deleted seqs", session=name)
-        return Plan(done, head, shift, found.properties.life, is_revived, was_completed)
+        return SessionPlan(done, head, shift, found.properties.life, is_revived, was_completed)
 
     def _is_named(self, session: str) -> bool:
         return any(fnmatchcase(session, pattern) for pattern in self._revived)

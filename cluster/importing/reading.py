@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from trilogue.cluster.importing.columns import Columns
-from trilogue.cluster.importing.findings import Findings
+from trilogue.cluster.importing.findings import InputFindings
 
 EMPTY: Final = "empty rows were skipped"
 
@@ -28,7 +28,7 @@ class Reading:
     """The reading of one file."""
 
     columns: Columns
-    findings: Findings
+    findings: InputFindings
     name: str  # The file's name, or its path within a folder.
     is_alone: bool  # False for a file of a folder.
     partition: Mapping[str, str | None]  # The columns that the names of the file's folders give to all its records.

@@ -9,8 +9,8 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, check_sender, check_writable
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
-from trilogue.cluster.importing.columns import ORDER, TEXT, Columns, Layout
-from trilogue.cluster.importing.findings import Findings, short
+from trilogue.cluster.importing.columns import ORDER, TEXT, Columns, RecordLayout
+from trilogue.cluster.importing.findings import InputFindings, short
 from trilogue.cluster.importing.headers import packed_headers
 from trilogue.cluster.importing.json_text import former_json_of
 from trilogue.cluster.importing.times import TimeReader
@@ -49,7 +49,7 @@ class RowParser:
     """Validates records, and leaves out those whose sessions match one of the patterns `excluded`."""
 
     def __init__(
-        self, columns: Columns, times: TimeReader, excluded: list[str], body_bytes_max: int, findings: Findings
+        self, columns: Columns, times: TimeReader, excluded: list[str], body_bytes_max: int, findings: InputFindings
     ) -> None:
         self._columns = columns
         self._times = times
@@ -104,7 +104,7 @@ class RowParser:
             self._are_floats[field] = not is_typed and bool(_WHOLE_FLOAT.fullmatch(name))
         return name
 
-    def _body(self, values: Mapping[str, Any], layout: Layout, is_typed: bool) -> bytes | None:
+    def _body(self, values: Mapping[str, Any], layout: RecordLayout, is_typed: bool) -> bytes | None:
         body = body_of(values.get("body"), values.get("body_base64"))
         if layout.is_exported:
             body = self._exported_body(values, layout, body, is_typed)
@@ -112,7 +112,9 @@ class RowParser:
             return body_of(default, None)
         return body
 
-    def _exported_body(self, values: Mapping[str, Any], layout: Layout, body: bytes | None, is_typed: bool) -> bytes | None:
+    def _exported_body(
+        self, values: Mapping[str, Any], layout: RecordLayout, body: bytes | None, is_typed: bool
+    ) -> bytes | None:
         """Undo what another program has done to an export's binary column `body`, and compare it with the column `text`."""
         given, text = values.get("body"), values.get(TEXT)
         place = layout.places.get("body")

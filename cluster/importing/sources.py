@@ -19,14 +19,14 @@ from pyarrow import fs
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.text_files import detect_encoding
 from trilogue.cluster.export.formats import read_manifest, read_ranges
-from trilogue.cluster.export.manifest import Manifest, deletions_in, is_read
+from trilogue.cluster.export.manifest import ExportManifest, deletions_in, is_read
 from trilogue.cluster.export.target import ExportTarget
 from trilogue.cluster.importing.arrow_records import PARQUET, arrow_records, typed_format
 from trilogue.cluster.importing.columns import Columns
 from trilogue.cluster.importing.compression import decompressed
 from trilogue.cluster.importing.csv_records import TITLE_LINES_MAX, csv_records
 from trilogue.cluster.importing.dialects import DIALECTS
-from trilogue.cluster.importing.findings import Findings, Unreadable
+from trilogue.cluster.importing.findings import InputFindings, Unreadable
 from trilogue.cluster.importing.folders import parts_in
 from trilogue.cluster.importing.json_records import START, json_records
 from trilogue.cluster.importing.reading import FileRecords, Reading
@@ -43,10 +43,12 @@ _UNSUPPORTED: Final = {
 _JSON_NAME: Final = re.compile(r"\.(jsonl?|ndjson)(\.(gz|bz2|xz|zst|lz4))?$", re.IGNORECASE)
 
 
-class Source:
+class InputSource:
     """An export, a folder or a file, on a disk or at a URL. "-" is standard input."""
 
-    def __init__(self, where: str, encoding: str | None, dialect: str | None, columns: Columns, findings: Findings) -> None:
+    def __init__(
+        self, where: str, encoding: str | None, dialect: str | None, columns: Columns, findings: InputFindings
+    ) -> None:
         if not where:
             raise UsageError("the path is empty: name an export or a file")
         if dialect not in (None, *DIALECTS):
@@ -63,7 +65,7 @@ class Source:
         self._reading: Reading | None = None
         self._file_count = 1
         self._files_begun = 0
-        self._export: tuple[ExportTarget, Manifest] | None = None
+        self._export: tuple[ExportTarget, ExportManifest] | None = None
 
     @property
     def is_export(self) -> bool:
@@ -109,7 +111,7 @@ class Source:
         self._reading = Reading(self._columns, self._findings, name, is_alone, partition or {})
         return self._reading
 
-    def _export_files(self, target: ExportTarget, manifest: Manifest) -> Iterator[FileRecords]:
+    def _export_files(self, target: ExportTarget, manifest: ExportManifest) -> Iterator[FileRecords]:
         for path in sorted(filter(is_read, target.files() - manifest.names)):
             self._findings.note(f"{path} is not imported, because the export's manifest does not list it")
         self._file_count = len(manifest.files)

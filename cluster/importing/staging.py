@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED
-from trilogue.cluster.importing.findings import Findings
+from trilogue.cluster.importing.findings import InputFindings
 from trilogue.cluster.importing.ordering import choose_ordering
 from trilogue.cluster.importing.rows import Row
 
@@ -50,7 +50,7 @@ _MESSAGES: Final = """
 """
 
 
-class Plan(NamedTuple):
+class SessionPlan(NamedTuple):
     """What must be stored of a session (``planning``)."""
 
     done: int  # The input's messages after this seq are missing in the system.
@@ -61,7 +61,7 @@ class Plan(NamedTuple):
     was_completed: bool = False  # True if an earlier life of the session has had the whole input.
 
 
-_PLAN: Final = ", ".join(f"{field} = ?" for field in Plan._fields)
+_PLAN: Final = ", ".join(f"{field} = ?" for field in SessionPlan._fields)
 
 
 class StagedSession(NamedTuple):
@@ -71,7 +71,7 @@ class StagedSession(NamedTuple):
     first_seq: int
     last_seq: int
     has_seqs: bool
-    plan: Plan
+    plan: SessionPlan
 
 
 class StagedMessage(NamedTuple):
@@ -96,7 +96,7 @@ def filler(seq: int) -> StagedMessage:
 class Staging:
     """The staged input of one import. Its methods raise `sqlite3.Error` if the temporary directory is full."""
 
-    def __init__(self, findings: Findings) -> None:
+    def __init__(self, findings: InputFindings) -> None:
         self._findings = findings
         # `terminal.run` may use this connection from another thread.
         self._database = sqlite3.connect("", check_same_thread=False)
@@ -185,11 +185,13 @@ class Staging:
         """Yield the sessions in name order. `set_plan` may be called meanwhile."""
         query, above = "SELECT * FROM sessions WHERE name > ? ORDER BY name LIMIT ?", ""
         while page := self._database.execute(query, (above, SESSIONS_PER_QUERY)).fetchall():
-            sessions = [StagedSession(name, first, last, has_seqs, Plan(*plan)) for name, first, last, has_seqs, *plan in page]
+            sessions = [
+                StagedSession(name, first, last, has_seqs, SessionPlan(*plan)) for name, first, last, has_seqs, *plan in page
+            ]
             yield from sessions
             above = sessions[-1].name
 
-    def set_plan(self, session: str, plan: Plan) -> None:
+    def set_plan(self, session: str, plan: SessionPlan) -> None:
         """Record what must be stored of the session."""
         self._database.execute(f"UPDATE sessions SET {_PLAN} WHERE name = ?", (*plan, session))
 

@@ -12,7 +12,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import TIME_END_US
-from trilogue.cluster.importing.findings import Findings, short
+from trilogue.cluster.importing.findings import InputFindings, short
 from trilogue.cluster.importing.json_text import NanosecondTime
 
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -63,7 +63,7 @@ class _Unclear(Exception):
 class TimeReader:
     """Reads the times of one input. `time_format` is the `strptime` format of all times that are text or numbers."""
 
-    def __init__(self, time_format: str | None, findings: Findings) -> None:
+    def __init__(self, time_format: str | None, findings: InputFindings) -> None:
         if time_format is not None:
             try:
                 is_valid = datetime.strptime(EPOCH.strftime(time_format), time_format).year == EPOCH.year

@@ -27,7 +27,7 @@ from trilogue.cluster.on_ray.autoscaling import may_add_nodes
 from trilogue.cluster.on_ray.room import Resources, count_fitting, in_words, wanted_by, with_released
 from trilogue.cluster.on_ray.shipping import pack
 from trilogue.cluster.on_ray.worker_homes import WorkerHome
-from trilogue.cluster.on_ray.workers import Blueprint, Origin, WorkerActor, actors_of, start_error, stop_all
+from trilogue.cluster.on_ray.workers import Blueprint, WorkerActor, WorkerOrigin, actors_of, start_error, stop_all
 from trilogue.durable.handlers.group import Group
 
 logger = logging.getLogger("trilogue.cluster.on_ray.workers")  # Programs configure this logger by name.
@@ -55,7 +55,7 @@ class _Deploy:
         self._blueprint, self._count = blueprint, count
         self._wanted = wanted_by(blueprint.options)
         self._old = actors_of(blueprint.namespace, blueprint.group)
-        self._displaced: list[Origin | None] = []  # The old workers that were stopped for the worker that is starting.
+        self._displaced: list[WorkerOrigin | None] = []  # The old workers that were stopped for the worker that is starting.
         self._is_tried = False
         listed: Any = ray.nodes
         self._nodes = [node for node in listed() if node["Alive"]]
@@ -113,7 +113,7 @@ class _Deploy:
             wait_for(self._has_room, RELEASE_MS)
         return True
 
-    def _free_without(self, origins: list[Origin | None]) -> list[Resources]:
+    def _free_without(self, origins: list[WorkerOrigin | None]) -> list[Resources]:
         """Return the free resources of each node once these workers have stopped. An unknown worker may hold anything."""
         known = [one for one in origins if one is not None]
         if len(known) < len(origins) or "" in (free := self._free()):

@@ -78,7 +78,7 @@ def _remote_class(blueprint: Blueprint) -> Any:
     return ray.remote(num_cpus=0)(Worker)
 
 
-class Origin(NamedTuple):
+class WorkerOrigin(NamedTuple):
     """How a running worker was made, and on which node it runs."""
 
     blueprint: Blueprint
@@ -116,14 +116,14 @@ class WorkerActor:
         except ray.exceptions.RayError as error:
             raise start_error(self.name, error) from error
 
-    def origin(self) -> Origin | None:
+    def origin(self) -> WorkerOrigin | None:
         """Return how the worker was made, or None if it does not respond or an earlier release made it."""
         try:
             found = ray.get(self._handle.origin.remote(), timeout=DEFAULT_LIMITS.ray_answer_ms / 1000)
         except (AttributeError, ray.exceptions.RayError):
             return None
         group = self.name.removeprefix(PREFIX).rsplit("/", 2)[0]
-        return Origin(
+        return WorkerOrigin(
             Blueprint(group, self._namespace, found["code"], found["options"], found["system"]), found["slot"], found["node"]
         )
 

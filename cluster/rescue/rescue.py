@@ -75,7 +75,7 @@ class RescueFacts(NamedTuple):
         return len({*self.lost, *self.uncertain}) < self.least
 
 
-class Layout(NamedTuple):
+class RescueSettings(NamedTuple):
     """The system settings that a rescue needs."""
 
     stores: tuple[str, ...]
@@ -135,8 +135,8 @@ def describe_possible_loss(facts: RescueFacts) -> str:
     return text + (f" ({', '.join(truncated)} truncated a damaged log tail, whose contents are unknown)" if truncated else "")
 
 
-def _layout(status: SystemStatus) -> Layout:
-    """Get the `Layout` from the Supervisor.
+def _layout(status: SystemStatus) -> RescueSettings:
+    """Get the `RescueSettings` from the Supervisor.
 
     Raises `Unavailable` if the Supervisor's settings are out of date, because they might omit a store.
     """
@@ -144,7 +144,7 @@ def _layout(status: SystemStatus) -> Layout:
     if supervisor is None or not supervisor.get("is_current"):
         raise Unavailable("only a Supervisor knows which stores there are, and no up-to-date one responds: try again shortly")
     stores, partitions = tuple(supervisor["stores"]), len(supervisor["partitions"])
-    return Layout(
+    return RescueSettings(
         stores,
         partitions,
         supervisor["copies"],
@@ -157,7 +157,7 @@ def _layout(status: SystemStatus) -> Layout:
 class Rescue:
     """One rescue attempt. `look` inspects the stores without changing them, and `carry_out` makes the changes."""
 
-    def __init__(self, layout: Layout, connections: dict[str, Connection], lost: tuple[str, ...]) -> None:
+    def __init__(self, layout: RescueSettings, connections: dict[str, Connection], lost: tuple[str, ...]) -> None:
         self._layout = layout
         self._connections = connections
         self._lost = lost

@@ -20,7 +20,7 @@ COMPARED_SENDERS_MAX: Final = 16
 """Rules 2 and 3 are checked for this many senders of a fold, because each takes a pass over it."""
 
 
-class Gap(NamedTuple):
+class UnfoldedGap(NamedTuple):
     """A gap that needs a fold of the session which reaches the seq `before`, and the sender's number `last_n`."""
 
     kind: str
@@ -36,7 +36,7 @@ class FoldChecker:
     def __init__(self, report: Callable[[str, str, str], None]) -> None:
         self._report = report
         self.has_omissions = False
-        self._gaps: dict[tuple[str, str], Gap] = {}  # (session, sender_id or kind) -> the last gap
+        self._gaps: dict[tuple[str, str], UnfoldedGap] = {}  # (session, sender_id or kind) -> the last gap
         self._newest: dict[str, Fold] = {}
         self._begins: defaultdict[str, dict[int, tuple[int, int, int, str]]] = defaultdict(dict)
         self._last_n: dict[tuple[str, str], int] = {}
@@ -46,7 +46,7 @@ class FoldChecker:
         """Note that a store has removed records."""
         self.has_omissions = True
 
-    def gap(self, session: str, sender_id: str, gap: Gap) -> None:
+    def gap(self, session: str, sender_id: str, gap: UnfoldedGap) -> None:
         """Note a gap in the numbers of a sender, or with "" in those of the session."""
         if self.has_omissions:
             key = session, sender_id or gap.kind
@@ -92,7 +92,7 @@ class FoldChecker:
                 runs = superseded.originals(earlier, sender_id, n, n)
                 yield from ((sender_id, n, one.first_seq) for one in runs if isinstance(one, TrimmedRun))
 
-    def problems(self) -> Iterator[Gap]:
+    def problems(self) -> Iterator[UnfoldedGap]:
         """Yield what the folds so far do not account for."""
         for (session, sender_id), gap in self._gaps.items():
             fold = self._newest.get(session)
@@ -102,5 +102,5 @@ class FoldChecker:
             reached = 0, 1
             for after_frame, (first_seq, upto_frame, before, where) in sorted(begins.items()):
                 if (after_frame, first_seq) != reached:
-                    yield Gap("fold", where, f"session {session!r}: the fold before seq {first_seq} is missing")
+                    yield UnfoldedGap("fold", where, f"session {session!r}: the fold before seq {first_seq} is missing")
                 reached = upto_frame, before

@@ -59,7 +59,7 @@ from trilogue.actors.protocol.layout import partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.timing.log_clock import Times, ago
-from trilogue.cluster.verify.fold_checker import FoldChecker, Gap
+from trilogue.cluster.verify.fold_checker import FoldChecker, UnfoldedGap
 
 PROBLEMS_KEPT_MAX = 1_000
 
@@ -292,7 +292,7 @@ class PartitionChecker:
             last_seq = self._last_seq.get(session, 0)
             if record.before > last_seq + 1:
                 text = f"session {session!r} is trimmed below {record.before}, but its last seq is {last_seq}"
-                self._folds.gap(session, "", Gap("trim", where, text, before=record.before))
+                self._folds.gap(session, "", UnfoldedGap("trim", where, text, before=record.before))
             self._trims.trim(record)
             return
         self._check_numbered(where, index, record)
@@ -305,14 +305,14 @@ class PartitionChecker:
             if record.first_seq != last_seq + 1:
                 text = f"session {session!r}: seq {record.first_seq} after {last_seq}"
                 if record.first_seq > last_seq:
-                    self._folds.gap(session, "", Gap("seq-gap", where, text, before=record.first_seq))
+                    self._folds.gap(session, "", UnfoldedGap("seq-gap", where, text, before=record.first_seq))
                 else:
                     self.findings.add("seq-duplicate", where, text)
             self._folds.run(session, record.sender_id, first_n, record.first_seq)
             self._last_seq[session] = max(last_seq, record.first_seq + count - 1)
             if self._properties.get(session, NO_PROPERTIES).closed:
                 text = f"session {session!r}: seq {record.first_seq} after it was closed"
-                self._folds.gap(session, "", Gap("closed", where, text))  # Its deletion may be folded.
+                self._folds.gap(session, "", UnfoldedGap("closed", where, text))  # Its deletion may be folded.
             if isinstance(record, TrimmedRun):
                 self._trims.gone(where, index, record)
             else:
@@ -330,7 +330,7 @@ class PartitionChecker:
         if not follows(record.sender_id, last_n, first_n):
             text = f"sender {record.sender_id!r} in {session!r}: n {first_n} after {last_n}"
             if first_n > last_n:
-                self._folds.gap(session, record.sender_id, Gap("n-gap", where, text, last_n=first_n - 1))
+                self._folds.gap(session, record.sender_id, UnfoldedGap("n-gap", where, text, last_n=first_n - 1))
             else:
                 self.findings.add("n-duplicate", where, text)
         self._last_n[key] = max(last_n, first_n + count - 1)
@@ -341,11 +341,11 @@ class PartitionChecker:
             self._properties[session] = record.properties
         elif record.seq > self._last_seq.get(session, 0):
             text = f"session {session!r}: seq {record.seq} is edited before it exists"
-            self._folds.gap(session, "", Gap("revision", where, text, before=record.seq + 1))
+            self._folds.gap(session, "", UnfoldedGap("revision", where, text, before=record.seq + 1))
         revision = record.properties.revision if isinstance(record, Revised) else record.revision
         text = f"session {session!r}: revision {revision} after {before}"
         if revision > before + 1:
-            self._folds.gap(session, "", Gap("revision", where, text))
+            self._folds.gap(session, "", UnfoldedGap("revision", where, text))
         elif revision <= before:
             self.findings.add("revision", where, text)
 

@@ -18,7 +18,7 @@ from agents.usage import _extract_raw_usage_snapshot, _response_usage_to_usage, 
 from openai.types.responses import Response, ResponseCompletedEvent, ResponseUsage
 from pydantic import BaseModel
 
-from trilogue.durable.agents.runs import Run, current_part
+from trilogue.durable.agents.runs import AgentRun, current_part
 
 _OPTIONAL_FIELDS: Final = ("response_id", "request_id", "raw_usage", "checkpoint_reason", "end_turn")
 
@@ -63,7 +63,7 @@ class StepModel(Model):
         else:
             yield _completion_of(await self.get_response(*arguments, **options))
 
-    async def _record(self, run: Run, arguments: tuple[Any, ...], options: dict[str, Any]) -> dict[str, Any]:
+    async def _record(self, run: AgentRun, arguments: tuple[Any, ...], options: dict[str, Any]) -> dict[str, Any]:
         if not run.streams:
             return _recorded(await self._model.get_response(*arguments, **options))
         stream = _Stream(lambda text: run.ctx.emit({"text": text}))

@@ -22,7 +22,7 @@ from pydantic import BaseModel
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.durable.agents.openai_models import StepProvider, in_steps
 from trilogue.durable.agents.openai_tools import durable_guardrails, durable_tool
-from trilogue.durable.agents.runs import Mistake, Part, Run, current_part
+from trilogue.durable.agents.runs import AgentRun, Mistake, RunPart, current_part
 from trilogue.durable.handlers.context import Context
 
 DESCRIBED_DEPTH_MAX: Final = 6
@@ -39,10 +39,10 @@ async def run(
     if name is None:
         begun = _begin(ctx, agent, input, options, streams=streams)
     else:
-        begun = Run.begin(ctx, _parent_name() + name, "", streams=streams, is_named=True)
+        begun = AgentRun.begin(ctx, _parent_name() + name, "", streams=streams, is_named=True)
     error: BaseException
     try:
-        with Part(begun).entered():
+        with RunPart(begun).entered():
             return await Runner.run(_Begun(agent), input, **options)  # type: ignore[arg-type]  # Our runner unwraps it.
     except Mistake as mistake:
         error = mistake.error
@@ -55,15 +55,15 @@ async def run(
 
 @dataclasses.dataclass
 class _Begun:
-    """An agent whose `Run` is already the current one."""
+    """An agent whose `AgentRun` is already the current one."""
 
     agent: Agent[Any]
 
 
-def _begin(ctx: Context, agent: Agent[Any], input: Any, options: dict[str, Any], *, streams: bool) -> Run:
+def _begin(ctx: Context, agent: Agent[Any], input: Any, options: dict[str, Any], *, streams: bool) -> AgentRun:
     context = options.get("context")
     details = [agent.instructions, context.context if isinstance(context, RunContextWrapper) else context]
-    return Run.begin(ctx, _text_of([_parent_name(), agent.name, input]), _text_of(details), streams=streams)
+    return AgentRun.begin(ctx, _text_of([_parent_name(), agent.name, input]), _text_of(details), streams=streams)
 
 
 def _parent_name() -> str:
@@ -119,10 +119,10 @@ class _DurableRunner(AgentRunner):
         return self._runner.run_sync(starting_agent, input, **options)
 
 
-def _nested(outer: Part, agent: Agent[Any], input: Any, options: dict[str, Any]) -> Part:
+def _nested(outer: RunPart, agent: Agent[Any], input: Any, options: dict[str, Any]) -> RunPart:
     nested = _begin(outer.run.ctx, agent, input, options, streams=False)
     nested.calls = outer.run.calls
-    return Part(nested)
+    return RunPart(nested)
 
 
 def _durable_config(input: Any, options: dict[str, Any]) -> tuple[RunConfig, bool]:

@@ -20,7 +20,7 @@ from agents.tool import resolve_function_tool_failure_error_function
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.outcomes import failure_behind
-from trilogue.durable.agents.runs import Mistake, Part, current_part, result_of, takes_context
+from trilogue.durable.agents.runs import Mistake, RunPart, current_part, result_of, takes_context
 from trilogue.durable.replay.attempt import Superseded
 from trilogue.durable.replay.failures import describe, restore
 from trilogue.durable.replay.once import is_storable
@@ -54,7 +54,7 @@ def _durable_call(invoke: Callable[..., Any], is_step: bool, is_reported: Callab
         if (outer := current_part()) is None:
             return await result_of(invoke(context, arguments))
         # Some providers use the same call ids in each response.
-        part = Part(outer.run, f"tool {context.tool_call_id} of model {outer.run.turn}")
+        part = RunPart(outer.run, f"tool {context.tool_call_id} of model {outer.run.turn}")
         work = partial(invoke, context, arguments)
         return await _own_code(part, partial(_tool_step, part, work, bool(is_reported(context))) if is_step else work)
 
@@ -62,7 +62,7 @@ def _durable_call(invoke: Callable[..., Any], is_step: bool, is_reported: Callab
     return call
 
 
-async def _own_code(part: Part, work: Callable[[], Any]) -> Any:
+async def _own_code(part: RunPart, work: Callable[[], Any]) -> Any:
     task = asyncio.current_task()
     assert task is not None
     part.run.calls.add(task)
@@ -81,7 +81,7 @@ async def _own_code(part: Part, work: Callable[[], Any]) -> Any:
         part.run.calls.discard(task)
 
 
-async def _tool_step(part: Part, work: Callable[[], Any], is_reported: bool) -> Any:
+async def _tool_step(part: RunPart, work: Callable[[], Any], is_reported: bool) -> Any:
     raised: list[Exception] = []  # Unlike the recorded failure, it has a traceback for the SDK's log.
 
     async def record() -> dict[str, Any]:
@@ -128,7 +128,7 @@ def _durable_guardrail(guardrail: Any, kind: str) -> Any:
             return await result_of(function(*arguments))
         run = outer.run
         of_tool = f" of {arguments[0].context.tool_call_id}" if len(arguments) == 1 else ""
-        part = Part(run, run.numbered(f"{kind} guardrail {name}{of_tool}"))
+        part = RunPart(run, run.numbered(f"{kind} guardrail {name}{of_tool}"))
         if takes_context(function):
             return await _own_code(part, partial(function, *arguments))
         return await _own_code(part, partial(run.step, part.label, partial(record, arguments)))

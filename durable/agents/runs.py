@@ -63,7 +63,7 @@ def step(ctx: Context, name: str, work: Callable[[], Any]) -> Awaitable[Any]:
 
 
 @dataclass(eq=False)
-class Run:
+class AgentRun:
     """One call of the SDK's `Runner`."""
 
     ctx: Context
@@ -74,7 +74,7 @@ class Run:
     _counts: Counter[str] = field(default_factory=Counter)
 
     @classmethod
-    def begin(cls, ctx: Context, prompt: str, details: str, *, streams: bool, is_named: bool = False) -> Run:
+    def begin(cls, ctx: Context, prompt: str, details: str, *, streams: bool, is_named: bool = False) -> AgentRun:
         """Begin a run in the running branch. A named run's `prompt` is its name, and it matches no other."""
         if isinstance(ctx, _PartContext):
             ctx = ctx._part.run.ctx
@@ -94,10 +94,10 @@ class Run:
         return f"{label} {self._counts[label]}"
 
 
-class Part(NamedTuple):
+class RunPart(NamedTuple):
     """The running part of a run. `label` names a tool call or a guardrail's check, and is empty for the run's own loop."""
 
-    run: Run
+    run: AgentRun
     label: str = ""
 
     @contextmanager
@@ -111,10 +111,10 @@ class Part(NamedTuple):
                 _part.reset(token)
 
 
-_part: Final = ContextVar[Part | None]("part", default=None)
+_part: Final = ContextVar[RunPart | None]("part", default=None)
 
 
-def current_part() -> Part | None:
+def current_part() -> RunPart | None:
     """Return the running part, or None outside of durable runs. Within a step it is None too: the step records everything."""
     return None if in_step.get() else _part.get()
 
@@ -124,7 +124,7 @@ class _PartContext(Context):
 
     __slots__ = ("_part",)
 
-    def __init__(self, part: Part) -> None:
+    def __init__(self, part: RunPart) -> None:
         self._call = part.run.ctx._call
         self._part = part
 

@@ -21,7 +21,7 @@ CHECKPOINT_BYTES_MAX: Final = 960 << 10
 BOOKMARK_SENDER: Final = "bookmarks"
 
 
-class Part(NamedTuple):
+class CheckpointPart(NamedTuple):
     """The progress of some shares, as of the checkpoint with this `number`. The other fields are as in `Checkpoint`."""
 
     shares: bytes
@@ -46,12 +46,12 @@ class Checkpoint(NamedTuple):
     busy: Mapping[str, int | None]
     patterns: Sequence[str]
     begin: int  # The group ignores all frames up to this number.
-    parts: Sequence[Part] = ()
+    parts: Sequence[CheckpointPart] = ()
     bookmarked_span: int = 0  # No later span has bookmarks that this checkpoint needs.
 
-    def parts_for(self, shares: int, number: int) -> list[Part]:
+    def parts_for(self, shares: int, number: int) -> list[CheckpointPart]:
         """Return the parts that have any of these shares. `number` is this checkpoint's."""
-        parts = self.parts or [Part(pack_shares(ALL_SHARES), number, self.frame, self.span, self.patterns)]
+        parts = self.parts or [CheckpointPart(pack_shares(ALL_SHARES), number, self.frame, self.span, self.patterns)]
         return [part for part in parts if unpack_shares(part.shares) & shares]
 
     def merged(self, own: Checkpoint, shares: int, number: int) -> Checkpoint:
@@ -62,7 +62,7 @@ class Checkpoint(NamedTuple):
                 part._replace(shares=pack_shares(unpack_shares(part.shares) & others))
                 for part in self.parts_for(others, number)
             ),
-            Part(pack_shares(shares), number + 1, own.frame, own.span, own.patterns),
+            CheckpointPart(pack_shares(shares), number + 1, own.frame, own.span, own.patterns),
         ]
         busy = {session: seq for session, seq in self.busy.items() if others >> share_of(session) & 1}
         return Checkpoint(
@@ -84,4 +84,4 @@ def checkpoint_of(body: bytes | None, now_us: int) -> Checkpoint:
     if not body:
         return Checkpoint(0, now_us // SPAN_US, {}, (), 0)
     checkpoint = Checkpoint(*unpack(body)[: len(Checkpoint._fields)])
-    return checkpoint._replace(parts=[Part._make(part[: len(Part._fields)]) for part in checkpoint.parts])
+    return checkpoint._replace(parts=[CheckpointPart._make(part[: len(CheckpointPart._fields)]) for part in checkpoint.parts])

@@ -33,7 +33,7 @@ from trilogue.durable.handlers.emitting import as_event
 from trilogue.durable.handlers.resources import resource_in
 from trilogue.durable.handlers.running_call import RunningCall
 from trilogue.durable.replay.once import in_step
-from trilogue.durable.replay.waits import Waits, decoder_for
+from trilogue.durable.replay.waits import WaitRunner, decoder_for
 from trilogue.durable.retries import RetryPolicy
 from trilogue.former_paths import keeps_former_path
 
@@ -296,7 +296,7 @@ class Context:
         package = call.runner.interface.cls.__module__.partition(".")[0]
         return waits.wait(check_name("signal", name), delay_us, decoder_for(type, package))
 
-    def _waits(self, what: str) -> Waits:
+    def _waits(self, what: str) -> WaitRunner:
         self._check_async(what)
         if in_step.get():
             raise UsageError(f"ctx.{what} in a step would repeat the step's work after the wait: call it outside `ctx.once`")

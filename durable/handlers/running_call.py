@@ -22,7 +22,7 @@ from trilogue.durable.replay.awaited_calls import AwaitedCalls
 from trilogue.durable.replay.branches import Branch
 from trilogue.durable.replay.loop_hooks import Scope
 from trilogue.durable.replay.once import Steps
-from trilogue.durable.replay.waits import Waits
+from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.retries import RetryPolicy
 
 
@@ -107,7 +107,7 @@ class RunningCall(Protocol):
     def emitter(self) -> Emitter | None:
         """Return what takes the current call's events, or None if nobody can read them. Any thread may ask."""
 
-    def waits(self) -> Waits:
+    def waits(self) -> WaitRunner:
         """Return the current event's sleeps and signals."""
 
     @property

@@ -32,7 +32,7 @@ SCAN_RUNS: Final = 4_000
 """A bounded status aims at this many runs in each read of the log, so that decoding them does not block the event loop."""
 
 
-class Backlog(TypedDict):
+class BacklogStatus(TypedDict):
     """The messages that wait for a group, except in sleeping sessions. If `exact` is false, the counts are lower bounds."""
 
     sessions: int
@@ -73,7 +73,7 @@ class GroupStatus(TypedDict):
 
     group: str
     workers: dict[str, list[int]]  # The partitions in which each worker owns shares.
-    behind: Backlog
+    behind: BacklogStatus
     hung: list[HungSession]
     parked: list[ParkedSession]
     parked_more: NotRequired[int]  # An estimate of how many were left out because of `parked_max`. Present only if not 0.
@@ -102,7 +102,7 @@ async def _status(group: str, parked_max: int | None, partitions: list[Partition
             if is_owner:
                 owned.append(number)
     oldest_s, oldest = max((one.behind["oldest_s"], one.behind["oldest"]) for one in parts)
-    behind = Backlog(
+    behind = BacklogStatus(
         sessions=sum(one.behind["sessions"] for one in parts),
         messages=sum(one.behind["messages"] for one in parts),
         oldest_s=oldest_s,
@@ -137,7 +137,7 @@ class _PartitionSurvey:
         self._blocking: dict[str, BlockingCall] = {}
         self._seen: set[str] = set()
         self.workers: Mapping[str, bool] = {}
-        self.behind = Backlog(sessions=0, messages=0, oldest_s=0.0, oldest="", exact=True)
+        self.behind = BacklogStatus(sessions=0, messages=0, oldest_s=0.0, oldest="", exact=True)
         self.hung: list[HungSession] = []
         self.parked: dict[str, ParkedSession] = {}
         self.parked_more = 0

@@ -23,7 +23,7 @@ from trilogue.client.commits.state_log import manifest_of
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of
 from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue
 from trilogue.durable.replay.inline_form import journal_of
-from trilogue.durable.replay.journal import Journal, Kind
+from trilogue.durable.replay.journal import CallJournal, Kind
 from trilogue.durable.replay.waits import wait_named_by
 from trilogue.durable.workers.long_calls import is_due
 
@@ -32,7 +32,7 @@ JOURNAL_READ_BYTES_MAX: Final = 4 << 20
 JOURNALS_AT_ONCE_MAX: Final = 16
 
 
-class Wait(TypedDict):
+class WaitStatus(TypedDict):
     """What a sleeping event waits for. `since_ms` is None unless it is suspended, and `until_ms` if it has no due time."""
 
     since_ms: int | None
@@ -45,7 +45,7 @@ class Wait(TypedDict):
 class Sleep(NamedTuple):
     """An event's `wait`, if it is sleeping. `woken_us` is when it, or an actor that it awaits, last woke."""
 
-    wait: Wait | None = None
+    wait: WaitStatus | None = None
     woken_us: int = 0
 
 
@@ -99,7 +99,7 @@ class _Search:
             async with self._reads:
                 with contextlib.suppress(Forbidden):
                     entries = await record_io.journal_of(access, access.names_of(actor.group), actor.session, commit)
-        journal = Journal() if logs.journal and not entries else journal_of(commit.steps, entries or ())
+        journal = CallJournal() if logs.journal and not entries else journal_of(commit.steps, entries or ())
         return _open_in(journal, commit, self._now_us)
 
     async def _commits_of(self, sessions: Collection[str]) -> dict[_Actor, HandlerCommit]:
@@ -132,10 +132,10 @@ def _of_suspended(commit: HandlerCommit, now_us: int) -> Sleep:
     if is_due(commit, now_us):
         return Sleep(woken_us=min(due_us or now_us, now_us))
     until_ms = due_us // 1000 or None
-    return Sleep(Wait(since_ms=since_us // 1000, until_ms=until_ms, sleeps=[*sleeps], signals=[*receives], actors=[]))
+    return Sleep(WaitStatus(since_ms=since_us // 1000, until_ms=until_ms, sleeps=[*sleeps], signals=[*receives], actors=[]))
 
 
-def _open_in(journal: Journal, commit: HandlerCommit, now_us: int) -> _OpenRequests:
+def _open_in(journal: CallJournal, commit: HandlerCommit, now_us: int) -> _OpenRequests:
     is_working, waits, calls = False, dict[bytes, int](), list[tuple[str, int]]()
     omitted, seqs = listed_seqs(commit.call_seqs)
     for subject in dict.fromkeys(one.subject for one in journal.entries if one.kind in (Kind.REQUESTED, Kind.CALLED)):
@@ -164,7 +164,7 @@ def _of_running(requests: _OpenRequests, children: Mapping[str, tuple[int, Sleep
     if requests.is_working or not (awaited or requests.waits) or any(one.wait is None for one in awaited.values()):
         return Sleep(woken_us=woken_us)
     named = [*dict.fromkeys(map(wait_named_by, requests.waits))]
-    wait = Wait(
+    wait = WaitStatus(
         since_ms=None,
         until_ms=min(filter(None, requests.waits.values()), default=0) // 1000 or None,
         sleeps=[name for is_sleep, name in named if is_sleep][:LISTED_NAMES_MAX],

@@ -22,9 +22,9 @@ from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
 from trilogue.durable.replay.caught import OpenFailure, OpenFailures
 from trilogue.durable.replay.inputs import Input, are_same
-from trilogue.durable.replay.journal import FAILURES, Entry, Kind, Origin, Subject
+from trilogue.durable.replay.journal import FAILURES, JournalEntry, Kind, RequestOrigin, Subject
 from trilogue.durable.replay.recorder import Recorder
-from trilogue.durable.replay.replay_order import ReplayOrder, Request
+from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder
 from trilogue.durable.replay.stalls import PATIENCE_S, Stalls
 
 UNSAVED_S_MAX: Final = 1.0
@@ -63,7 +63,7 @@ class Attempt:
         self._failures = OpenFailures(branches)
         self._by_subject: dict[Subject, list[OpenFailure]] = {}
         self._timeouts: dict[Branch, tuple[BranchTimer, OpenFailure]] = {}  # Each branch's last.
-        self._slept: list[Entry] = []  # The sleeps that have ended since the last request.
+        self._slept: list[JournalEntry] = []  # The sleeps that have ended since the last request.
         self._replayed = Counter[Subject]()  # How many of each subject's recorded failures this attempt has got.
         self._open_requests = 0
         self._mistake: UsageError | None = None
@@ -107,14 +107,14 @@ class Attempt:
     # ------------------------------------------------------------------ requests
 
     @contextlib.contextmanager
-    def request(self, name: str | None = None, inputs: list[Input] | None = None) -> Iterator[Request]:
+    def request(self, name: str | None = None, inputs: list[Input] | None = None) -> Iterator[BranchRequest]:
         """Follow a request of the running branch. A step has a `name` and `inputs`."""
         self.check()
         branch = self.branches.current()
         self._record_caught(branch, name, inputs)
         while self._slept:
             self.recorder.add(self._slept.pop())
-        request = Request(branch, self.branches.now_s())
+        request = BranchRequest(branch, self.branches.now_s())
         was_inside, branch.is_inside = branch.is_inside, True
         self._open_requests += 1
         self.order.stir()
@@ -131,14 +131,14 @@ class Attempt:
             self.order.drop(request.entry)
             self._record_timers()
 
-    def identify(self, request: Request, subject: Subject) -> None:
+    def identify(self, request: BranchRequest, subject: Subject) -> None:
         """Note the request's subject."""
         request.subject = subject
         request.is_retry = self.journal.get(Kind.RETRIED, subject) is not None
         request.branch.requests(subject)
         self.order.drop(self.journal.get(Kind.REQUESTED, subject))
 
-    async def replay_failure(self, request: Request, label: str) -> None:
+    async def replay_failure(self, request: BranchRequest, label: str) -> None:
         """Raise the next recorded failure of the request's subject, if there is one (rules 1 and 4)."""
         assert request.subject is not None
         failures = self.journal.failures.get(request.subject, ())
@@ -160,30 +160,30 @@ class Attempt:
             error.add_note(f"In an earlier attempt, {label} failed, and the handler continued with other work.")
             raise error
 
-    async def defer(self, request: Request) -> None:
+    async def defer(self, request: BranchRequest) -> None:
         """Wait until the request's work may begin."""
         await self.order.defer(request)
         self.check()
 
-    def begin(self, request: Request) -> None:
+    def begin(self, request: BranchRequest) -> None:
         """Record that the request's work begins."""
         assert request.subject is not None
         if request.is_inserted:
             self.order.resume_timeouts(request.branch)
         if self.journal.get(Kind.REQUESTED, request.subject) is None:
-            origin = Origin(request.branch.id, max(0, round(1000 * (request.began_s - request.branch.resumed_s))))
-            self.recorder.add(Entry(Kind.REQUESTED, request.subject, self.order.place_for(request), origin))
+            origin = RequestOrigin(request.branch.id, max(0, round(1000 * (request.began_s - request.branch.resumed_s))))
+            self.recorder.add(JournalEntry(Kind.REQUESTED, request.subject, self.order.place_for(request), origin))
         self._record_timers()
 
-    def arrive(self, request: Request, kind: Kind, value: Any) -> Entry:
+    def arrive(self, request: BranchRequest, kind: Kind, value: Any) -> JournalEntry:
         """Give a new outcome its place, and record it unless it is a failure or a wait's."""
         assert request.subject is not None
-        entry = Entry(kind, request.subject, self.order.place_for(request), value)
+        entry = JournalEntry(kind, request.subject, self.order.place_for(request), value)
         self._record_timers()
         self.order.enqueue(request, entry)
         return entry if kind in FAILURES or kind == Kind.WOKEN else self.recorder.add(entry)
 
-    async def deliver(self, request: Request, entry: Entry) -> None:
+    async def deliver(self, request: BranchRequest, entry: JournalEntry) -> None:
         """Wait until the branch may have this outcome."""
         await self.order.turn(request, entry)
         self.check()
@@ -200,7 +200,7 @@ class Attempt:
         for failure in self._by_subject.pop(name, ()):
             self._failures.discard(failure)
 
-    def _cancelled(self, request: Request, inputs: list[Input] | None) -> None:
+    def _cancelled(self, request: BranchRequest, inputs: list[Input] | None) -> None:
         subject = request.subject
         if subject is None or request.entry in self.journal.failures.get(subject, ()):
             return
@@ -208,7 +208,7 @@ class Attempt:
             return  # The journal already says how this request ended.
         expired = next((one.expired for one in request.branch.lineage() if one.expired), None)
         kind = Kind.CANCELLED if expired is None else Kind.TIMED_OUT
-        entry = Entry(kind, subject, self.order.place_for(request), self.branches.now_s() - request.began_s)
+        entry = JournalEntry(kind, subject, self.order.place_for(request), self.branches.now_s() - request.began_s)
         self.failed(OpenFailure(entry, subject, inputs), request.branch)
         if expired is not None and expired.branch in self._timeouts:
             timer, timeout = self._timeouts.pop(expired.branch)
@@ -300,7 +300,7 @@ class Attempt:
         else:
             timer.fire()
 
-    def _timer_fires(self, timer: BranchTimer, entry: Entry) -> None:
+    def _timer_fires(self, timer: BranchTimer, entry: JournalEntry) -> None:
         if timer.is_sleep:
             self._slept.append(entry)
         else:
@@ -313,5 +313,5 @@ class Attempt:
             most = TIMERS_MAX if self.recorder.may_log else INLINE_TIMERS_MAX
             for id in [timer.id for timer in timers]:
                 if self.journal.timers < most and self.journal.get(Kind.SET, id) is None:
-                    self.recorder.add(Entry(Kind.SET, id))
+                    self.recorder.add(JournalEntry(Kind.SET, id))
             timers.clear()

@@ -27,9 +27,9 @@ from trilogue.client.calls.outcomes import ERROR
 from trilogue.client.commits.commits import pack
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.caught import OpenFailure
-from trilogue.durable.replay.journal import JOURNAL_BYTES_MAX, CallRecord, Entry, Kind
-from trilogue.durable.replay.matching import CallMatcher, Mismatch, SendMatcher, call_record, digest_of
-from trilogue.durable.replay.replay_order import QUIET_ITERATIONS, Request
+from trilogue.durable.replay.journal import JOURNAL_BYTES_MAX, CallRecord, JournalEntry, Kind
+from trilogue.durable.replay.matching import CallMatcher, RecordTaken, SendMatcher, call_record, digest_of
+from trilogue.durable.replay.replay_order import QUIET_ITERATIONS, BranchRequest
 from trilogue.durable.replay.stopping import Stop
 
 CHAIN_CALLS_MAX: Final = 64
@@ -66,7 +66,7 @@ class _Wait:
     """A call that is still among the host's sends."""
 
     call: OutgoingCall
-    request: Request
+    request: BranchRequest
     record: CallRecord
     is_new: bool = False  # False while it may take a stored record.
     error: Exception | None = None
@@ -91,7 +91,7 @@ class AwaitedCalls:
         self._failed: dict[int, None] = {}  # The calls whose failures have reached this attempt.
         self._names: set[tuple[str, str, str]] = set()
         self._sending = asyncio.Lock()
-        self._stoppable: dict[Request, OutgoingCall] = {}
+        self._stoppable: dict[BranchRequest, OutgoingCall] = {}
         self._unwanted: dict[int, OutgoingCall] = {}  # Those that are about to be stopped, by their indexes.
 
     async def result(self, call: OutgoingCall, value_of: Callable[[bytes], Any]) -> Any:
@@ -108,11 +108,11 @@ class AwaitedCalls:
                 return value_of(outcome)
             except Exception as error:
                 if outcome.startswith(ERROR) and self._journal.get(Kind.CAUGHT, index) is None:
-                    attempt.failed(OpenFailure(Entry(Kind.CAUGHT, index), index, None, error), request.branch)
+                    attempt.failed(OpenFailure(JournalEntry(Kind.CAUGHT, index), index, None, error), request.branch)
                 raise
 
     @contextlib.contextmanager
-    def _stopped_with_caller(self, request: Request, call: OutgoingCall) -> Iterator[None]:
+    def _stopped_with_caller(self, request: BranchRequest, call: OutgoingCall) -> Iterator[None]:
         if self._host.stop is None or not self._host.stop.is_delivered:
             self._stoppable[request] = call
         try:
@@ -128,7 +128,7 @@ class AwaitedCalls:
         for request in [*self._stoppable]:
             self._pass_on_stop(request)
 
-    def _pass_on_stop(self, request: Request) -> None:
+    def _pass_on_stop(self, request: BranchRequest) -> None:
         stop, index, call = self._host.stop, request.subject, self._stoppable.pop(request, None)
         if call is None or stop is None or not stop.is_delivered or self._attempt.is_closed:
             return
@@ -151,7 +151,7 @@ class AwaitedCalls:
         """Note that the attempt has failed (rule 5)."""
         for index in self._failed:
             if self._journal.get(Kind.CAUGHT, index) is None and index not in self._journal.failures:
-                self._attempt.recorder.add(Entry(Kind.RETRIED, index))
+                self._attempt.recorder.add(JournalEntry(Kind.RETRIED, index))
         self._failed.clear()
 
     def finish(self) -> None:
@@ -164,7 +164,7 @@ class AwaitedCalls:
 
     # ------------------------------------------------------------------ outcomes
 
-    async def _outcome(self, call: OutgoingCall, request: Request, index: int) -> bytes:
+    async def _outcome(self, call: OutgoingCall, request: BranchRequest, index: int) -> bytes:
         attempt, recorder = self._attempt, self._attempt.recorder
         request.entry = entry = self._journal.get(Kind.RETURNED, index)
         if entry is None:
@@ -200,7 +200,7 @@ class AwaitedCalls:
                     return _as_seq(seqs[index - first])
                 else:
                     for seq in seqs[self.seqs_logged - first :]:
-                        self._attempt.recorder.add(Entry(Kind.STORED, self.seqs_logged, 0, _as_seq(seq)))
+                        self._attempt.recorder.add(JournalEntry(Kind.STORED, self.seqs_logged, 0, _as_seq(seq)))
                         self.seqs_logged += 1
         return int(stored.value)
 
@@ -225,7 +225,7 @@ class AwaitedCalls:
             self._names.discard(key)
             raise
 
-    async def _index_of(self, call: OutgoingCall, request: Request) -> int:
+    async def _index_of(self, call: OutgoingCall, request: BranchRequest) -> int:
         record = request.call = call_record(call.session, call.method, call.arguments, request.branch.id, call.name)
         wait = self._waits[id(call.send)] = _Wait(call, request, record)
         try:
@@ -248,7 +248,7 @@ class AwaitedCalls:
             raise wait.error or UsageError(f"the call of {call.method} to {call.session!r} has left one-way: {advice}")
         return request.subject
 
-    async def _match(self, request: Request, record: CallRecord) -> int | None:
+    async def _match(self, request: BranchRequest, record: CallRecord) -> int | None:
         attempt, journal = self._attempt, self._journal
         try:
             if (index := self._calls.at_once(record)) is None:
@@ -256,14 +256,14 @@ class AwaitedCalls:
                 await attempt.defer(request)
                 waiting = [one.id for one in request.branch.lineage() if one is request.branch or not one.is_inside]
                 index = self._calls.at_last(record, waiting, attempt.stalls.is_on_its_way)
-        except Mismatch as mismatch:
+        except RecordTaken as mismatch:
             guessed = journal.get(Kind.GUESSED, mismatch.index)
             if guessed is not None and guessed.value == journal.works:
-                attempt.recorder.add(Entry(Kind.PINNED, mismatch.index, 0, mismatch.is_same_shape))
+                attempt.recorder.add(JournalEntry(Kind.PINNED, mismatch.index, 0, mismatch.is_same_shape))
                 self.must_restart = True
             raise attempt.mistake(str(mismatch)) from None
         if index is not None and journal.calls[index].digest != record.digest and not journal.get(Kind.GUESSED, index):
-            attempt.recorder.add(Entry(Kind.GUESSED, index, 0, journal.works))
+            attempt.recorder.add(JournalEntry(Kind.GUESSED, index, 0, journal.works))
         return index
 
     def _check_chain(self, call: OutgoingCall) -> None:
@@ -326,11 +326,11 @@ class AwaitedCalls:
         for position, record in enumerate(records):
             if position in new:
                 index = len(self._journal.calls)
-                recorder.add(Entry(Kind.CALLED, index, 0, record))
+                recorder.add(JournalEntry(Kind.CALLED, index, 0, record))
                 attempt.identify(new[position].request, index)
                 attempt.begin(new[position].request)
             else:
-                recorder.add(Entry(Kind.LEFT, "", 0, record))
+                recorder.add(JournalEntry(Kind.LEFT, "", 0, record))
 
     def _as_awaited(self, call: OutgoingCall, content: Content) -> Content:
         body = pack_call(CALL, call.method, call.arguments, False, [*self._chain])

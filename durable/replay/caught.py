@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from trilogue.durable.replay.branches import Branch, Branches
 from trilogue.durable.replay.inputs import Input
-from trilogue.durable.replay.journal import Entry, Subject
+from trilogue.durable.replay.journal import JournalEntry, Subject
 from trilogue.durable.replay.task_states import has_returned, is_unseen, is_unwinding
 
 INSPECTED_FAILURES_MAX: Final = 64  # Rule 2 inspects the running holders of the newest failures only, which bounds its cost.
@@ -27,7 +27,7 @@ INSPECTED_FAILURES_MAX: Final = 64  # Rule 2 inspects the running holders of the
 class OpenFailure:
     """A failure that no request has acted on. `entry` records it once one has."""
 
-    entry: Entry
+    entry: JournalEntry
     subject: Subject  # The request that has failed. For a timeout, that is the one that it has cancelled, if any.
     inputs: list[Input] | None = None  # Of a step.
     error: BaseException | None = None

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from trilogue.client.commits.commits import pack, unpack
-from trilogue.durable.replay.journal import CallRecord, Entry, Journal, Kind, StepResult, entry_of
+from trilogue.durable.replay.journal import CallJournal, CallRecord, JournalEntry, Kind, StepResult, entry_of
 
 NOTES: Final = ""
 CALLS: Final = "\0awaited calls"
@@ -38,7 +38,7 @@ class _Call(NamedTuple):
     is_open: bool
 
 
-def as_steps(journal: Journal) -> dict[str, bytes]:
+def as_steps(journal: CallJournal) -> dict[str, bytes]:
     """Return the `steps` of a commit that holds the journal."""
     steps, marks, entries = {}, {}, []
     for entry in journal.entries:
@@ -60,7 +60,7 @@ def as_steps(journal: Journal) -> dict[str, bytes]:
     return steps
 
 
-def _calls_in(journal: Journal) -> Iterator[_Call]:
+def _calls_in(journal: CallJournal) -> Iterator[_Call]:
     for index, call in enumerate(journal.calls):
         returned = journal.get(Kind.RETURNED, index)
         outcome = None if returned is None else returned.value
@@ -71,15 +71,15 @@ def _crc_of(steps: Mapping[str, bytes]) -> int:
     return crc32(b"".join([value for name, value in steps.items() if name != NOTES]))
 
 
-def journal_of(steps: Mapping[str, bytes], logged: Sequence[bytes] = ()) -> Journal:
+def journal_of(steps: Mapping[str, bytes], logged: Sequence[bytes] = ()) -> CallJournal:
     """Return the journal that consists of the `logged` entries, or else the one in a commit's `steps`."""
     if logged or not steps:
-        return Journal(map(entry_of, logged), sum(map(len, logged)))
+        return CallJournal(map(entry_of, logged), sum(map(len, logged)))
     notes = _Notes(*unpack(steps[NOTES])[: len(_Notes._fields)]) if NOTES in steps else _Notes()
     records, left, *_ = unpack(steps[CALLS]) if CALLS in steps else ((), ())
     calls = [_Call(*fields[: len(_Call._fields)]) for fields in records]
     if notes.crc == _crc_of(steps):
-        entries = [Entry(kind, subject, place, value) for kind, subject, place, value, *_ in notes.entries]
+        entries = [JournalEntry(kind, subject, place, value) for kind, subject, place, value, *_ in notes.entries]
     else:
         entries = [*_derived(steps, notes, calls, left)]
     for entry in entries:
@@ -87,25 +87,25 @@ def journal_of(steps: Mapping[str, bytes], logged: Sequence[bytes] = ()) -> Jour
             entry.value = StepResult(steps[entry.subject], notes.marks.get(entry.subject))
         elif entry.kind == Kind.RETURNED and isinstance(entry.subject, int):
             entry.value = calls[entry.subject].outcome
-    return Journal(entries, sum(len(name) + len(value) for name, value in steps.items()))
+    return CallJournal(entries, sum(len(name) + len(value) for name, value in steps.items()))
 
 
-def _derived(steps: Mapping[str, bytes], notes: _Notes, calls: Sequence[_Call], left: Sequence[Any]) -> Iterator[Entry]:
+def _derived(steps: Mapping[str, bytes], notes: _Notes, calls: Sequence[_Call], left: Sequence[Any]) -> Iterator[JournalEntry]:
     places = count(1)
-    yield Entry(Kind.SHARED_SERIES, "")
+    yield JournalEntry(Kind.SHARED_SERIES, "")
     for name, runs in notes.failures.items():
         for repeats, failure in runs:
             kind = Kind.FAILED if isinstance(failure, list) else Kind.TIMED_OUT
-            yield from (Entry(kind, name, 0, failure) for _ in range(repeats))
+            yield from (JournalEntry(kind, name, 0, failure) for _ in range(repeats))
     for name in steps:
         if name not in (NOTES, CALLS):
-            yield Entry(Kind.RETURNED, name, 0 if name in notes.failures else next(places))
+            yield JournalEntry(Kind.RETURNED, name, 0 if name in notes.failures else next(places))
     for index, call in enumerate(calls):
-        yield Entry(Kind.CALLED, index, 0, CallRecord(call.session, call.method, call.digest))
-        yield Entry(Kind.REQUESTED, index, next(places), (b"", 0))
+        yield JournalEntry(Kind.CALLED, index, 0, CallRecord(call.session, call.method, call.digest))
+        yield JournalEntry(Kind.REQUESTED, index, next(places), (b"", 0))
         if not call.is_open:
-            yield Entry(Kind.RETRIED, index)
+            yield JournalEntry(Kind.RETRIED, index)
         if call.outcome is not None:
-            yield Entry(Kind.RETURNED, index)
+            yield JournalEntry(Kind.RETURNED, index)
     for session, method, sends in left:
-        yield from (Entry(Kind.LEFT, "", 0, CallRecord(session, method, b"")) for _ in range(sends))
+        yield from (JournalEntry(Kind.LEFT, "", 0, CallRecord(session, method, b"")) for _ in range(sends))

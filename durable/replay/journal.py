@@ -33,7 +33,7 @@ Subject = str | int | bytes
 class Kind(IntEnum):
     """The kinds of entries, and their values."""
 
-    REQUESTED = 1  # An `Origin`.
+    REQUESTED = 1  # An `RequestOrigin`.
     RETURNED = 2  # A `StepResult`, or a call's outcome. None if only the called actor has that outcome.
     FAILED = 3  # A step's exception (``failures``).
     TIMED_OUT = 4  # The seconds after which a timeout cancelled the request.
@@ -57,7 +57,7 @@ class Kind(IntEnum):
 FAILURES: Final = (Kind.FAILED, Kind.TIMED_OUT, Kind.CANCELLED)
 
 
-class Origin(NamedTuple):
+class RequestOrigin(NamedTuple):
     """The branch that made a request, and the time since that branch's previous outcome."""
 
     branch: bytes
@@ -93,7 +93,7 @@ class CallRecord(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class Entry:
+class JournalEntry:
     """One fact about the event. Its `place` is 0 if its order does not matter."""
 
     kind: int
@@ -107,30 +107,30 @@ class Entry:
         return packed
 
 
-def entry_of(packed: bytes) -> Entry:
+def entry_of(packed: bytes) -> JournalEntry:
     """Decode an entry, ignoring fields from later versions."""
     kind, subject, place, value, *_ = unpack(packed)
-    return Entry(kind, subject, place, value)
+    return JournalEntry(kind, subject, place, value)
 
 
-class Journal:
+class CallJournal:
     """The entries, indexed by their subjects."""
 
-    def __init__(self, entries: Iterable[Entry] = (), size_bytes: int = 0) -> None:
-        self.entries: list[Entry] = []
+    def __init__(self, entries: Iterable[JournalEntry] = (), size_bytes: int = 0) -> None:
+        self.entries: list[JournalEntry] = []
         self.size_bytes = size_bytes
         self.calls: list[CallRecord] = []
         self.left: list[CallRecord] = []
-        self.failures: dict[Subject, list[Entry]] = {}
+        self.failures: dict[Subject, list[JournalEntry]] = {}
         self.requests = 0
         self.works = 0  # Grows with each new request, and each step's result.
         self.timers = 0
         self._last_place = 0
-        self._single: dict[tuple[int, Subject], Entry] = {}
+        self._single: dict[tuple[int, Subject], JournalEntry] = {}
         for entry in entries:
             self.add(entry)
 
-    def get(self, kind: Kind, subject: Subject) -> Entry | None:
+    def get(self, kind: Kind, subject: Subject) -> JournalEntry | None:
         """Return the subject's entry of a kind of which it has at most one."""
         return self._single.get((kind, subject))
 
@@ -139,7 +139,7 @@ class Journal:
         self._last_place += 1
         return self._last_place
 
-    def add(self, entry: Entry, size_bytes: int = 0) -> None:
+    def add(self, entry: JournalEntry, size_bytes: int = 0) -> None:
         """Append an entry."""
         self.entries.append(entry)
         self.size_bytes += size_bytes
@@ -163,20 +163,20 @@ class Journal:
         if self.size_bytes + size_bytes > JOURNAL_BYTES_MAX:
             raise MessageTooLarge(f"the steps and awaited calls of one call may take {JOURNAL_BYTES_MAX:,} bytes: {advice}")
 
-    def origin_of(self, subject: Subject) -> Origin:
+    def origin_of(self, subject: Subject) -> RequestOrigin:
         """Return the origin of a request, or the handler's own branch if that is unknown."""
         entry = self.get(Kind.REQUESTED, subject)
-        return Origin(b"", 0) if entry is None else Origin(*entry.value[: len(Origin._fields)])
+        return RequestOrigin(b"", 0) if entry is None else RequestOrigin(*entry.value[: len(RequestOrigin._fields)])
 
     def is_void(self, subject: Subject) -> bool:
         """Return whether this is a failed call that later attempts make again."""
         return isinstance(subject, int) and self.get(Kind.RETRIED, subject) is not None
 
-    def in_order(self) -> list[Entry]:
+    def in_order(self) -> list[JournalEntry]:
         """Return what the next attempt must repeat."""
         return sorted(filter(self._is_repeated, self.entries), key=attrgetter("place"))
 
-    def _is_repeated(self, entry: Entry) -> bool:
+    def _is_repeated(self, entry: JournalEntry) -> bool:
         if not entry.place or self.is_void(entry.subject):
             return False
         failures = self.failures.get(entry.subject)

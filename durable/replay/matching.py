@@ -8,7 +8,7 @@ A call can take only the record of a call to the same method of the same actor, 
    arguments, because pools move work between branches. Next comes the same shape, if that record's branch is not on its way to
    it. Last comes the next record of its own branch, or of an ancestor that waits for it, because any argument may vary.
    Otherwise the call is new.
-3. If a call fits a record better than the call that has taken it, that record has gone to other work: a `Mismatch`.
+3. If a call fits a record better than the call that has taken it, that record has gone to other work: a `RecordTaken`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import Final, Generic, TypeVar
 from trilogue.client.calls.call_messages import Arguments
 from trilogue.client.commits.commits import pack
 from trilogue.client.values.value_format import split
-from trilogue.durable.replay.journal import CallRecord, Journal, Kind
+from trilogue.durable.replay.journal import CallJournal, CallRecord, Kind
 
 T = TypeVar("T")
 
@@ -55,7 +55,7 @@ def _shown(value: bytes | str) -> str:
     return repr(data)
 
 
-class Mismatch(Exception):
+class RecordTaken(Exception):
     """The record with this `index` belongs to `call`, but `taker` has taken it."""
 
     def __init__(self, index: int, call: CallRecord, taker: CallRecord) -> None:
@@ -98,7 +98,7 @@ class _Untaken:
 class CallMatcher:
     """Matches the awaited calls of one attempt."""
 
-    def __init__(self, journal: Journal) -> None:
+    def __init__(self, journal: CallJournal) -> None:
         self._records = journal.calls
         self._untaken = _Untaken()
         self._guesses: dict[tuple[str, str, bytes], tuple[int, CallRecord]] = {}  # By what the taker lacked.
@@ -123,7 +123,7 @@ class CallMatcher:
         return (call.session, call.method) in self._void
 
     def at_once(self, call: CallRecord) -> int | None:
-        """Take the call's record by rule 1, and return its index. Raises `Mismatch`."""
+        """Take the call's record by rule 1, and return its index. Raises `RecordTaken`."""
         first = self._untaken.first
         index = first(call, ("name", call.name), ("equal", call.digest, call.branch), ("equal", call.digest, None))
         if index is None and first(call, ("equal", call.digest)) is None and self._may_guess(call):
@@ -132,7 +132,7 @@ class CallMatcher:
         return self._take(index, call)
 
     def at_last(self, call: CallRecord, lineage: Sequence[bytes], is_on_its_way: Callable[[int], bool]) -> int | None:
-        """Take the call's record by rule 2, and return its index, or None for a new call. Raises `Mismatch`."""
+        """Take the call's record by rule 2, and return its index, or None for a new call. Raises `RecordTaken`."""
         first = self._untaken.first
         index = first(call, ("equal", call.digest), None if call.name else ("named", call.shape))
         if index is None and self._may_guess(call):
@@ -155,7 +155,7 @@ class CallMatcher:
     def _check(self, call: CallRecord, digest: bytes) -> None:
         if (guess := self._guesses.get((call.session, call.method, digest))) is not None:
             index, taker = guess
-            raise Mismatch(index, call, taker)
+            raise RecordTaken(index, call, taker)
 
     def _take(self, index: int | None, call: CallRecord) -> int | None:
         if index is not None:

@@ -25,8 +25,8 @@ from trilogue.client.values.value_format import SEALED, BadValue, Memory, join, 
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.inputs import Input, Inputs, are_same
-from trilogue.durable.replay.journal import RESULT_BYTES_MAX, Entry, Kind, StepResult
-from trilogue.durable.replay.replay_order import Request
+from trilogue.durable.replay.journal import RESULT_BYTES_MAX, JournalEntry, Kind, StepResult
+from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.step_runs import RunListener, StepRun, current_run
 from trilogue.durable.retries import RetryPolicy, attempts_allowed_by
 
@@ -126,7 +126,7 @@ class Steps:
         finally:
             use.running -= 1
 
-    async def _work(self, request: Request, name: str, work: Callable[[], Any]) -> Entry:
+    async def _work(self, request: BranchRequest, name: str, work: Callable[[], Any]) -> JournalEntry:
         """Run the step, and return the entry of its result."""
         attempt, inputs = self._attempt, self._uses[name].inputs
         await attempt.defer(request)
@@ -144,7 +144,7 @@ class Steps:
             if attempt.is_closed:
                 raise
             if attempt.journal.get(Kind.RETRIED, name) is None:
-                attempt.recorder.add(Entry(Kind.RETRIED, name))
+                attempt.recorder.add(JournalEntry(Kind.RETRIED, name))
             await attempt.deliver(request, entry := attempt.arrive(request, Kind.FAILED, describe(error)))
             attempt.failed(OpenFailure(entry, name, inputs, error), request.branch)
             raise

@@ -11,7 +11,7 @@ from typing import Final
 from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.client.commits.commits import pack
 from trilogue.durable.replay.inline_form import NOTES, as_steps, journal_of
-from trilogue.durable.replay.journal import Entry, Kind
+from trilogue.durable.replay.journal import JournalEntry, Kind
 
 INLINE_BYTES_MAX: Final = 32 << 10
 INLINE_ENTRIES_MAX: Final = 256
@@ -49,7 +49,7 @@ class Recorder:
             text = f"steps and awaited calls take {self._inline_bytes + size_bytes:,} bytes, which do not fit into a commit"
             raise MessageTooLarge(f"{text}: upgrade all workers and machines")
 
-    def add(self, entry: Entry) -> Entry:
+    def add(self, entry: JournalEntry) -> JournalEntry:
         """Record the entry, and return it."""
         size_bytes = len(entry.packed())
         self.journal.add(entry, size_bytes)

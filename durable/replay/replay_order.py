@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
-from trilogue.durable.replay.journal import CallRecord, Entry, Journal, Kind, Subject
+from trilogue.durable.replay.journal import CallJournal, CallRecord, JournalEntry, Kind, Subject
 from trilogue.durable.replay.wait_matching import WaitName
 
 QUIET_ITERATIONS: Final = 4
@@ -31,7 +31,7 @@ UNINTERRUPTED_OUTCOMES_MAX: Final = 256
 
 
 @dataclass(slots=True, eq=False)
-class Request:
+class BranchRequest:
     """A step, an awaited call or a wait, from the moment at which a branch makes it until the branch has its outcome."""
 
     branch: Branch
@@ -39,7 +39,7 @@ class Request:
     subject: Subject | None = None  # None while a call or a wait looks for its record.
     call: CallRecord | None = None
     wait: WaitName | None = None
-    entry: Entry | None = None  # The outcome that it is about to get.
+    entry: JournalEntry | None = None  # The outcome that it is about to get.
     is_retry: bool = False  # True if it has failed in an earlier attempt, without being caught.
     is_inserted: bool = False
     is_nested: bool = False  # True within a step. A replay that skips that step does not repeat it, so it has no place.
@@ -55,11 +55,11 @@ class Gate(NamedTuple):
 class ReplayOrder:
     """The line of one attempt. `on_stall` is called when the branches are quiet, and the replay holds one of them back."""
 
-    def __init__(self, journal: Journal, branches: Branches, on_fire: Callable[[BranchTimer, Entry], None]) -> None:
+    def __init__(self, journal: CallJournal, branches: Branches, on_fire: Callable[[BranchTimer, JournalEntry], None]) -> None:
         self.line = OrderedDict.fromkeys(journal.in_order())
-        self.waiters: dict[Entry, asyncio.Future[None] | BranchTimer | Gate] = {}
-        self.deferred: dict[Request, asyncio.Future[None]] = {}
-        self.timers: dict[BranchTimer, Entry | None] = {}  # The held timers, and their entries in the line.
+        self.waiters: dict[JournalEntry, asyncio.Future[None] | BranchTimer | Gate] = {}
+        self.deferred: dict[BranchRequest, asyncio.Future[None]] = {}
+        self.timers: dict[BranchTimer, JournalEntry | None] = {}  # The held timers, and their entries in the line.
         self.recorded = set(self.line)  # The recorded entries that have not passed.
         self.on_stall: Callable[[], None] = lambda: None
         self._journal = journal
@@ -70,7 +70,7 @@ class ReplayOrder:
 
     # ------------------------------------------------------------------ requests
 
-    def place_for(self, request: Request) -> int:
+    def place_for(self, request: BranchRequest) -> int:
         """Return the place of something that happens to the request now."""
         if request.is_nested:
             return 0
@@ -78,7 +78,7 @@ class ReplayOrder:
             return next(one for one in self.line if one in self.recorded).place - 1
         return self._journal.next_place()
 
-    def enqueue(self, request: Request, entry: Entry) -> None:
+    def enqueue(self, request: BranchRequest, entry: JournalEntry) -> None:
         """Put the request's new outcome into the line."""
         request.entry = entry
         if request.is_nested:
@@ -87,7 +87,7 @@ class ReplayOrder:
         if request.is_inserted and self.recorded:
             self.line.move_to_end(entry, last=False)
 
-    def drop(self, entry: Entry | None) -> None:
+    def drop(self, entry: JournalEntry | None) -> None:
         """Take an entry out of the line, wherever it is."""
         if entry in self.line:
             assert entry is not None
@@ -96,7 +96,7 @@ class ReplayOrder:
             self.recorded.discard(entry)
         self.stir()
 
-    async def turn(self, request: Request, entry: Entry) -> None:
+    async def turn(self, request: BranchRequest, entry: JournalEntry) -> None:
         """Wait until the request may have this outcome."""
         request.entry = entry
         if entry not in self.line or request.is_nested or self._is_closed:
@@ -110,7 +110,7 @@ class ReplayOrder:
         self.waiters[entry] = future = asyncio.get_running_loop().create_future()
         await self._hold(request.branch, future)
 
-    async def defer(self, request: Request) -> None:
+    async def defer(self, request: BranchRequest) -> None:
         """Wait until new work may begin (rule 2)."""
         is_free = request.is_inserted or request.is_nested or self._is_closed or self._branches.root.task is None
         if (self.recorded or self.deferred) and not is_free:
@@ -120,7 +120,7 @@ class ReplayOrder:
             finally:
                 self.deferred.pop(request, None)
 
-    def insert(self, request: Request) -> None:
+    def insert(self, request: BranchRequest) -> None:
         """Let deferred work begin during the replay (rule 4)."""
         request.is_inserted = True
         _wake(self.deferred.pop(request))
@@ -150,7 +150,7 @@ class ReplayOrder:
 
     def enqueue_timer(self, timer: BranchTimer) -> None:
         """Let a due timer fire after the outcomes that have already arrived."""
-        entry = Entry(Kind.FIRED, timer.id, self._journal.next_place(), False)
+        entry = JournalEntry(Kind.FIRED, timer.id, self._journal.next_place(), False)
         self.line[entry] = None
         self._hold_timer(timer, entry)
         self._start_ticking()
@@ -168,7 +168,7 @@ class ReplayOrder:
             if timer.is_held and not timer.is_sleep and self.timers[timer] is None:
                 self._resume(timer)
 
-    def _hold_timer(self, timer: BranchTimer, entry: Entry | None) -> None:
+    def _hold_timer(self, timer: BranchTimer, entry: JournalEntry | None) -> None:
         timer.is_held = True
         self.timers[timer] = entry
         if entry is not None:
@@ -183,7 +183,7 @@ class ReplayOrder:
 
     # ------------------------------------------------------------------ the line
 
-    def add_gate(self, entry: Entry, gate: Gate) -> None:
+    def add_gate(self, entry: JournalEntry, gate: Gate) -> None:
         """Let a gate wait for an entry. If that is new, it joins the line like a recorded one, so that new work is deferred."""
         self.line[entry] = None
         self.recorded.add(entry)
@@ -196,7 +196,7 @@ class ReplayOrder:
         if self.waiters or self.deferred or self.timers:
             self._start_ticking()
 
-    def give(self, entry: Entry) -> None:
+    def give(self, entry: JournalEntry) -> None:
         """Pass an entry, and wake what waits for it."""
         waiter, is_recorded = self.waiters.get(entry), entry in self.recorded
         self.drop(entry)
@@ -248,7 +248,7 @@ class ReplayOrder:
         elif self.recorded:
             self.on_stall()
 
-    def _may_pass(self, entry: Entry) -> bool:
+    def _may_pass(self, entry: JournalEntry) -> bool:
         if isinstance(waiter := self.waiters.get(entry), BranchTimer):
             return waiter.is_due or entry.value or waiter.branch.slept_s + waiter.delay_s > AWAITED_SLEEPS_S_MAX
         return waiter.may_pass() if isinstance(waiter, Gate) else waiter is not None

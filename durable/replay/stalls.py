@@ -17,8 +17,8 @@ from itertools import takewhile
 from typing import Final
 
 from trilogue.durable.replay.branches import Branch, Branches
-from trilogue.durable.replay.journal import Entry, Journal, Kind, Subject
-from trilogue.durable.replay.replay_order import ReplayOrder, Request
+from trilogue.durable.replay.journal import CallJournal, JournalEntry, Kind, Subject
+from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder
 from trilogue.durable.replay.task_states import Waiting, waiting_of
 from trilogue.durable.replay.wait_matching import name_of
 
@@ -32,13 +32,13 @@ DETOURS_MAX: Final = 32  # After this many uses of rules 3a and 3b for one entry
 class Stalls:
     """Watches the replay of one attempt."""
 
-    def __init__(self, journal: Journal, branches: Branches, order: ReplayOrder) -> None:
+    def __init__(self, journal: CallJournal, branches: Branches, order: ReplayOrder) -> None:
         self._journal = journal
         self._branches = branches
         self._order = order
         self._watcher: asyncio.Task[None] | None = None
         self._busy: Branch | None = None  # The branch that was busy at the last look.
-        self._entry: Entry | None = None  # The entry that the replay waits for.
+        self._entry: JournalEntry | None = None  # The entry that the replay waits for.
         self._waited_s = 0.0
         self._detours = 0
         self._patience_s = self._lock_patience_s = PATIENCE_S
@@ -69,7 +69,7 @@ class Stalls:
         owner = self._owner_of(subject)
         return not owner.is_inside and waiting_of(owner, self._branches) in (Waiting.LOCK, Waiting.OTHER)
 
-    async def _look_later(self, entry: Entry) -> None:
+    async def _look_later(self, entry: JournalEntry) -> None:
         delay_s = min(LOOK_FIRST_S + self._waited_s / 2, LOOK_S_MAX)
         await asyncio.sleep(delay_s)
         self._watcher = None
@@ -80,7 +80,7 @@ class Stalls:
     def _owner_of(self, subject: Subject) -> Branch:
         return self._branches.nearest(self._journal.origin_of(subject).branch)
 
-    def _continue(self, entry: Entry) -> bool:
+    def _continue(self, entry: JournalEntry) -> bool:
         order, owner = self._order, self._owner_of(entry.subject)
         if owner.is_held and (equal := self._calls_like(entry, "digest")):  # A pool has given its work to another branch.
             order.insert(equal[0])
@@ -106,7 +106,7 @@ class Stalls:
         self._take_detour(likely, is_locked)
         return True
 
-    def _take_detour(self, likely: list[Request], is_locked: bool) -> None:
+    def _take_detour(self, likely: list[BranchRequest], is_locked: bool) -> None:
         order = self._order
         awaited = next((one for one in order.line if one in order.waiters), None)
         may_detour = self._detours <= DETOURS_MAX
@@ -119,7 +119,7 @@ class Stalls:
             for one in [*takewhile(lambda one: one is not awaited and one in order.recorded, order.line)]:
                 order.drop(one)
 
-    def _calls_like(self, entry: Entry, field: str) -> list[Request]:
+    def _calls_like(self, entry: JournalEntry, field: str) -> list[BranchRequest]:
         """Return the deferred calls that have no record, and equal the entry's call in this field. A wait has only a name."""
         if entry.kind == Kind.REQUESTED and isinstance(entry.subject, bytes):
             return [one for one in self._order.deferred if one.subject is None and one.wait == name_of(entry.subject)]

@@ -17,7 +17,7 @@ from typing import Any
 
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.branches import current_task
-from trilogue.durable.replay.journal import Entry, Kind
+from trilogue.durable.replay.journal import JournalEntry, Kind
 from trilogue.durable.replay.replay_order import Gate
 from trilogue.durable.replay.task_states import Waiting, position_of, waiting_of
 
@@ -34,7 +34,7 @@ class Stop:
         self._is_recorded = recorded is not None
         self._precedes_handler = current_task() is attempt.branches.root.task
         self._watched: asyncio.Future[Any] | None = None
-        self._entry = recorded or Entry(Kind.STOPPED, "", attempt.journal.next_place())
+        self._entry = recorded or JournalEntry(Kind.STOPPED, "", attempt.journal.next_place())
         attempt.order.add_gate(self._entry, Gate(self._may_pass, self._deliver))
 
     @property

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Final
 
 from trilogue.durable.replay.branches import ID_PART_BYTES
-from trilogue.durable.replay.journal import Entry, Journal, Kind
+from trilogue.durable.replay.journal import CallJournal, JournalEntry, Kind
 
 SLEEP: Final = b"sleep"
 SIGNAL: Final = b"signal"
@@ -31,7 +31,7 @@ def name_of(subject: bytes) -> WaitName:
 class WaitMatcher:
     """Gives the waits of one attempt their subjects."""
 
-    def __init__(self, journal: Journal) -> None:
+    def __init__(self, journal: CallJournal) -> None:
         self._journal = journal
         self._counts = Counter[tuple[WaitName, bytes]]()
         self._taken: set[bytes] = set()
@@ -54,7 +54,7 @@ class WaitMatcher:
         untaken = self._untaken.get(name_of(subject), {})
         return bool(untaken) and subject not in untaken
 
-    def moved(self, name: WaitName, is_ahead: Callable[[Entry], bool], next_entry: Entry | None) -> bytes | None:
+    def moved(self, name: WaitName, is_ahead: Callable[[JournalEntry], bool], next_entry: JournalEntry | None) -> bytes | None:
         """Apply rule 2. The replay has reached `next_entry`, and `is_ahead` says whether it has yet to pass an entry."""
         for subject in self._untaken.get(name, ()):
             requested = self._journal.get(Kind.REQUESTED, subject)

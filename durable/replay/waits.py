@@ -18,11 +18,11 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple, Protocol
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
-from trilogue.client.commits.signals import LISTED_NAMES_MAX, Signal, Suspension
+from trilogue.client.commits.signals import LISTED_NAMES_MAX, CallSignal, Suspension
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.branches import Branch
-from trilogue.durable.replay.journal import Entry, Kind
-from trilogue.durable.replay.replay_order import Request
+from trilogue.durable.replay.journal import JournalEntry, Kind
+from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.task_states import Waiting, waiting_of
 from trilogue.durable.replay.wait_matching import SIGNAL, SLEEP, WaitMatcher
 
@@ -44,7 +44,7 @@ class WaitsHost(Protocol):
     def warn(self, key: str, text: str) -> None:
         """Report a probable mistake, once for each key."""
 
-    def signals(self) -> Sequence[Signal]:
+    def signals(self) -> Sequence[CallSignal]:
         """Return the signals that the newest known commit has for the current event."""
 
     def wait(self, woken: asyncio.Future[None], due_us: int) -> Awaitable[None]:
@@ -64,10 +64,10 @@ class _Wait:
     decode: Decoder | None  # None for a sleep.
     due_us: int = 0
     woken: asyncio.Future[None] | None = None
-    signal: Signal | None = None  # The one that it is about to get.
+    signal: CallSignal | None = None  # The one that it is about to get.
 
 
-class Waits:
+class WaitRunner:
     """Runs and replays waits. `taken` and `timed_out` have what the next commit must report."""
 
     def __init__(self, attempt: Attempt, host: WaitsHost) -> None:
@@ -100,7 +100,7 @@ class Waits:
             except UsageError as error:
                 raise attempt.mistake(f"the stored signal {name!r} cannot be loaded: {error}") from None
 
-    async def _identify(self, request: Request, wait: _Wait) -> bytes:
+    async def _identify(self, request: BranchRequest, wait: _Wait) -> bytes:
         attempt, order = self._attempt, self._attempt.order
         name = request.wait = SLEEP if wait.decode is None else SIGNAL, wait.name.encode(errors="surrogatepass")
         subject = self._matcher.own_subject(name, request.branch.id)
@@ -112,7 +112,7 @@ class Waits:
         attempt.identify(request, subject)
         return subject
 
-    def _begin(self, request: Request, subject: bytes, wait: _Wait, delay_us: int | None) -> None:
+    def _begin(self, request: BranchRequest, subject: bytes, wait: _Wait, delay_us: int | None) -> None:
         attempt = self._attempt
         if (entry := attempt.journal.get(Kind.WAITING, subject)) is None:
             try:
@@ -120,12 +120,12 @@ class Waits:
             except MessageTooLarge as error:
                 raise attempt.mistake(f"the wait {wait.name!r} cannot begin: {error}") from None
             due_us = 0 if delay_us is None else self._host.now_us() + delay_us
-            entry = attempt.recorder.add(Entry(Kind.WAITING, subject, 0, due_us))
+            entry = attempt.recorder.add(JournalEntry(Kind.WAITING, subject, 0, due_us))
             attempt.commit_soon()
         attempt.begin(request)
         wait.due_us = entry.value
 
-    async def _outcome(self, request: Request, wait: _Wait) -> Entry:
+    async def _outcome(self, request: BranchRequest, wait: _Wait) -> JournalEntry:
         attempt = self._attempt
         try:
             await self._until_woken(request.branch, wait)
@@ -183,7 +183,7 @@ class Waits:
                 self._take(signal, refusal)
                 self._host.warn("signal", f"{self._host.session!r} has refused the signal {signal.name!r}: {refusal}")
 
-    def _refusal_of(self, signal: Signal, decode: Decoder) -> str:
+    def _refusal_of(self, signal: CallSignal, decode: Decoder) -> str:
         try:
             self._attempt.recorder.check_room(signal.size_bytes)
             decode(signal.value)
@@ -191,7 +191,7 @@ class Waits:
             return (str(error) or type(error).__name__)[:REFUSAL_CHARACTERS_MAX].encode(errors="replace").decode()
         return ""
 
-    def _take(self, signal: Signal, refusal: str) -> None:
+    def _take(self, signal: CallSignal, refusal: str) -> None:
         self.taken[signal.token] = refusal
         self._attempt.commit_soon(TAKEN_UNSAVED_S_MAX)
 

@@ -28,8 +28,8 @@ from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.calls.call_messages import CALL, kind_and_method
 from trilogue.client.commits.commits import pack
-from trilogue.durable.workers.effects import HandledSession, Party
-from trilogue.durable.workers.waits import Waits
+from trilogue.durable.workers.effects import HandledSession, PartyQueues
+from trilogue.durable.workers.waits import WaitingSessions
 
 if TYPE_CHECKING:
     from trilogue.durable.handlers.group import Handler
@@ -57,9 +57,9 @@ class Backlog:
         # The packed runs of each session. Unlike lists, bytes add nothing to the pauses of the garbage collector.
         self.queued: dict[str, bytearray] = {}
         self.starting: set[HandledSession] = set()
-        self.waits = Waits()
-        self._parties: dict[Hashable, Party] = {}
-        self._waiting: OrderedDict[Party, None] = OrderedDict()  # The parties with queues, in the order of their turns.
+        self.waits = WaitingSessions()
+        self._parties: dict[Hashable, PartyQueues] = {}
+        self._waiting: OrderedDict[PartyQueues, None] = OrderedDict()  # The parties with queues, in the order of their turns.
         self._new_bytes = self._old_bytes = 0
         self._bytes_max = limits.busy_bytes_max // 4
         self._active_max = limits.calls_at_once_max - limits.calls_at_once_max // 64  # The rest is for prompt sessions.
@@ -67,7 +67,7 @@ class Backlog:
 
     # ------------------------------------------------------------------ turns
 
-    def party_of(self, run: Run, handler: Handler, *, is_old: bool) -> Party:
+    def party_of(self, run: Run, handler: Handler, *, is_old: bool) -> PartyQueues:
         """Return the run's party. Pass it to `begin` or to `add` next."""
         sender_id = run.sender_id
         origin = sender_id.partition("/")[0] if sender_id[0] == "@" else sender_id[-OUTBOX_ID_HEX_DIGITS:]
@@ -75,10 +75,10 @@ class Backlog:
         key = origin, handler.pattern, call, is_old
         if (party := self._parties.get(key)) is None:
             is_awaited = sender_id[0] == "@" and call.startswith(_AWAITED)
-            party = self._parties[key] = Party(key, (handler.pattern, call), is_old, is_awaited)
+            party = self._parties[key] = PartyQueues(key, (handler.pattern, call), is_old, is_awaited)
         return party
 
-    def has_turn(self, party: Party, busy: int) -> bool:
+    def has_turn(self, party: PartyQueues, busy: int) -> bool:
         """Return whether one more of the party's sessions may begin, while `busy` sessions are busy (rule 3)."""
         if self.waits.sessions and self.waits.holds_back(party):
             return False
@@ -87,13 +87,13 @@ class Backlog:
         is_below_share = party.active * (len(self._waiting) + (not party.queues)) < self._active_max
         return len(self.starting) < STARTING_SESSIONS_MAX and is_below_share and busy < self._busy_max
 
-    def next_party(self, busy: int) -> Party | None:
+    def next_party(self, busy: int) -> PartyQueues | None:
         """Return the first waiting party that may begin a session."""
         if self._waiting and len(self.starting) < 2 * STARTING_SESSIONS_MAX:
             return next((party for party in self._waiting if self.has_turn(party, busy)), None)
         return None
 
-    def begin(self, handled: HandledSession, party: Party) -> None:
+    def begin(self, handled: HandledSession, party: PartyQueues) -> None:
         """Count the session as active."""
         handled.party, handled.party_key = party, party.key
         handled.party_method = party.method
@@ -135,7 +135,7 @@ class Backlog:
         heads = (queue[0] for party in self._waiting for queue in party.queues.values())
         return min((above for _, _, above in heads), default=None)
 
-    def add(self, party: Party, run: Run, headers: Sequence[bytes], arrival: Arrival, *, may_refuse: bool) -> bool:
+    def add(self, party: PartyQueues, run: Run, headers: Sequence[bytes], arrival: Arrival, *, may_refuse: bool) -> bool:
         """Queue a run. Return False if it is refused (rule 5)."""
         queue = party.queues.get(run.sender_id)
         if may_refuse and self.is_full:
@@ -157,7 +157,7 @@ class Backlog:
         self._count(party, size)
         return True
 
-    def pop(self, party: Party) -> str:
+    def pop(self, party: PartyQueues) -> str:
         """Use up a waiting party's turn, and return the session of its next run. Call `begin` or `release` next.
 
         The session is no longer in `queued` if it has begun for another reason (rule 4).
@@ -176,7 +176,7 @@ class Backlog:
             del self._waiting[party]
         return session
 
-    def release(self, party: Party) -> None:
+    def release(self, party: PartyQueues) -> None:
         """Forget the party if it has no work."""
         if not party.active and not party.queues:
             del self._parties[party.key]
@@ -197,7 +197,7 @@ class Backlog:
         self.queued.clear()
         self._new_bytes = self._old_bytes = 0
 
-    def _count(self, party: Party, size_bytes: int) -> None:
+    def _count(self, party: PartyQueues, size_bytes: int) -> None:
         if party.is_old:
             self._old_bytes += size_bytes
         else:

@@ -8,12 +8,12 @@ from contextlib import suppress
 from typing import Protocol
 
 from trilogue.actors.protocol.errors import MessageTooLarge
-from trilogue.client.commits.signals import Signal, Suspension, stop_of
+from trilogue.client.commits.signals import CallSignal, Suspension, stop_of
 from trilogue.durable.handlers.event import Event, EventWithHeaders
 from trilogue.durable.replay.attempt import Attempt
-from trilogue.durable.replay.journal import Entry, KeptMessage, Kind
+from trilogue.durable.replay.journal import JournalEntry, KeptMessage, Kind
 from trilogue.durable.replay.stopping import Stop
-from trilogue.durable.replay.waits import Waits
+from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.workers.effects import HandledSession, WaitReport
 
 
@@ -35,7 +35,7 @@ class CallWaits:
 
     def __init__(self, attempt: Attempt, worker: WaitingWorker, handled: HandledSession, seq: int) -> None:
         self.session = handled.session
-        self.waits = Waits(attempt, self)
+        self.waits = WaitRunner(attempt, self)
         self._worker = worker
         self._handled = handled
         self._seq = seq
@@ -48,7 +48,7 @@ class CallWaits:
         """See `WaitsHost`."""
         self._worker.warn(key, text)
 
-    def signals(self) -> Sequence[Signal]:
+    def signals(self) -> Sequence[CallSignal]:
         """See `WaitsHost`."""
         return [one for one in self._handled.signals if one.seq == self._seq]
 
@@ -62,7 +62,7 @@ def has_stop(attempt: Attempt | None, handled: HandledSession, seq: int) -> bool
     return stop_of(seq) in handled.signals or (attempt is not None and attempt.journal.get(Kind.STOPPED, "") is not None)
 
 
-def suspension_of(waits: Waits, stop: Stop | None, after_us: int) -> Suspension | None:
+def suspension_of(waits: WaitRunner, stop: Stop | None, after_us: int) -> Suspension | None:
     """Return what the attempt waits for, if it can be suspended, and is not due until the time `after_us`."""
     if stop is not None and not stop.is_settled:
         return None
@@ -70,7 +70,7 @@ def suspension_of(waits: Waits, stop: Stop | None, after_us: int) -> Suspension 
     return None if suspension is None or 0 < suspension.due_us <= after_us else suspension
 
 
-def take_report(waits: Waits | None, stop: Stop | None, seq: int) -> WaitReport | None:
+def take_report(waits: WaitRunner | None, stop: Stop | None, seq: int) -> WaitReport | None:
     """Return what the waits and the stop of the event `seq` have done since the last report, if anything."""
     taken: dict[bytes, str] = {}
     timed_out: dict[str, set[bytes]] = {}
@@ -90,6 +90,6 @@ def copy_message(attempt: Attempt, event: Event, sender_id: str) -> bool:
     headers = event.packed_headers if type(event) is EventWithHeaders else b""
     with suppress(MessageTooLarge):
         attempt.recorder.check_room(len(event.body) + len(headers))
-        attempt.recorder.add(Entry(Kind.MESSAGE, "", 0, KeptMessage(sender_id, event.at_us, event.body, headers)))
+        attempt.recorder.add(JournalEntry(Kind.MESSAGE, "", 0, KeptMessage(sender_id, event.at_us, event.body, headers)))
         return True
     return False

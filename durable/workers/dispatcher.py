@@ -58,7 +58,7 @@ from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, sender_id_of, sender_of
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, Written
+from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, RunOutcome
 from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
 from trilogue.client.commits.commits import (
     AT_ONCE,
@@ -84,6 +84,7 @@ from trilogue.durable.workers.effects import (
     CancelCallEffect,
     CheckCommitEffect,
     Claiming,
+    CommitWaiter,
     DelayEffect,
     DeletePastEffect,
     Effect,
@@ -101,7 +102,6 @@ from trilogue.durable.workers.effects import (
     SignalCallEffect,
     TrimLogsEffect,
     TrimSessionEffect,
-    Waiter,
     WriteCheckpointEffect,
     WriteChunksEffect,
     WriteCommitEffect,
@@ -851,7 +851,7 @@ class Dispatcher:
         handled: HandledSession,
         commit: HandlerCommit,
         sends: Sequence[tuple[str, Content]] = (),
-        waiter: Waiter | None = None,
+        waiter: CommitWaiter | None = None,
     ) -> None:
         """Write the next commit with `sends`. If needed, also schedule a timer wake-up or list the session as parked."""
         parked, due_us = commit.parked, None
@@ -874,7 +874,7 @@ class Dispatcher:
             commit = commit.sending(sends, handled.number + 1, self._limits.commit_targets_max)
         self._write(handled, commit, waiter)
 
-    def _write(self, handled: HandledSession, commit: HandlerCommit, waiter: Waiter | None = None) -> None:
+    def _write(self, handled: HandledSession, commit: HandlerCommit, waiter: CommitWaiter | None = None) -> None:
         if commit.logs is not None or type(commit.timers) is not dict:
             write = LogsWrite(commit, self._limits)
             if write.has_chunks:
@@ -883,7 +883,7 @@ class Dispatcher:
             commit = write.stored({})
         self._write_commit(handled, commit, waiter)
 
-    def _write_commit(self, handled: HandledSession, commit: HandlerCommit, waiter: Waiter | None) -> None:
+    def _write_commit(self, handled: HandledSession, commit: HandlerCommit, waiter: CommitWaiter | None) -> None:
         handled.enter(COMMITTING)
         self.effects.append(_new(WriteCommitEffect, (handled, handled.number + 1, commit.packed(), commit, waiter)))
 
@@ -904,7 +904,7 @@ class Dispatcher:
         """Repeat a write whose log was ended by a division."""
         self.effects.append(write)
 
-    def _settle(self, session: str, number: int, body: bytes, outcome: Written | None) -> bool:
+    def _settle(self, session: str, number: int, body: bytes, outcome: RunOutcome | None) -> bool:
         """Return whether a commit or a checkpoint is newly stored (rule 2). If so, trim its predecessors when that is due."""
         is_stored = outcome is not None and not outcome.code and not outcome.duplicate
         # Trim about once per `SUPERSEDED_BYTES_MAX` of commits. `n & -n` is the largest power of two that divides n.
@@ -913,11 +913,11 @@ class Dispatcher:
             self.effects.append(TrimSessionEffect(session, number))
         return is_stored
 
-    def checkpoint_written(self, write: WriteCheckpointEffect, outcome: Written | None) -> None:
+    def checkpoint_written(self, write: WriteCheckpointEffect, outcome: RunOutcome | None) -> None:
         """Handle the outcome of writing a checkpoint, which is None if it is unknown."""
         self.progress.checkpoint_written(write, self._settle(write.session, write.number, write.body, outcome))
 
-    def commit_written(self, write: WriteCommitEffect, outcome: Written | None) -> None:
+    def commit_written(self, write: WriteCommitEffect, outcome: RunOutcome | None) -> None:
         """Handle the outcome of writing a commit, which is None if it is unknown."""
         handled, number, body, commit, waiter = write
         handled.unblock(COMMITTING)
@@ -939,7 +939,7 @@ class Dispatcher:
             self._supersede(handled, write)
         self._advance(handled)
 
-    def sent(self, write: SendEffect, outcome: Written | None) -> None:
+    def sent(self, write: SendEffect, outcome: RunOutcome | None) -> None:
         """Handle a send's outcome, which is None if it is unknown.
 
         A send is refused if the SessionActor was replaced, or if the target session was closed or restored from a backup.

@@ -15,7 +15,7 @@ from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.invariants import violated
 from trilogue.client.commits.commits import Claim, HandlerCommit, Parked, Send
 from trilogue.client.commits.record_logs import LogsWrite
-from trilogue.client.commits.signals import Signal, Suspension, Taken, Timeouts
+from trilogue.client.commits.signals import CallSignal, Suspension, Taken, Timeouts
 from trilogue.client.commits.state_log import LogWrite, StoredState
 from trilogue.client.commits.timers import Timers
 from trilogue.client.values.collections.references import State
@@ -44,7 +44,7 @@ class PendingRun(NamedTuple):
     headers: Sequence[bytes] = ()  # The packed headers of each message; empty if no message has headers.
 
 
-class Waiter(Protocol):
+class CommitWaiter(Protocol):
     """The future on which a running call waits for a commit. The dispatcher only passes it on."""
 
     def done(self) -> bool:
@@ -77,7 +77,7 @@ class CallResult(NamedTuple):
     sends: Sequence[tuple[str, Content]]
     results: Results  # The outcomes of an actor's awaited calls among the finished events.
     failure: Parked | None = None
-    waiter: Waiter | None = None
+    waiter: CommitWaiter | None = None
     is_claim: bool = False  # True if the call only needs to claim the session.
     attempts_max: int | None = None  # Set if this kind of failure allows fewer attempts than the retry policy.
     error: BaseException | None = None  # The exception behind `failure`. It is set only if a caller waits for the outcome.
@@ -98,7 +98,7 @@ class Claiming(Enum):
     NEVER = auto()  # An unresponsive worker holds the claim. Both workers run the call, and the first to commit wins.
 
 
-class Party:
+class PartyQueues:
     """One party's active sessions and queues (rule 1 of the ``backlog``)."""
 
     __slots__ = ("active", "is_awaited", "is_old", "key", "method", "queues")
@@ -156,7 +156,7 @@ class HandledSession:
     waiting_bytes: int = 0
 
     # the turn (``backlog``)
-    party: Party | None = None  # The party that had the turn, while the session is active.
+    party: PartyQueues | None = None  # The party that had the turn, while the session is active.
     party_key: Hashable = ()  # Of the party that had the last turn. It is empty if only alarms have woken the session.
     party_method: Hashable = ()  # Of that party too.
     is_prompt: bool = False  # True if the session's work goes before that of others.
@@ -173,7 +173,7 @@ class HandledSession:
     must_check: bool = False  # True if the call's commit may be outdated.
     must_renew: bool = False  # True if the call's claim must be renewed.
     call_seqs: Sequence[Any] = ()  # The commit's `call_seqs`, when the running call began or last claimed the session.
-    signals: Sequence[Signal] = ()  # Those of the last commit that the running call has built on.
+    signals: Sequence[CallSignal] = ()  # Those of the last commit that the running call has built on.
     timed_out: Timeouts = field(default_factory=dict)  # That of the report whose commit is being written.
     echoes: int = 0  # Number of consecutive commits whose events were all caused by the handler itself.
 
@@ -282,7 +282,7 @@ class WriteLogsEffect(NamedTuple):
     handled: HandledSession
     number: int
     write: LogsWrite
-    waiter: Waiter | None
+    waiter: CommitWaiter | None
 
     @property
     def commit(self) -> HandlerCommit:
@@ -333,7 +333,7 @@ class WarnEffect(NamedTuple):
 class ResumeCallEffect(NamedTuple):
     """Notify a waiting call whether its step was stored. If it was not, the call must abort."""
 
-    waiter: Waiter
+    waiter: CommitWaiter
     is_stored: bool
 
 
@@ -344,7 +344,7 @@ class WriteCommitEffect(NamedTuple):
     number: int
     body: bytes
     commit: HandlerCommit
-    waiter: Waiter | None
+    waiter: CommitWaiter | None
 
 
 class SendEffect(NamedTuple):

@@ -13,7 +13,7 @@ from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, Conten
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.sequencing.conditional_writes import Written
+from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.protocol.timing.backoff import retry_after_s
 from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
 from trilogue.client.commits.commits import (
@@ -131,7 +131,7 @@ class Failures:
             sends = [*sends, (target, encoded)]
         return NextCommit(commit, sends)
 
-    def after_refusal(self, last_send: SendEffect, outcome: Written, now_us: int) -> NextCommit | None:
+    def after_refusal(self, last_send: SendEffect, outcome: RunOutcome, now_us: int) -> NextCommit | None:
         """Retry a commit's refused sends after a delay, or park the session. `last_send` was the last to get its `outcome`."""
         handled, commit = last_send.handled, last_send.handled.commit
         assert commit is not None

@@ -52,7 +52,7 @@ from trilogue.durable.replay.loop_hooks import Scope
 from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.recorder import Recorder
 from trilogue.durable.replay.stopping import Stop
-from trilogue.durable.replay.waits import Waits
+from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.retries import attempts_allowed_by
 from trilogue.durable.states import StateCodec, largest_fields
 from trilogue.durable.workers.call_waits import CallWaits, WaitingWorker, copy_message, has_stop, suspension_of, take_report
@@ -181,7 +181,7 @@ class HandlerCall:
         self._awaited_positions: list[int] = []
         self._awaited: AwaitedCalls | None = None
         self._steps: Steps | None = None
-        self._waits: Waits | None = None
+        self._waits: WaitRunner | None = None
         self.stop: Stop | None = None
         self._attempt: Attempt | None = None
         self.scope: Scope | None = None
@@ -461,7 +461,7 @@ class HandlerCall:
 
     # ------------------------------------------------------------------ waits and stops
 
-    def waits(self) -> Waits:
+    def waits(self) -> WaitRunner:
         """See `RunningCall`."""
         if self._waits is None:
             self._waits = CallWaits(self._own_attempt(), self.host, self.handled, self.event.seq).waits

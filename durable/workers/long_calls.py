@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from trilogue.client.commits.commits import NO_LOGS, HandlerCommit
-from trilogue.client.commits.signals import STOP, Signal, Timeouts, remaining, with_taken
+from trilogue.client.commits.signals import STOP, CallSignal, Timeouts, remaining, with_taken
 from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.replay.journal import KeptMessage, Kind
 from trilogue.durable.workers.effects import WaitReport
@@ -39,7 +39,7 @@ def with_signals(commit: HandlerCommit, last: HandlerCommit, report: WaitReport 
     return commit._replace(taken=taken, signals=signals, suspension=suspension)
 
 
-def precede(signals: Sequence[Signal], timed_out: Timeouts) -> bool:
+def precede(signals: Sequence[CallSignal], timed_out: Timeouts) -> bool:
     """Return whether any of these stored signals has come before the commit of its timeout (rule 35)."""
     return any(one.token not in timed_out.get((one.seq, one.name), (one.token,)) for one in signals)
 

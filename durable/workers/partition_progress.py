@@ -47,7 +47,7 @@ from trilogue.durable.workers.effects import (
     HandledSession,
     LoadAlarmsEffect,
     LoadCheckpointEffect,
-    Party,
+    PartyQueues,
     ReadFramesEffect,
     TrimSessionEffect,
     WriteBookmarksEffect,
@@ -149,7 +149,7 @@ class PartitionProgress:
         return limits.checkpoint_sessions_max if is_overdue else limits.busy_sessions_max
 
     @property
-    def next_party(self) -> Party | None:
+    def next_party(self) -> PartyQueues | None:
         """The party whose next queued session may begin now."""
         party = self._sessions.backlog.next_party(working := self.working)
         return party if party is not None and working <= self.working_max else None

@@ -7,13 +7,13 @@ from collections.abc import Callable
 from typing import Final
 
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.actors.protocol.sequencing.conditional_writes import Written
+from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.durable.workers.effects import SendEffect
 
 NARROW_TARGETS_MAX: Final = 8  # The sends of a commit with at most this many targets never wait.
 WIDE_SENDS_AT_ONCE_MAX: Final = 256
 
-OnWritten = Callable[[SendEffect, Written | TrilogueError], None]
+OnWritten = Callable[[SendEffect, RunOutcome | TrilogueError], None]
 
 
 class Sends:
@@ -39,7 +39,7 @@ class Sends:
         """Drop the sends that wait."""
         self._waiting.clear()
 
-    def _wide_written(self, send: SendEffect, outcome: Written | TrilogueError) -> None:
+    def _wide_written(self, send: SendEffect, outcome: RunOutcome | TrilogueError) -> None:
         if self._waiting:
             self._write(self._waiting.popleft(), self._wide_written)
         else:

@@ -14,7 +14,7 @@ SHARED_TURN_MS: Final = 2
 BRIEF_COMMIT_BYTES_MAX: Final = 16_384
 
 
-class Turns:
+class PartitionTurns:
     """Gives the partitions turns in rotation, one per loop iteration, so that the loop reads its sockets often.
 
     A turn lasts `turn_s` while the worker serves one party (``backlog``). Once it has served another, turns last

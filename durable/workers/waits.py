@@ -15,7 +15,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Hashable, Iterator
 from typing import Final, NamedTuple
 
-from trilogue.durable.workers.effects import HandledSession, Party
+from trilogue.durable.workers.effects import HandledSession, PartyQueues
 
 WAITING_SESSIONS_MAX: Final = 50_000
 METHOD_SESSIONS_MAX: Final = 1_024
@@ -30,7 +30,7 @@ class Alarm(NamedTuple):
     is_bookmark: bool = False
 
 
-class Waits:
+class WaitingSessions:
     """The waiting `sessions`, each with the method that had its last turn, and the `deferred` alarms by handler and session."""
 
     def __init__(self) -> None:
@@ -59,7 +59,7 @@ class Waits:
         self._queued[handled.handler.pattern] -= handled not in self._awaiting
         self._awaiting.discard(handled)
 
-    def holds_back(self, party: Party) -> bool:
+    def holds_back(self, party: PartyQueues) -> bool:
         """Return whether the party must not begin another session (rule 1)."""
         is_full = len(self.sessions) >= WAITING_SESSIONS_MAX
         return is_full and self._by_method[party.method] >= METHOD_SESSIONS_MAX and not party.is_awaited

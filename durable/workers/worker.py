@@ -46,7 +46,7 @@ from trilogue.actors.protocol.ids import sender_id_of
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Message
-from trilogue.actors.protocol.sequencing.conditional_writes import Written
+from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.calls.one_way import OutgoingCall
@@ -117,7 +117,7 @@ from trilogue.durable.workers.recovery import recover
 from trilogue.durable.workers.sends import OnWritten, Sends
 from trilogue.durable.workers.slots import Slots
 from trilogue.durable.workers.state_loader import StateLoader
-from trilogue.durable.workers.turns import BRIEF_COMMIT_BYTES_MAX, SHARED_TURN_MS, Turns
+from trilogue.durable.workers.turns import BRIEF_COMMIT_BYTES_MAX, SHARED_TURN_MS, PartitionTurns
 
 logger = logging.getLogger("trilogue.client.handlers.worker")  # Programs configure the handlers' loggers by name.
 T = TypeVar("T")
@@ -138,7 +138,7 @@ class HandlerWorker:
     permits: Permits
     outcomes: CallOutcomes
     resources: Resources
-    turns: Turns
+    turns: PartitionTurns
 
     def __init__(self, group: Group, client: Client, slot: WorkerSlot) -> None:
         self.group = group
@@ -211,7 +211,7 @@ class HandlerWorker:
         links = parts.links
         layout = await links.layout()
         self.permits = Permits(group, links, self.token, links.limits, self.tasks, self.notices.warn)
-        self.turns = Turns(links.limits.worker_turn_ms / 1000)
+        self.turns = PartitionTurns(links.limits.worker_turn_ms / 1000)
         self.outcomes = self._new_outcomes(parts)
         loop_hooks.install(asyncio.get_running_loop())
         self.tasks.spawn(self._follow_divisions(parts, layout, self._start_partitions(parts, layout)), "trilogue-divisions")
@@ -657,9 +657,9 @@ class _PartitionWorker:
         )
         self._now().progress.bookmarks_written(write, not outcome.code)
 
-    def _written(self, write: WriteEffect, outcome: Written | TrilogueError) -> None:
+    def _written(self, write: WriteEffect, outcome: RunOutcome | TrilogueError) -> None:
         try:
-            if isinstance(outcome, Written):
+            if isinstance(outcome, RunOutcome):
                 known = outcome
             elif isinstance(outcome, Unavailable):
                 known = None

@@ -19,7 +19,7 @@ from trilogue.client.commits.commits import pack
 from trilogue.client.values.collections.references import SplitState, State
 from trilogue.client.values.collections.stored import EMPTY_DICT, EMPTY_LIST, PUT, SPLICE, Stored, StoredList
 from trilogue.durable.catalogue.entries import Catalogue
-from trilogue.durable.management.timeline.building import Entry, timeline_of
+from trilogue.durable.management.timeline.building import TimelineEntry, timeline_of
 from trilogue.durable.management.timeline.reading import ActorPast, Page
 from trilogue.durable.management.timeline.values import summary_of, value_of
 from trilogue.gateway.responses import HttpResponse, json_response
@@ -61,10 +61,10 @@ def timeline_response(past: ActorPast, limit: int, has_internals: bool, may_oper
     return json_response({**timeline, **more, "state_version": version_of(past.commits[-1].state) if has_internals else ""})
 
 
-def _without_internals(entry: Entry) -> Entry:
+def _without_internals(entry: TimelineEntry) -> TimelineEntry:
     """Keep an error only if it is the call's outcome, which its caller can fetch too."""
     error = entry["error"] if entry["is_answered"] and entry["result"] is None else None
-    shown: Entry = {**entry, "steps": [], "wait": None, "signals": [], "error": error and {**error, "traceback": ""}}
+    shown: TimelineEntry = {**entry, "steps": [], "wait": None, "signals": [], "error": error and {**error, "traceback": ""}}
     return {**shown, "method": None, "arguments": {}, "detail": "", "caller": ""} if entry["kind"] == "deleted" else shown
 
 

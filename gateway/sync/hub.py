@@ -25,7 +25,7 @@ from trilogue.gateway.responses import RETRY_SOON, BadRequest, query_of
 from trilogue.gateway.sync import events
 from trilogue.gateway.sync.output import Flusher
 from trilogue.gateway.sync.rooms import Rooms
-from trilogue.gateway.sync.stream import SyncStream, Turns
+from trilogue.gateway.sync.stream import OpeningQueue, SyncStream
 
 logger = logging.getLogger("trilogue.cluster.gateway.sync.hub")  # Programs configure this logger by name.
 
@@ -46,7 +46,7 @@ class SyncHub:
         self._clock = asyncio.get_running_loop().time
         self._rooms = Rooms(parts_of(client), open_client, self._tasks, self._clock)
         self._flusher = Flusher()
-        self._turns = Turns()
+        self._turns = OpeningQueue()
         self._streams: set[SyncStream] = set()
         self._is_ticking = False
         self._is_closed = False

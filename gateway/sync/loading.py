@@ -35,7 +35,7 @@ RETRY_S: Final = 0.5
 _BEGINNING: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
-class Loader:
+class RoomLoader:
     """Runs the passes of one gateway's rooms."""
 
     def __init__(self, parts: ClientParts, tasks: Tasks) -> None:

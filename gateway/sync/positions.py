@@ -14,7 +14,7 @@ from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.ids import POSITIONS
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.runtime.tasks import Tasks
-from trilogue.client.connection.links import Signal
+from trilogue.client.connection.links import SessionSignal
 from trilogue.client.direct.read_positions import MemberPositions, Positions
 
 
@@ -71,7 +71,7 @@ class FollowedPositions:
             self._changed = None
         self.refresh()
 
-    def signalled(self, signal: Signal) -> None:
+    def signalled(self, signal: SessionSignal) -> None:
         pass
 
     async def _load(self) -> None:

@@ -1,4 +1,4 @@
-"""What a gateway knows about one room, and each stream's `Place` in it. No I/O. Rules:
+"""What a gateway knows about one room, and each stream's `RoomPosition` in it. No I/O. Rules:
 
 1. A room's fields describe it up to `head`. Each counted place has the unread count at that seq, so a new message only adds to
    it.
@@ -20,7 +20,7 @@ from trilogue.actors.protocol.delivery.fan_out import cost_of_messages
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.records import NO_PROPERTIES, Properties
 from trilogue.actors.protocol.messages import Edit, Message
-from trilogue.client.connection.links import Signal
+from trilogue.client.connection.links import SessionSignal
 from trilogue.gateway.responses import json_of
 from trilogue.gateway.sync import events
 
@@ -37,23 +37,23 @@ class Outlet(Protocol):
     member: str
     depth: int  # The number of a room's newest messages among which unread ones are counted.
 
-    def offer(self, place: Place, event: bytes | None, suffix: bytes = b"") -> None:
+    def offer(self, place: RoomPosition, event: bytes | None, suffix: bytes = b"") -> None:
         """Send an event to a current place. Send a row instead if `event` is None, or if the reader is slow."""
 
     def offer_signal(self, event: bytes) -> None:
         """Send a signal, unless the reader is slow."""
 
-    def outdated(self, place: Place) -> None:
+    def outdated(self, place: RoomPosition) -> None:
         """Send nothing about the place until it is `counted`."""
 
-    def counted(self, place: Place, has_changed: bool) -> None:
+    def counted(self, place: RoomPosition, has_changed: bool) -> None:
         """Handle the place's new count."""
 
     def fail(self, error: TrilogueError) -> None:
         """End the stream."""
 
 
-class Place:
+class RoomPosition:
     """One stream's state in one room. While it `is_current`, the client has been told everything up to the room's head."""
 
     __slots__ = ("is_capped", "is_current", "is_shown", "joined_at", "next_position", "outlet", "position", "room", "unread")
@@ -126,8 +126,8 @@ class Room:
         self.last = events.NO_MESSAGE
         self.last_at_us = 0
         self.senders: list[str | None] = []  # Of the messages up to `head`.
-        self.places: dict[Place, None] = {}
-        self.waiting: dict[Place, None] = {}  # The places that need a count.
+        self.places: dict[RoomPosition, None] = {}
+        self.waiting: dict[RoomPosition, None] = {}  # The places that need a count.
         self.checked_at = 0  # The moment at which `first_seq` was requested.
         self.changed_at: int | None = None  # `heard` at the first revision that has not been looked at.
         self._held: list[Message] | None = []  # None unless messages are being held.
@@ -165,7 +165,7 @@ class Room:
         if self.is_loaded and self.changed_at is not None:
             self._schedule(self, True)
 
-    def signalled(self, signal: Signal) -> None:
+    def signalled(self, signal: SessionSignal) -> None:
         event = events.signal_event(signal)
         for place in self.places:
             if place.is_shown:
@@ -173,7 +173,7 @@ class Room:
 
     # ------------------------------------------------------------------ called by streams
 
-    def recount(self, place: Place) -> int:
+    def recount(self, place: RoomPosition) -> int:
         """Count the place's unread messages, now or later. Return how many messages must be read for that."""
         missing = self.missing_for(place)
         if self._held is None and self.checked_at > place.joined_at and not missing:
@@ -184,17 +184,17 @@ class Room:
             self._schedule(self, place.is_current)
         return missing
 
-    def leave(self, place: Place) -> None:
+    def leave(self, place: RoomPosition) -> None:
         del self.places[place]
         self.waiting.pop(place, None)
 
     # ------------------------------------------------------------------ called by ``loading``
 
-    def missing_for(self, place: Place) -> int:
+    def missing_for(self, place: RoomPosition) -> int:
         """Return how many more senders a count for the place needs."""
         return max(0, min(self._available_after(place.next_position), place.outlet.depth) - len(self.senders))
 
-    def count(self, place: Place) -> None:
+    def count(self, place: RoomPosition) -> None:
         """Count with the known senders (rule 2)."""
         outlet = place.outlet
         before = place.position, place.unread, place.is_capped

@@ -14,9 +14,9 @@ from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.parts import ClientParts
 from trilogue.gateway.responses import BadRequest
-from trilogue.gateway.sync.loading import Loader
+from trilogue.gateway.sync.loading import RoomLoader
 from trilogue.gateway.sync.positions import FollowedPositions, PositionListener
-from trilogue.gateway.sync.room import Outlet, Place, Room
+from trilogue.gateway.sync.room import Outlet, Room, RoomPosition
 from trilogue.gateway.sync.subscriptions import Subscriptions
 
 PLACES_MAX: Final = 2_000_000
@@ -35,7 +35,7 @@ class Rooms:
         self._tasks = tasks
         self._clock = clock
         self._subscriptions = Subscriptions(parts.links, open_client, tasks)
-        self._loader = Loader(parts, tasks)
+        self._loader = RoomLoader(parts, tasks)
         self._schedule = self._loader.schedule  # One bound method for all rooms.
         self._rooms: dict[str, Room] = {}
         self._members: dict[str, FollowedPositions] = {}
@@ -66,7 +66,7 @@ class Rooms:
         if not positions.streams:
             self._unused[positions] = self._clock()
 
-    def join(self, outlet: Outlet, session: str, moment: int) -> Place:
+    def join(self, outlet: Outlet, session: str, moment: int) -> RoomPosition:
         """Give a stream that follows its positions a place in a room. Raises `BadRequest` (rule 2)."""
         positions = self._members[outlet.member]
         if positions.places >= MEMBER_PLACES_MAX:
@@ -79,11 +79,11 @@ class Rooms:
         self._unused.pop(room, None)
         positions.places += 1
         self._places += 1
-        place = Place(outlet, room, moment)
+        place = RoomPosition(outlet, room, moment)
         room.places[place] = None
         return place
 
-    def leave(self, place: Place) -> None:
+    def leave(self, place: RoomPosition) -> None:
         self._members[place.outlet.member].places -= 1
         self._places -= 1
         place.room.leave(place)

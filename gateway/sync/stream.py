@@ -24,7 +24,7 @@ from trilogue.gateway.live import LiveReader
 from trilogue.gateway.responses import BadRequest
 from trilogue.gateway.sync import events
 from trilogue.gateway.sync.output import Flusher, Output
-from trilogue.gateway.sync.room import COUNTED_MESSAGES_MAX, Place
+from trilogue.gateway.sync.room import COUNTED_MESSAGES_MAX, RoomPosition
 from trilogue.gateway.sync.rooms import Rooms
 
 EVENT_ROWS_MAX: Final = 100
@@ -39,7 +39,7 @@ REQUEST_ROOMS: Final = 100
 """This many joined rooms count as one request, and so do `COUNTED_MESSAGES_MAX` messages that are read for counts."""
 
 
-class Turns:
+class OpeningQueue:
     """The queue of one gateway's opening streams (rule 5)."""
 
     def __init__(self) -> None:
@@ -66,7 +66,7 @@ class Turns:
 class SyncStream:
     """An `Outlet` and a `PositionListener`. The response must have begun. `error` says why it has ended early, if it has."""
 
-    def __init__(self, call: AdmittedRequest, reader: LiveReader, rooms: Rooms, flusher: Flusher, turns: Turns) -> None:
+    def __init__(self, call: AdmittedRequest, reader: LiveReader, rooms: Rooms, flusher: Flusher, turns: OpeningQueue) -> None:
         self.member = call.rights.name
         self.depth = COUNTED_MESSAGES_MAX
         self.error: BadRequest | TrilogueError | None = None
@@ -75,8 +75,8 @@ class SyncStream:
         self._reader = reader
         self._rooms = rooms
         self._turns = turns
-        self._places: dict[str, Place] = {}
-        self._due: dict[Place, None] = {}
+        self._places: dict[str, RoomPosition] = {}
+        self._due: dict[RoomPosition, None] = {}
         self._has_rooms = False  # Whether the opening has listed the rooms, so that later changes must be applied.
         self._is_ready = False
         self._opened_at = rooms.now()
@@ -98,7 +98,7 @@ class SyncStream:
 
     # ------------------------------------------------------------------ called by rooms and positions
 
-    def offer(self, place: Place, event: bytes | None, suffix: bytes = b"") -> None:
+    def offer(self, place: RoomPosition, event: bytes | None, suffix: bytes = b"") -> None:
         if event is None or self.output.queued_bytes > QUEUE_BYTES_MAX:
             self._make_due(place)
         else:
@@ -108,11 +108,11 @@ class SyncStream:
         if self.output.queued_bytes <= SIGNALS_QUEUE_BYTES_MAX:
             self.output.add(event)
 
-    def outdated(self, place: Place) -> None:
+    def outdated(self, place: RoomPosition) -> None:
         place.is_current = False
         self._due.pop(place, None)
 
-    def counted(self, place: Place, has_changed: bool) -> None:
+    def counted(self, place: RoomPosition, has_changed: bool) -> None:
         if not place.is_current:
             self._make_due(place)
         elif has_changed:
@@ -166,7 +166,7 @@ class SyncStream:
         self.output.unpaid_requests += 1 / REQUEST_ROOMS
         self._recount(place)
 
-    def _leave(self, place: Place) -> None:
+    def _leave(self, place: RoomPosition) -> None:
         del self._places[place.room.name]
         self.outdated(place)
         self._rooms.leave(place)
@@ -174,10 +174,10 @@ class SyncStream:
             self.output.add(events.event(b"removed", {"session": place.room.name}))
         self._reader.wake()
 
-    def _recount(self, place: Place) -> None:
+    def _recount(self, place: RoomPosition) -> None:
         self.output.unpaid_requests += place.room.recount(place) / COUNTED_MESSAGES_MAX
 
-    def _make_due(self, place: Place) -> None:
+    def _make_due(self, place: RoomPosition) -> None:
         place.is_current = False
         self._due[place] = None
         self._reader.wake()
@@ -217,13 +217,13 @@ class SyncStream:
             await self._until(turn.done)
         return not self._reader.is_over
 
-    async def _until_due(self, places: list[Place]) -> None:
+    async def _until_due(self, places: list[RoomPosition]) -> None:
         """Send events until each of these places is due or has been left."""
         await self._until(lambda: all(place in self._due or place not in place.room.places for place in reversed(places)))
 
     # ------------------------------------------------------------------ sending
 
-    def _enqueue_rows(self, places: list[Place]) -> None:
+    def _enqueue_rows(self, places: list[RoomPosition]) -> None:
         for place in places:
             del self._due[place]
             place.is_current = place.is_shown = True

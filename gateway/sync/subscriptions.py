@@ -29,7 +29,7 @@ from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.client import parts_of
-from trilogue.client.connection.links import Delivery, Links, PartitionLink, Signal
+from trilogue.client.connection.links import Delivery, Links, PartitionLink, SessionSignal
 from trilogue.client.connection.routes import Divided
 from trilogue.client.reading.subscriptions import read_start_seqs, subscription_numbers
 
@@ -55,7 +55,7 @@ class Watcher(Protocol):
     def changed(self) -> None:
         """Handle a new revision of the session."""
 
-    def signalled(self, signal: Signal) -> None:
+    def signalled(self, signal: SessionSignal) -> None:
         """Handle a signal."""
 
 
@@ -139,7 +139,7 @@ class _Lane:
             partition = self._partitions[log] = _Partition(self, log)
         return partition
 
-    def _signalled(self, signal: Signal) -> None:
+    def _signalled(self, signal: SessionSignal) -> None:
         group = self.owner.groups.get(signal.session)
         if group is not None and group.partition.lane is self:  # The first lane may follow the session for another reader.
             group.watchers[signal.session].signalled(signal)

@@ -15,7 +15,7 @@ from redis import Redis
 
 from local_system.system import directory_on_disk
 from redis_server import NewServer
-from trilogue.bench.load.checker import Ledger, ReadChecker, Verdict
+from trilogue.bench.load.checker import Anomalies, Ledger, ReadChecker
 from trilogue.bench.load.workload import at_random
 from trilogue.bench.scenarios.loads.redis_recipe import RecipeAck, StreamEntry, acks_of, connected, recipe_messages_of, rows_in
 from trilogue.cli.main import run
@@ -76,7 +76,7 @@ def test_checker_detects_stream_entries_that_were_deleted_or_added_externally(ne
     acks = acks_of(workload, messages, dict(enumerate(asyncio.run(store()))), 1)
 
     def anomalies() -> tuple[int, int]:
-        verdict = Verdict()
+        verdict = Anomalies()
         reading = ReadChecker(Ledger(workload, 2000, acks).session(0), verdict)
         reading.take(rows_in(asyncio.run(read())))
         reading.end()

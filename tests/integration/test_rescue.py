@@ -17,7 +17,7 @@ from trilogue.actors.protocol.replication.partition_record import decode_record,
 from trilogue.actors.replication.register_client import RegisterClient
 from trilogue.client.reading.cursors import cursor_text, parse_cursor
 from trilogue.cluster.locate import connection_to
-from trilogue.cluster.rescue.rescue import Layout, Rescue, RescueFacts
+from trilogue.cluster.rescue.rescue import Rescue, RescueFacts, RescueSettings
 from trilogue.cluster.rescue.rescue_plan import is_vacant
 
 from .conftest import read, run, send
@@ -38,7 +38,7 @@ def rescue(
                     connections[name] = await stack.enter_async_context(connection_to(address, TOKEN))
                 except Unavailable:
                     continue
-            one = Rescue(Layout(system.stores, 1, COPIES, min_copies), connections, lost)
+            one = Rescue(RescueSettings(system.stores, 1, COPIES, min_copies), connections, lost)
             facts = await one.look()
             return facts, await one.carry_out(facts, lambda _: None, accept_loss=accept_loss)
 
@@ -217,7 +217,7 @@ def test_rescue_counts_on_one_copy_only_while_copies_are_being_added(tmp_path: P
                 connections = {
                     name: await stack.enter_async_context(connection_to(named[name], TOKEN)) for name in ("store-1", "store-4")
                 }
-                layout = Layout(system.stores, 1, COPIES, COPIES, is_adding_copies=is_adding_copies)
+                layout = RescueSettings(system.stores, 1, COPIES, COPIES, is_adding_copies=is_adding_copies)
                 return (await Rescue(layout, connections, ("store-2", "store-3")).look()).whole
 
         assert [run(is_whole(is_adding_copies)) for is_adding_copies in (False, True)] == [True, False]
@@ -236,7 +236,7 @@ def test_rescue_reports_possible_data_loss_if_too_many_stores_are_lost(tmp_path:
                 connections = {
                     name: await stack.enter_async_context(connection_to(named[name], TOKEN)) for name in ("store-1", "store-4")
                 }
-                return await Rescue(Layout(system.stores, 1, COPIES, 2), connections, ("store-2", "store-3")).look()
+                return await Rescue(RescueSettings(system.stores, 1, COPIES, 2), connections, ("store-2", "store-3")).look()
 
         assert not run(facts()).whole
         _, report = rescue(system, "store-2", "store-3", min_copies=2, accept_loss=True)

@@ -4,7 +4,7 @@
    compaction does not change what a position means. The feed and the stores use the same positions.
 2. A position counts the messages of all sessions except the internal ones, so it does not depend on the pattern or on rights.
 3. A page has only the sessions that match each of the request's filters, and never an internal session.
-4. Removed messages appear in a page as a `Gap`, in their place in the log.
+4. Removed messages appear in a page as a `RemovedMessages`, in their place in the log.
 5. A page normally ends between two runs. It ends inside a run if the run's edited bodies are too large for the page. Every page
    advances the reader's position, unless the reader is at the end of the log.
 6. The feed keeps its runs packed, in `Chunk`s. A chunk is decoded only if the page takes some of its messages but not all.
@@ -44,7 +44,7 @@ LARGE_FILTER_CHARACTERS_MAX: Final = 1 << 20
 LARGE_GLOB_CHARACTERS_MAX: Final = 32_768
 """The part of a large filter that may be neither names nor prefixes."""
 MESSAGE_OVERHEAD_BYTES: Final = 128
-"""The bytes that each message counts towards a page's size, besides its body and headers. A whole `Gap` counts this once."""
+"""The bytes that each message counts towards a page's size, besides its body and headers. A whole gap counts this once."""
 RUNS_MIN: Final = 1024
 """The number of runs between checks of a page's time limit.
 
@@ -73,7 +73,7 @@ class LogPosition(NamedTuple):
         return self.frame + 1 if self.passed else self.frame
 
 
-class Gap(NamedTuple):
+class RemovedMessages(NamedTuple):
     """Stands for `messages` removed messages from `first_seq` onward. The session now begins at `first_available`."""
 
     kind: int
@@ -138,7 +138,7 @@ class PageQuery(NamedTuple):
         return PageQuery(self.position, filters, min(self.size_bytes, bytes_max))
 
 
-Current = Callable[[Run | TrimmedRun, int], Iterable[Run | Gap | int]]
+Current = Callable[[Run | TrimmedRun, int], Iterable[Run | RemovedMessages | int]]
 """A function that applies later edits and trims to a stored run. Its second argument is how many leading messages to skip.
 
 The result may stop before the end of the run. An int in the result is a count of messages that the page omits.
@@ -176,9 +176,9 @@ def _compiled(filters: FilterKey) -> Globs:
     return Globs(passes, any(part.is_costly for part in parts))
 
 
-def gap_of(session: str, first_seq: int, messages: int, first_available: int) -> Gap:
-    """Return a `Gap` for these messages. Its `first_available` always lies after the gap."""
-    return Gap(GONE, session, first_seq, messages, max(first_available, first_seq + messages))
+def gap_of(session: str, first_seq: int, messages: int, first_available: int) -> RemovedMessages:
+    """Return a `RemovedMessages` for these messages. Its `first_available` always lies after the gap."""
+    return RemovedMessages(GONE, session, first_seq, messages, max(first_available, first_seq + messages))
 
 
 def _unchanged(run: Run | TrimmedRun, skip: int) -> tuple[Run]:
@@ -197,7 +197,7 @@ class PageBuilder:
         """The page ends early once `has_time` returns False."""
         self.position = query.position
         self.has_time = has_time
-        self.entries: list[tuple[int, int, Run | Gap | bytes]] = []
+        self.entries: list[tuple[int, int, Run | RemovedMessages | bytes]] = []
         self.size_bytes = 0
         self._bytes_max = query.size_bytes
         self._query = query
@@ -285,7 +285,7 @@ class PageBuilder:
                     at += part
                     continue
                 entries.append((frame, at, part))
-                if isinstance(part, Gap):
+                if isinstance(part, RemovedMessages):
                     at += part.messages
                     self.size_bytes += MESSAGE_OVERHEAD_BYTES
                 else:

@@ -21,7 +21,7 @@ SHARED_ID: Final = "0" * OUTBOX_ID_HEX_DIGITS
 """Takes the place of the outbox id in conditional writes, so that all clients with one sender name share a sender_id."""
 
 
-class Written(NamedTuple):
+class RunOutcome(NamedTuple):
     """The outcome of a run in a conditional write.
 
     If `code` is 0, the run is stored and `number` is its first seq. For OUT_OF_ORDER, `number` is the expected n. `duplicate`
@@ -41,7 +41,7 @@ class PendingWrite:
     def __init__(self, asker: Any, request: int, runs: list[list[Any]]) -> None:
         self.asker = asker
         self.request = request
-        self.outcomes: list[Any] = [None] * len(runs)  # each has the shape of `Written`
+        self.outcomes: list[Any] = [None] * len(runs)  # each has the shape of `RunOutcome`
         self._places = {(session, sender_id): k for k, (session, sender_id, *_) in enumerate(runs)}
         self._left = sum([len(run[SUBMITTED_BODIES]) for run in runs])
         if not 0 < len(self._places) == len(runs):
@@ -62,12 +62,12 @@ class PendingWrite:
             before = outcomes[at := self._places[session, sender_id]]
             if before is None:
                 outcomes[at] = 0, first_seq, duplicate
-            elif not (known := Written(*before)).code:
+            elif not (known := RunOutcome(*before)).code:
                 outcomes[at] = 0, min(first_seq, known.number), duplicate or known.duplicate
 
     def _refused(self, refusals: Iterable[RunRefusal]) -> None:
         for one in refusals:
             self._left -= one.messages
             before = self.outcomes[at := self._places[one.session, one.sender_id]]
-            if before is None or not Written(*before).code:
+            if before is None or not RunOutcome(*before).code:
                 self.outcomes[at] = one.code, one.expected_n, False

@@ -17,7 +17,7 @@ import pyarrow as pa
 from pyarrow.dataset import dataset, field
 
 from trilogue.bench import limits
-from trilogue.bench.load.checker import Expected, Ledger, MessageColumns, ReadChecker, Verdict
+from trilogue.bench.load.checker import Anomalies, Expected, Ledger, MessageColumns, ReadChecker
 from trilogue.bench.load.driver import ClientLoad, LoadTarget, Report
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import Workload
@@ -82,7 +82,7 @@ async def export_all(parent: Parent, target: LoadTarget, workload: Workload, dir
         )
 
 
-def verify_parquet_files(parent: Parent, workload: Workload, files: list[Path], verdict: Verdict) -> None:
+def verify_parquet_files(parent: Parent, workload: Workload, files: list[Path], verdict: Anomalies) -> None:
     """Compare the rows of Parquet files, session by session, with what was sent."""
     parent.enter("reading the files back", len(workload.names))
     if not files:
@@ -97,7 +97,7 @@ def verify_parquet_files(parent: Parent, workload: Workload, files: list[Path], 
         verdict.found("duplicated", "the files have more rows than there were messages", more)
 
 
-def compare(expected: Expected, batches: Iterable[pa.RecordBatch], verdict: Verdict) -> None:
+def compare(expected: Expected, batches: Iterable[pa.RecordBatch], verdict: Anomalies) -> None:
     """Check one session's record batches against its expected rows."""
     reading = ReadChecker(expected, verdict)
     for batch in batches:

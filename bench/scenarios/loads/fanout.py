@@ -21,7 +21,7 @@ from typing import NamedTuple
 import numpy as np
 
 from trilogue.bench import limits
-from trilogue.bench.load.checker import Ledger, ReadChecker, Verdict, rows_of
+from trilogue.bench.load.checker import Anomalies, Ledger, ReadChecker, rows_of
 from trilogue.bench.load.driver import ClientLoad, LoadTarget, Report, disable_gc
 from trilogue.bench.load.subprocesses import BenchSubprocess, Parent
 from trilogue.bench.load.workload import Ints, Workload
@@ -59,7 +59,7 @@ class ReaderResult(NamedTuple):
     """
 
     got: list[int]
-    verdict: Verdict
+    verdict: Anomalies
     taken: Ints
     taken_ns: Ints
     cpu_s: float
@@ -68,7 +68,7 @@ class ReaderResult(NamedTuple):
 
 async def read_live(parent: Parent, target: LoadTarget, workload: Workload, messages: int, readers: int) -> ReaderResult:
     """Run `readers` subscriptions to the session until each has all messages or the parent requests a stop."""
-    verdict = Verdict()
+    verdict = Anomalies()
     expected = Ledger(workload, messages).session(0)
     readings = [ReadChecker(expected, verdict) for _ in range(readers)]
     taken = array("q")

@@ -16,7 +16,7 @@ import numpy as np
 import psutil
 
 from trilogue.bench import limits
-from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import ClientLoad, LoadTarget, Report
 from trilogue.bench.load.subprocesses import BenchSubprocess, Parent
 from trilogue.bench.load.workload import Ints, Workload
@@ -28,7 +28,7 @@ STARTED = "started"
 class FollowerResult(NamedTuple):
     """The reader's measurements. `lags_ns` has the time from `post` to receipt, for the oldest message of each delivery."""
 
-    verdict: Verdict
+    verdict: Anomalies
     lags_ns: Ints
     last_ns: int
     rss_start_bytes: int
@@ -51,7 +51,7 @@ class _ArrivalChecker:
     """Compares messages of interleaved sessions with a workload that one sender submits in order."""
 
     def __init__(self, workload: Workload) -> None:
-        self.verdict, self.received = Verdict(), 0
+        self.verdict, self.received = Anomalies(), 0
         self._workload = workload
         self._numbers = array("q", np.argsort(workload.order, kind="stable").tobytes())  # message numbers by session, then seq
         counts = np.bincount(workload.order, minlength=len(workload.names))

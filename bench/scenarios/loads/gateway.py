@@ -25,7 +25,7 @@ import psutil
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.limits import KIB
 from trilogue.bench import limits
-from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import ClientLoad, LoadTarget, Report, disable_gc
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import Workload
@@ -117,7 +117,7 @@ class Http:
         return [value for line in lines if line.startswith(b"data:[") for value in json.loads(line[5:])]
 
 
-def verify_numbers(who: str, got: list[int], count: int, verdict: Verdict) -> None:
+def verify_numbers(who: str, got: list[int], count: int, verdict: Anomalies) -> None:
     """Record anomalies in `got`, which should equal ``range(count)``."""
     if lost := len({*range(count)} - {*got}):
         verdict.found("lost", f"{who} lacks {lost} of {count}", lost)
@@ -177,12 +177,12 @@ async def _readers(parent: Parent, gateway: RunningGateway, sessions: list[str])
 
 async def idle_readers(
     parent: Parent, target: LoadTarget, gateway: RunningGateway, count: int, seconds: int
-) -> tuple[float, float, Verdict]:
+) -> tuple[float, float, Anomalies]:
     """Keep one idle reader per session.
 
     Return the gateway's memory per reader in KiB, the gateway's CPU use in percent, and any anomalies.
     """
-    process, verdict = psutil.Process(gateway.pid), Verdict()
+    process, verdict = psutil.Process(gateway.pid), Anomalies()
     before = process.memory_info().rss
     async with _readers(parent, gateway, [f"idle-{k}" for k in range(count)]) as readers, target.client() as client:
         parent.enter("idle readers", seconds)
@@ -199,9 +199,9 @@ async def idle_readers(
     return round(kib, 1), percent, verdict
 
 
-async def fan_out(parent: Parent, gateway: RunningGateway, count: int, messages: int) -> tuple[list[int], Verdict]:
+async def fan_out(parent: Parent, gateway: RunningGateway, count: int, messages: int) -> tuple[list[int], Anomalies]:
     """POST to a session with `count` readers. Return each delivery's latency in ns from the start of its POST."""
-    waits_ns, verdict = list[int](), Verdict()
+    waits_ns, verdict = list[int](), Anomalies()
     disable_gc()
 
     async def read(k: int, reader: Http) -> None:
@@ -225,13 +225,13 @@ async def fan_out(parent: Parent, gateway: RunningGateway, count: int, messages:
 
 async def unread(
     parent: Parent, target: LoadTarget, gateway: RunningGateway, count: int, times: int
-) -> tuple[list[int], Verdict]:
+) -> tuple[list[int], Anomalies]:
     """Time `GET /v1/unread` in ns. Before each request, one message is sent and one read position advances."""
     parent.enter("unread", times)
     heads, positions = {f"room-{k}": 1 + k % 3 for k in range(count)}, {f"room-{k}": k % 2 for k in range(count)}
     http = await Http().open(gateway)
     waits_ns = list[int]()
-    verdict = Verdict()
+    verdict = Anomalies()
     async with target.client() as client:
         await asyncio.gather(*(client.post(session, b"1") for session, head in heads.items() for _ in range(head)))
         await http.request("POST", "read", json.dumps(positions).encode())

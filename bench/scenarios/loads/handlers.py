@@ -23,7 +23,7 @@ from trilogue.actors.protocol.delivery.shares import divide, share_of
 from trilogue.actors.protocol.errors import ProofOfLoss, SessionParked
 from trilogue.actors.protocol.limits import MIB
 from trilogue.bench import limits
-from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import ClientLoad, LoadTarget, Report, disable_gc
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import Workload
@@ -123,7 +123,7 @@ def _memory_mib(pid: int) -> float:
     return 0.0
 
 
-async def _verify_states(parent: Parent, client: Client, workload: Workload, verdict: Verdict) -> tuple[int, int]:
+async def _verify_states(parent: Parent, client: Client, workload: Workload, verdict: Anomalies) -> tuple[int, int]:
     """Check all states against the workload. Return the number of commits and the last commit's timestamp in µs."""
     parent.enter("reading the states", len(workload.names))
     wanted: dict[str, tuple[int, int]] = {}
@@ -153,7 +153,7 @@ async def _verify_states(parent: Parent, client: Client, workload: Workload, ver
     return commits, last_us
 
 
-def verify_state(session: str, state: dict[str, int], messages: int, crc: int, verdict: Verdict) -> None:
+def verify_state(session: str, state: dict[str, int], messages: int, crc: int, verdict: Anomalies) -> None:
     """Record anomalies in a state that should have this message count and CRC."""
     if more := state["count"] - messages:
         verdict.found("duplicated" if more > 0 else "lost", f"{session} has counted {state['count']} of {messages}", abs(more))

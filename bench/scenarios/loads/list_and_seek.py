@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 
 import numpy as np
 
-from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import LoadTarget, Report, disable_gc
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import Ints
@@ -65,7 +65,7 @@ async def grow(parent: Parent, target: LoadTarget, before: int, size: int, seed:
 
 async def probe(parent: Parent, target: LoadTarget, size: int, seed: int) -> FindingReport:
     """Alternate between a plain send, a listing by a random prefix, and a read from a random time. Check every response."""
-    rng, verdict = random.Random(seed), Verdict()
+    rng, verdict = random.Random(seed), Anomalies()
     sends, pages, seeks = (list[tuple[int, int]]() for _ in range(3))
     async with target.client() as client:
         await client.send("plain", BODY)
@@ -89,7 +89,7 @@ async def probe(parent: Parent, target: LoadTarget, size: int, seed: int) -> Fin
     )
 
 
-async def _list_page(client: Client, first: int, times: list[tuple[int, int]], verdict: Verdict) -> None:
+async def _list_page(client: Client, first: int, times: list[tuple[int, int]], verdict: Anomalies) -> None:
     pattern = f"{name_of(first)[:-2]}*"
     page = await _timed(client.sessions(pattern, limit=PAGE_SESSIONS), times)
     if [(one.session, one.first_seq, one.last_seq) for one in page] != [
@@ -100,7 +100,7 @@ async def _list_page(client: Client, first: int, times: list[tuple[int, int]], v
         verdict.found("reordered", f"{page[-1]} is listed with a different time than its last message has")
 
 
-async def _find_time(client: Client, seq: int, times: list[tuple[int, int]], verdict: Verdict) -> None:
+async def _find_time(client: Client, seq: int, times: list[tuple[int, int]], verdict: Anomalies) -> None:
     time_us = (await client.history(LONG, seq - 1, 1))[0].stored_at_us
     found = await _timed(client.history(LONG, limit=1, since=_EPOCH + timedelta(microseconds=time_us)), times)
     if not found or found[0].stored_at_us != time_us:

@@ -16,9 +16,9 @@ import psutil
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
-from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import Report, disable_gc
-from trilogue.bench.load.inbox import Gap, Inbox
+from trilogue.bench.load.inbox import MemberInbox, MissedRange
 from trilogue.bench.load.machine import CpuMeter
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.scenarios.loads.gateway import Http, RunningGateway, allow_many_connections, issue_token
@@ -29,14 +29,14 @@ Pids = Mapping[str, Sequence[int]]
 
 
 @dataclass(slots=True)
-class Rooms:
+class RoomTable:
     """Each room's members, by number, and how many messages it has been sent."""
 
     members: dict[str, list[int]]
     heads: dict[str, int]
 
     @classmethod
-    def at_random(cls, members: int, seed: int) -> Rooms:
+    def at_random(cls, members: int, seed: int) -> RoomTable:
         """Put each member into `ROOMS_EACH` rooms. The first tenth of the members share rooms only with each other."""
         generator, few, size = random.Random(seed), members // limits.MEMBERS_RATIO, limits.ROOM_MEMBERS
         rooms: dict[str, list[int]] = {}
@@ -76,7 +76,7 @@ class MessengerRun:
     """One run with `members` connected. `report` covers the messages in small rooms, and `crowd` those in the large one."""
 
     members: int
-    rooms: Rooms = field(repr=False)
+    rooms: RoomTable = field(repr=False)
     report: Report
     connect_s: float
     resident_bytes: dict[str, int]  # after the messages in small rooms
@@ -124,9 +124,9 @@ async def _grant(parent: Parent, gateway: RunningGateway, rooms_of_each: Sequenc
     await _for_each(parent, gateway, range(len(rooms_of_each)), grant)
 
 
-async def set_up(parent: Parent, gateway: RunningGateway, members: int, seed: int) -> Rooms:
+async def set_up(parent: Parent, gateway: RunningGateway, members: int, seed: int) -> RoomTable:
     """Create the rooms, each with one message, and grant them."""
-    rooms = Rooms.at_random(members, seed)
+    rooms = RoomTable.at_random(members, seed)
     parent.enter("creating rooms", len(rooms.members))
     await _for_each(
         parent, gateway, rooms.members, lambda http, room: http.request("PUT", f"stream/{room}", rooms.next_body(room))
@@ -138,13 +138,14 @@ async def set_up(parent: Parent, gateway: RunningGateway, members: int, seed: in
 class _Members:
     """The connected members. `delivered` counts the messages that they have received, and `expected` those that are due."""
 
-    def __init__(self, parent: Parent, gateway: RunningGateway, rooms: Rooms, count: int) -> None:
+    def __init__(self, parent: Parent, gateway: RunningGateway, rooms: RoomTable, count: int) -> None:
         self._parent = parent
         self._gateway = gateway
         self._rooms = rooms
         self._tokens = [issue_token(gateway.secret, _name(number), {"grants": True}) for number in range(count)]
         self.inboxes = [
-            Inbox(_name(number), {room: rooms.heads[room] for room in hers}) for number, hers in enumerate(rooms.of_each(count))
+            MemberInbox(_name(number), {room: rooms.heads[room] for room in hers})
+            for number, hers in enumerate(rooms.of_each(count))
         ]
         self._tasks: list[asyncio.Task[None]] = []
         self._fetching = asyncio.Semaphore(limits.REQUESTS_AT_ONCE)
@@ -221,7 +222,7 @@ class _Members:
                 self.ready.add(number)
             self._changed.set()
 
-    async def _fetch(self, number: int, gap: Gap) -> None:
+    async def _fetch(self, number: int, gap: MissedRange) -> None:
         path = f"stream/{gap.room}?view=messages&offset={gap.after:016}&limit={gap.messages}"
         async with self._fetching:
             with contextlib.closing(await Http().open(self._gateway)) as http:
@@ -248,7 +249,7 @@ async def _events(http: Http) -> AsyncIterator[tuple[str, Any]]:
 class _Run:
     """The phases of one run."""
 
-    def __init__(self, parent: Parent, system: Pids, gateway: RunningGateway, rooms: Rooms, count: int, seed: int) -> None:
+    def __init__(self, parent: Parent, system: Pids, gateway: RunningGateway, rooms: RoomTable, count: int, seed: int) -> None:
         self._parent = parent
         self._system = system
         self._gateway = gateway
@@ -256,7 +257,7 @@ class _Run:
         self._generator = random.Random(seed)
         self._names = [room for room, numbers in rooms.members.items() if max(numbers) < count]
         self.members = _Members(parent, gateway, rooms, count)
-        self.verdict = Verdict()
+        self.verdict = Anomalies()
 
     async def connect(self) -> float:
         """Connect all members, and return the seconds until all were ready."""
@@ -327,7 +328,15 @@ class _Run:
 
 
 async def run(
-    parent: Parent, system: Pids, gateway: RunningGateway, rooms: Rooms, *, members: int, messages: int, crowd: int, seed: int
+    parent: Parent,
+    system: Pids,
+    gateway: RunningGateway,
+    rooms: RoomTable,
+    *,
+    members: int,
+    messages: int,
+    crowd: int,
+    seed: int,
 ) -> MessengerRun:
     """Connect the first `members` members, send `messages` messages, and verify every inbox.
 

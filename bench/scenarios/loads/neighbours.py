@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.limits import KIB, MIB
 from trilogue.bench import limits
-from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import LoadTarget
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.scenarios.loads import calls
@@ -66,7 +66,7 @@ class Footprint:
     messages: Counter[str] = field(default_factory=Counter)
     calls: Counter[str] = field(default_factory=Counter)
     unsure: Counter[str] = field(default_factory=Counter)
-    verdict: Verdict = field(default_factory=Verdict)
+    verdict: Anomalies = field(default_factory=Anomalies)
 
 
 class Timing(NamedTuple):
@@ -253,9 +253,9 @@ class HeavyUser:
             made += 1
 
 
-async def check_stored(client: Client, footprint: Footprint, advance: Callable[[], object] = lambda: None) -> Verdict:
+async def check_stored(client: Client, footprint: Footprint, advance: Callable[[], object] = lambda: None) -> Anomalies:
     """Check the length of each of the user's sessions. For a sample, also check each message, or the actor's count."""
-    verdict = Verdict()
+    verdict = Anomalies()
     verdict.add(footprint.verdict)
     acked = {**footprint.messages, **{_session_of(name): count for name, count in footprint.calls.items()}}
     heads: dict[str, int] = {}
@@ -284,7 +284,7 @@ async def check_stored(client: Client, footprint: Footprint, advance: Callable[[
     return verdict
 
 
-def _check_page(footprint: Footprint, page: Sequence[Message], after: int, verdict: Verdict) -> None:
+def _check_page(footprint: Footprint, page: Sequence[Message], after: int, verdict: Anomalies) -> None:
     for seq, message in enumerate(page, after + 1):
         if message.seq != seq:
             verdict.found("reordered", f"{message.session}: seq {message.seq} is in the place of seq {seq}")
@@ -295,7 +295,7 @@ def _check_page(footprint: Footprint, page: Sequence[Message], after: int, verdi
             verdict.found("reordered", f"{message.session} seq {message.seq} has n {message.n}, after {before.n}")
 
 
-def _check_count(verdict: Verdict, what: str, found: int, least: int, most: int) -> None:
+def _check_count(verdict: Anomalies, what: str, found: int, least: int, most: int) -> None:
     if found < least:
         verdict.found("lost", f"{what}: {found} of {least}", least - found)
     elif found > most:
@@ -346,7 +346,7 @@ async def run_heavy(parent: Parent, target: LoadTarget, sender: str, load: str, 
         return await running
 
 
-async def run_check(parent: Parent, target: LoadTarget, footprints: Sequence[Footprint]) -> list[Verdict]:
+async def run_check(parent: Parent, target: LoadTarget, footprints: Sequence[Footprint]) -> list[Anomalies]:
     """Check each footprint through a new client."""
 
     def advance() -> None:

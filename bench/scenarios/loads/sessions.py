@@ -7,7 +7,7 @@ from typing import NamedTuple
 import numpy as np
 
 from trilogue.bench import limits
-from trilogue.bench.load.checker import Ledger, MessageColumns, ReadChecker, Verdict, rows_of
+from trilogue.bench.load.checker import Anomalies, Ledger, MessageColumns, ReadChecker, rows_of
 from trilogue.bench.load.driver import LoadTarget, read_back
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import Ints, Workload
@@ -21,7 +21,7 @@ class ColdAccessReport(NamedTuple):
     sends_ns: Ints
     sessions: int
     messages: int
-    verdict: Verdict
+    verdict: Anomalies
 
 
 async def access_cold_sessions(
@@ -33,7 +33,7 @@ async def access_cold_sessions(
     workload's remaining messages, each to a different session. Then check the last seq of every session. Read back the messages
     only for the accessed sessions and for those listed in `also`.
     """
-    verdict = Verdict()
+    verdict = Anomalies()
     pages_ns = list[int]()
     sends_ns = list[int]()
     held = np.bincount(workload.order, minlength=len(workload.names)).tolist()

@@ -26,7 +26,7 @@ class Drawn(NamedTuple):
     filled: bytes
 
 
-class Backfill(NamedTuple):
+class BackfillProgress(NamedTuple):
     """What this process knows about a stored collection when it uses `codecs`. Later versions of the collection inherit it.
 
     Only items whose index or serial is below `unchecked` may lack a default. `drawn` is keyed by the `id` of an encoded item,
@@ -39,7 +39,7 @@ class Backfill(NamedTuple):
 
 
 @dataclass(slots=True)
-class Budget:
+class BackfillBudget:
     """How much the backfill may still check in one event, in all collections together. `complete` applies to each."""
 
     items: float = BACKFILL_ITEMS_MAX
@@ -47,7 +47,7 @@ class Budget:
     complete: float = COMPLETE_ITEMS_MAX
 
     @classmethod
-    def unlimited(cls) -> Budget:
+    def unlimited(cls) -> BackfillBudget:
         """Return a budget that is never used up."""
         return cls(math.inf, math.inf, math.inf)
 

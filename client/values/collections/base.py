@@ -14,7 +14,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol, Self, get_args
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.client.values.collections.backfill import Backfill, Budget, Drawn
+from trilogue.client.values.collections.backfill import BackfillBudget, BackfillProgress, Drawn
 from trilogue.client.values.collections.stored import Edit, Stored
 from trilogue.client.values.value_format import BadValue, Mark, Memory, UnknownFields, split
 
@@ -117,12 +117,12 @@ class _Collection(ABC):
         if owners := self._codec(-1).owners(value, self._memory):
             self._owners[place] = owners
 
-    def _backfill_of(self, stored: Stored) -> Backfill:
+    def _backfill_of(self, stored: Stored) -> BackfillProgress:
         if stored.backfill is None or stored.backfill.codecs != self._codecs:
-            stored.backfill = Backfill(self._codecs, stored.end, {})
+            stored.backfill = BackfillProgress(self._codecs, stored.end, {})
         return stored.backfill
 
-    def _backfilled(self, stored: Stored, budget: Budget) -> Flushed | None:
+    def _backfilled(self, stored: Stored, budget: BackfillBudget) -> Flushed | None:
         """Continue the ``backfill`` of `stored`, which has this view's contents. Return None if no item has changed."""
         codec = self._codec(-1)
         if not (codec.has_varying_defaults and stored.end and (backfill := self._backfill_of(stored)).unchecked):
@@ -139,7 +139,7 @@ class _Collection(ABC):
             else:
                 complete_left -= 1
         edits, result = stored.replacing(filled) if filled else ((), stored)
-        result.backfill = Backfill(self._codecs, unchecked, backfill.drawn if unchecked or not edits else {})
+        result.backfill = BackfillProgress(self._codecs, unchecked, backfill.drawn if unchecked or not edits else {})
         return Flushed(stored, edits, result) if edits else None
 
     def _with_defaults(self, packed: bytes) -> bytes:
@@ -155,7 +155,7 @@ class _Collection(ABC):
     def _fill_all(self) -> bool:
         """Complete the backfill of an unused view, and return whether an item has changed."""
         origin, edits, stored = self._base
-        if (filled := self._backfilled(stored, Budget.unlimited())) is not None:
+        if (filled := self._backfilled(stored, BackfillBudget.unlimited())) is not None:
             self._attach(Flushed(origin, [*edits, *filled.edits], filled.stored))
         return filled is not None
 

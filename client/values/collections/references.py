@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from trilogue.client.values.collections.backfill import Budget
+from trilogue.client.values.collections.backfill import BackfillBudget
 from trilogue.client.values.collections.base import Codecs, DurableCollection, Flushed
 from trilogue.client.values.collections.durable_dict import DurableDict
 from trilogue.client.values.collections.durable_list import DurableList
@@ -105,7 +105,7 @@ class Separator:
         return filled if filled.size_bytes <= bytes_max else state
 
     def _backfilled(self, state: SplitState) -> SplitState:
-        budget = Budget()
+        budget = BackfillBudget()
         collections: dict[int, Stored] = {}
         changes: list[Change] = []
         for number, view in self._views.items():

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, repeat
 from typing import Any, Final
 
-from trilogue.client.values.collections.backfill import Backfill
+from trilogue.client.values.collections.backfill import BackfillProgress
 from trilogue.client.values.collections.paged import PAGE_ITEMS_MAX, Pages, Rope, TableEditor
 
 SPLICE: Final = 0
@@ -32,7 +32,7 @@ class StoredList:
 
     __slots__ = ("backfill", "items", "size_bytes")
 
-    def __init__(self, items: Rope[bytes], size_bytes: int, backfill: Backfill | None = None) -> None:
+    def __init__(self, items: Rope[bytes], size_bytes: int, backfill: BackfillProgress | None = None) -> None:
         self.items = items
         self.size_bytes = size_bytes
         self.backfill = backfill
@@ -85,7 +85,7 @@ class StoredDict:
         self.length = length
         self.size_bytes = size_bytes
         self.index: Any = None
-        self.backfill: Backfill | None = None
+        self.backfill: BackfillProgress | None = None
 
     @property
     def end(self) -> int:

@@ -17,12 +17,19 @@ from trilogue.client.calls.pending_schedules import PendingSchedule, by_due_time
 from trilogue.client.commits.commits import NO_LOGS
 from trilogue.client.commits.signals import STOP, stop_of
 from trilogue.durable.management.group_status import HUNG_S
-from trilogue.durable.management.sleeping_calls import Wait
-from trilogue.durable.management.timeline.evidence import EventKey, EventRecord, Evidence, Firing, has_failed, unfinished_event
+from trilogue.durable.management.sleeping_calls import WaitStatus
+from trilogue.durable.management.timeline.evidence import (
+    EventEvidence,
+    EventKey,
+    Evidence,
+    Firing,
+    has_failed,
+    unfinished_event,
+)
 from trilogue.durable.management.timeline.reading import ActorPast
 from trilogue.durable.management.timeline.values import (
     CallSummary,
-    Step,
+    TimelineStep,
     Value,
     arguments_of,
     result_of,
@@ -52,7 +59,7 @@ class WaitingSignal(TypedDict):
     value: Value
 
 
-class Entry(CallSummary):
+class TimelineEntry(CallSummary):
     """One call. `seq` is None for a scheduled call, whose `at_ms` is its due time. `attempts` is a lower bound."""
 
     key: str
@@ -67,8 +74,8 @@ class Entry(CallSummary):
     retry_ms: int | None
     running_s: float | None
     may_cancel: bool
-    steps: list[Step]
-    wait: Wait | None
+    steps: list[TimelineStep]
+    wait: WaitStatus | None
     signals: list[WaitingSignal]
     is_stopping: bool  # Whether the call has a stop, and has not ended yet.
 
@@ -100,7 +107,7 @@ class Timeline(TypedDict):
     has_worker: bool | None
     schedules: list[ScheduleEntry]
     schedules_more: int
-    entries: list[Entry]
+    entries: list[TimelineEntry]
     older: int | None
 
 
@@ -175,9 +182,9 @@ class _Entries:
         if self._current is None and past.blocked_s is not None:
             self._current = self._commit.cursor + 1
 
-    def __iter__(self) -> Iterator[Entry]:
+    def __iter__(self) -> Iterator[TimelineEntry]:
         page = self._past.page
-        timers: dict[int, list[Entry]] = {}
+        timers: dict[int, list[TimelineEntry]] = {}
         for firing, record in self._evidence.timers:
             after_seq = max(record.cursor, page.first_seq - 1)
             timers.setdefault(after_seq, []).append(self._of_timer(firing, record))
@@ -189,7 +196,7 @@ class _Entries:
             yield self._of_message(message)
             yield from timers.get(message.seq, ())
 
-    def _of_message(self, message: Message) -> Entry:
+    def _of_message(self, message: Message) -> TimelineEntry:
         seq, commit = message.seq, self._commit
         if (call := unpack_call(message.body)) is not None:
             summary = summary_of(call, self._bytes_max)
@@ -203,7 +210,7 @@ class _Entries:
         entry["may_cancel"] = outcome is None and not commit.has_begun(seq) and seq != self._current
         return entry
 
-    def _of_deleted(self, seq: int) -> Entry:
+    def _of_deleted(self, seq: int) -> TimelineEntry:
         """Describe the unfinished call from its commit alone. It holds up the actor although its message is deleted."""
         commit, record = self._commit, self._evidence.of_message(seq)
         logs = commit.logs or NO_LOGS
@@ -213,7 +220,7 @@ class _Entries:
         summary: CallSummary = {**summary_of(call, self._bytes_max), "kind": "deleted"}
         return self._entry(seq, record, summary, sender_of(kept.sender_id), kept.stored_at_us, None)
 
-    def _of_timer(self, firing: Firing, record: EventRecord) -> Entry:
+    def _of_timer(self, firing: Firing, record: EventEvidence) -> TimelineEntry:
         schedule = pending_schedule(firing.timer, firing.due_us, record.body)
         name = schedule_name_of(firing.timer)
         arguments = {} if schedule is None else arguments_of(schedule.call, self._bytes_max)
@@ -223,8 +230,8 @@ class _Entries:
         return self._entry(firing, record, summary, caller, firing.due_us, None)
 
     def _entry(
-        self, key: EventKey, record: EventRecord, summary: CallSummary, caller: str, at_us: int, outcome: bytes | None
-    ) -> Entry:
+        self, key: EventKey, record: EventEvidence, summary: CallSummary, caller: str, at_us: int, outcome: bytes | None
+    ) -> TimelineEntry:
         parked, is_current = self._commit.parked, key == self._current
         status = record.ending or (_actor_status(self._past) if is_current else "waiting")
         result, error = None, error_in(record.reason)
@@ -240,7 +247,7 @@ class _Entries:
         steps = steps_of(record.steps, self._bytes_max, record.entries)
         wait = self._past.sleep.wait if is_current and status != "hung" else None
         signals = [one for one in self._commit.signals if one.seq == key and one.name != STOP and outcome is None]
-        return Entry(
+        return TimelineEntry(
             key=str(key) if isinstance(key, int) else f"{key.due_us} {key.timer}",
             seq=key if isinstance(key, int) else None,
             at_ms=at_us // 1000 if at_us > 0 else None,

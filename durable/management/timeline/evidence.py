@@ -36,7 +36,7 @@ EventKey = int | Firing
 
 
 @dataclass
-class EventRecord:
+class EventEvidence:
     """What is known about one event. `cursor` and `body` are set for a timer: the seq that it followed, and its call."""
 
     ending: Ending | None = None
@@ -53,7 +53,7 @@ class Evidence:
 
     def __init__(self, commits: Sequence[HandlerCommit]) -> None:
         self._commits = commits
-        self._records: dict[EventKey, EventRecord] = {}
+        self._records: dict[EventKey, EventEvidence] = {}
         self._note_trail(commits[0])
         self._note_unfinished(commits[0])
         for earlier, later in pairwise(commits):
@@ -61,13 +61,13 @@ class Evidence:
             self._note_unfinished(later)
 
     @property
-    def timers(self) -> Iterator[tuple[Firing, EventRecord]]:
+    def timers(self) -> Iterator[tuple[Firing, EventEvidence]]:
         """The events of timers, oldest first."""
         return ((key, record) for key, record in self._records.items() if isinstance(key, Firing))
 
-    def of_message(self, seq: int) -> EventRecord:
+    def of_message(self, seq: int) -> EventEvidence:
         """Return the record of a message. Its `ending` is None if it is not handled yet."""
-        record = self._records.get(seq) or EventRecord()
+        record = self._records.get(seq) or EventEvidence()
         if record.ending is None and seq <= self._commits[-1].cursor:
             record.ending = self._ending_of(seq)
         return record
@@ -94,13 +94,13 @@ class Evidence:
         for at, (cursor, name, due_us) in enumerate(fired):
             if f"!{name}" not in names:
                 key = Firing(name, due_us or -at - 1)  # A skipped timer has no time, and may be listed several times.
-                self._records[key] = EventRecord("succeeded" if due_us else "skipped", cursor=cursor)
+                self._records[key] = EventEvidence("succeeded" if due_us else "skipped", cursor=cursor)
 
     def _note_unfinished(self, commit: HandlerCommit) -> None:
         key = unfinished_event(commit)
         if key is None:
             return
-        record = self._timer_record(commit, key) if isinstance(key, Firing) else self._records.setdefault(key, EventRecord())
+        record = self._timer_record(commit, key) if isinstance(key, Firing) else self._records.setdefault(key, EventEvidence())
         record.steps = commit.steps or record.steps
         record.entries = (commit.logs and commit.logs.entries) or record.entries
         if (parked := commit.parked) is not None and has_failed(parked):
@@ -109,7 +109,7 @@ class Evidence:
 
     def _note_finished(self, earlier: HandlerCommit, later: HandlerCommit) -> None:
         letters = [*_letters_in(later)] if later.sends != earlier.sends else []
-        ended: dict[str, EventRecord] = {}
+        ended: dict[str, EventEvidence] = {}
         for name in {earlier.unfinished_timer, later.steps_timer, _last_skipped_timer(later)} & earlier.timers.keys():
             is_gone = later.cursor == earlier.cursor and later.timers.get(name) != earlier.timers[name]
             call = unpack_call(earlier.timer_body(name))
@@ -127,8 +127,8 @@ class Evidence:
                 record.reason = letter.error
                 record.failures[max(record.failures, default=0)] = letter.attempts
 
-    def _timer_record(self, commit: HandlerCommit, key: Firing) -> EventRecord:
-        return self._records.setdefault(key, EventRecord(cursor=commit.cursor, body=commit.timer_body(key.timer)))
+    def _timer_record(self, commit: HandlerCommit, key: Firing) -> EventEvidence:
+        return self._records.setdefault(key, EventEvidence(cursor=commit.cursor, body=commit.timer_body(key.timer)))
 
 
 def has_failed(parked: Parked) -> bool:

@@ -11,7 +11,7 @@ from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerC
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.record_io import journal_of, read_log
 from trilogue.client.commits.record_logs import RecordReader, index_of, with_index, with_records
-from trilogue.client.commits.state_log import Manifest, manifest_of
+from trilogue.client.commits.state_log import ChunkManifest, manifest_of
 
 
 async def with_logs(
@@ -37,7 +37,7 @@ async def with_logs(
     return found
 
 
-def _timer_log_of(commit: HandlerCommit) -> Manifest:
+def _timer_log_of(commit: HandlerCommit) -> ChunkManifest:
     return manifest_of((commit.logs or NO_LOGS).timers)
 
 

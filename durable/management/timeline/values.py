@@ -14,7 +14,7 @@ from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE
 from trilogue.client.calls.outcomes import JSON, failure_in
 from trilogue.durable.catalogue.readable import readable, schedule_text
 from trilogue.durable.replay.inline_form import journal_of
-from trilogue.durable.replay.journal import FAILURES, Journal, Kind, StepResult, Subject
+from trilogue.durable.replay.journal import FAILURES, CallJournal, Kind, StepResult, Subject
 from trilogue.durable.replay.once import UNSTORABLE
 from trilogue.durable.replay.waits import Woken, wait_named_by
 
@@ -37,7 +37,7 @@ class CallSummary(TypedDict):
     detail: str
 
 
-class Step(TypedDict):
+class TimelineStep(TypedDict):
     """A step or a wait of a call, or a call that it awaits."""
 
     name: str
@@ -94,7 +94,7 @@ def summary_of(call: CallMessage, bytes_max: float) -> CallSummary:
     )
 
 
-def steps_of(records: Mapping[str, bytes], bytes_max: float, entries: Sequence[bytes] = ()) -> list[Step]:
+def steps_of(records: Mapping[str, bytes], bytes_max: float, entries: Sequence[bytes] = ()) -> list[TimelineStep]:
     """Describe the last `STEPS_MAX` steps, waits and awaited calls in a commit's records, or in the `entries` of its log."""
     journal = journal_of(records, entries)
     kinds = Kind.CALLED, Kind.WAITING, Kind.RETURNED, *FAILURES
@@ -102,23 +102,25 @@ def steps_of(records: Mapping[str, bytes], bytes_max: float, entries: Sequence[b
     return [_request(journal, subject, bytes_max) for subject in [*subjects][-STEPS_MAX:]]
 
 
-def _request(journal: Journal, subject: Subject, bytes_max: float) -> Step:
+def _request(journal: CallJournal, subject: Subject, bytes_max: float) -> TimelineStep:
     if isinstance(subject, int):
         return _awaited_call(journal, subject, bytes_max)
     return _step(journal, subject, bytes_max) if isinstance(subject, str) else _wait(journal, subject, bytes_max)
 
 
-def _wait(journal: Journal, subject: bytes, bytes_max: float) -> Step:
+def _wait(journal: CallJournal, subject: bytes, bytes_max: float) -> TimelineStep:
     is_sleep, name = wait_named_by(subject)
     name = f"{'sleep' if is_sleep else 'receive'} {name}"
     if (woken := journal.get(Kind.WOKEN, subject)) is None:
-        return Step(name=name, status="done" if subject in journal.failures else "waiting", result=None, error=None)
+        return TimelineStep(name=name, status="done" if subject in journal.failures else "waiting", result=None, error=None)
     if (value := Woken(*woken.value[: len(Woken._fields)]).value) is not None:
-        return Step(name=name, status="succeeded", result=value_of(value, bytes_max), error=None)
-    return Step(name=name, status="succeeded" if is_sleep else "done", result=None, error=None if is_sleep else "timed out")
+        return TimelineStep(name=name, status="succeeded", result=value_of(value, bytes_max), error=None)
+    return TimelineStep(
+        name=name, status="succeeded" if is_sleep else "done", result=None, error=None if is_sleep else "timed out"
+    )
 
 
-def _step(journal: Journal, name: str, bytes_max: float) -> Step:
+def _step(journal: CallJournal, name: str, bytes_max: float) -> TimelineStep:
     error = None
     if name in journal.failures:
         failure = journal.failures[name][-1]
@@ -126,17 +128,17 @@ def _step(journal: Journal, name: str, bytes_max: float) -> Step:
         classes, text, *_ = failure.value if is_raised else (["CancelledError"], f"after {failure.value:.1f} s")
         error = f"{next(iter(classes), 'Exception').rpartition(':')[2]}: {text}"
     if (returned := journal.get(Kind.RETURNED, name)) is None:
-        return Step(name=name, status="failed", result=None, error=error)
+        return TimelineStep(name=name, status="failed", result=None, error=error)
     if (result := StepResult(*returned.value).packed).startswith(UNSTORABLE):
-        return Step(name=name, status="failed", result=None, error="its result cannot be stored")
-    return Step(name=name, status="succeeded", result=value_of(result, bytes_max), error=error)
+        return TimelineStep(name=name, status="failed", result=None, error="its result cannot be stored")
+    return TimelineStep(name=name, status="succeeded", result=value_of(result, bytes_max), error=error)
 
 
-def _awaited_call(journal: Journal, index: int, bytes_max: float) -> Step:
+def _awaited_call(journal: CallJournal, index: int, bytes_max: float) -> TimelineStep:
     name = f"await {journal.calls[index].session} {journal.calls[index].method}"
     if (returned := journal.get(Kind.RETURNED, index)) is None or returned.value is None:
         is_waiting = returned is None and index not in journal.failures
-        return Step(name=name, status="waiting" if is_waiting else "done", result=None, error=None)
+        return TimelineStep(name=name, status="waiting" if is_waiting else "done", result=None, error=None)
     if (failure := failure_in(returned.value)) is not None:
-        return Step(name=name, status="failed", result=None, error=str(failure))
-    return Step(name=name, status="succeeded", result=result_of(returned.value, bytes_max), error=None)
+        return TimelineStep(name=name, status="failed", result=None, error=str(failure))
+    return TimelineStep(name=name, status="succeeded", result=result_of(returned.value, bytes_max), error=None)

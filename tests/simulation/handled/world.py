@@ -31,7 +31,7 @@ from trilogue.actors.protocol.format.records import (
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import MIB, Limits
 from trilogue.actors.protocol.sequencing import sequencer_events as submissions
-from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite, Written
+from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite, RunOutcome
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.client.commits.commits import WRITER, GroupSessionNames
 from trilogue.client.commits.partition_io import PartitionAccess
@@ -108,7 +108,7 @@ class World:
     def home_of(self, session: str) -> Partition:
         return self.partitions[partition_of(session, len(self.partitions))]
 
-    async def write(self, session: str, sender_id: str, n: int, bodies: list[bytes]) -> Written | None:
+    async def write(self, session: str, sender_id: str, n: int, bodies: list[bytes]) -> RunOutcome | None:
         """Write as a client does: retry or give up if there is no response. A sent write may arrive after its sender has
         died."""
         while self.is_reliable or self.dice.random() < 0.98:
@@ -117,7 +117,7 @@ class World:
             outcome = await answer
             if outcome is not None and (self.is_reliable or self.dice.random() < 0.97):
                 self.covered[f"written: code {int(outcome[0])}{', duplicate' * outcome[2]}"] += 1
-                return Written(*outcome)
+                return RunOutcome(*outcome)
             if self.dice.random() < 0.3:
                 break
         return None

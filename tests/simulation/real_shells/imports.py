@@ -14,7 +14,7 @@ from real_shells.system import PORT, TOKEN
 from real_shells.world import BEGIN_S, Process
 from trilogue.client import Client, ImportConflict, Unavailable
 from trilogue.cluster.files import SUPERVISOR
-from trilogue.cluster.importing.findings import Findings
+from trilogue.cluster.importing.findings import InputFindings
 from trilogue.cluster.importing.loading import Loader
 from trilogue.cluster.importing.rows import Row
 from trilogue.cluster.importing.staging import Staging
@@ -68,7 +68,7 @@ class ImportRun(SystemRun):
             await self._import(client, {"contested": rows}, before_storing=client.send("contested", b"live"))
 
     async def _import(self, client: Client, rows: dict[str, list[Row]], before_storing=None) -> None:
-        findings = Findings("rows")
+        findings = InputFindings("rows")
         with contextlib.closing(Staging(findings)) as staging:
             staging.add("row", enumerate(itertools.chain(*rows.values())))
             staging.arrange(lambda: None)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pyarrow as pa
 import pytest
 
-from trilogue.bench.load.checker import EXAMPLES_MAX, Acks, Ledger, ReadChecker, Verdict, rows_of
+from trilogue.bench.load.checker import EXAMPLES_MAX, Acks, Anomalies, Ledger, ReadChecker, rows_of
 from trilogue.bench.load.workload import Line, at_random, conversation_workload
 from trilogue.bench.scenarios.loads.bulk_reads import compare
 from trilogue.bench.scenarios.loads.handlers import verify_state
@@ -26,7 +26,7 @@ def run() -> tuple[list[Ack], list[Message]]:
     ]
 
 
-def anomalies(acks: list[Ack], history: list[Message]) -> Verdict:
+def anomalies(acks: list[Ack], history: list[Message]) -> Anomalies:
     told = Acks(WORKLOAD, copies=3)
     told.add(acks)
     verdict = told.check_order()
@@ -37,19 +37,19 @@ def anomalies(acks: list[Ack], history: list[Message]) -> Verdict:
     return verdict
 
 
-def counts(verdict: Verdict) -> tuple[int, int, int]:
+def counts(verdict: Anomalies) -> tuple[int, int, int]:
     return verdict.lost, verdict.duplicated, verdict.reordered
 
 
 def test_correct_run_has_no_anomalies() -> None:
-    assert anomalies(*run()) == Verdict()
+    assert anomalies(*run()) == Anomalies()
 
 
 def test_messages_of_different_senders_may_be_stored_in_any_order() -> None:
     acks, history = run()
     acks[0], acks[1] = acks[0]._replace(seq=2), acks[1]._replace(seq=1)
     history[0], history[1] = history[1]._replace(seq=1), history[0]._replace(seq=2)
-    assert anomalies(acks, history) == Verdict()
+    assert anomalies(acks, history) == Anomalies()
 
 
 def swap_two_of_alice(acks: list[Ack], history: list[Message]) -> None:
@@ -103,11 +103,11 @@ def test_inconsistent_ack_is_detected(other: dict[str, object], kind: str) -> No
 def test_sender_numbering_may_restart_at_one() -> None:
     acks, history = run()
     acks[3], history[3] = acks[3]._replace(n=1), history[3]._replace(n=1)
-    assert anomalies(acks, history) == Verdict()
+    assert anomalies(acks, history) == Anomalies()
 
 
 def test_combined_check_results_sum_their_counts_and_limit_their_examples() -> None:
-    total = Verdict()
+    total = Anomalies()
     for _ in range(2 * EXAMPLES_MAX):
         total.add(anomalies(run()[0], []))
     assert counts(total) == (10 * EXAMPLES_MAX, 0, 0)
@@ -120,7 +120,7 @@ def test_table_is_checked_like_a_history() -> None:
     expected = Ledger(workload, 30).session(0)
     seqs, senders, ns, bodies = expected.rows(0, 30)
     table = pa.table({"seq": seqs, "sender": senders, "n": ns, "body": bodies})
-    whole, short = Verdict(), Verdict()
+    whole, short = Anomalies(), Anomalies()
     compare(expected, table.to_batches(7), whole)
     compare(expected, pa.concat_tables([table.slice(0, 10), table.slice(11)]).to_batches(), short)
     assert (counts(whole), counts(short)) == ((0, 0, 0), (1, 0, 0))
@@ -130,5 +130,5 @@ def test_table_is_checked_like_a_history() -> None:
     ("count", "crc", "found"), [(5, 7, (0, 0, 0)), (3, 1, (2, 0, 0)), (6, 1, (0, 1, 0)), (5, 1, (0, 0, 1))]
 )
 def test_handler_state_that_does_not_match_its_messages_is_detected(count: int, crc: int, found: tuple[int, int, int]) -> None:
-    verify_state("s", {"count": count, "crc": crc}, 5, 7, verdict := Verdict())
+    verify_state("s", {"count": count, "crc": crc}, 5, 7, verdict := Anomalies())
     assert (verdict.lost, verdict.duplicated, verdict.reordered) == found

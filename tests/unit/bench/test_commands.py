@@ -23,7 +23,7 @@ from trilogue.bench.harness import scratch, system
 from trilogue.bench.harness.measure import Bench
 from trilogue.bench.harness.scratch import SCRATCH_MARK
 from trilogue.bench.harness.system import MeasuredSystem, SystemOptions, pids_by_role, scratch_directory
-from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import Report
 from trilogue.bench.load.machine import commit
 from trilogue.bench.output import plots
@@ -262,7 +262,7 @@ def test_percentiles_round_up_to_an_observed_latency() -> None:
 
 
 WAITS = np.random.default_rng(1).integers(1_000_000, 9_000_000, 5000)
-REPORT = Report(messages=1000, seconds=0.01, cpu_s={}, verdict=Verdict(), timed_every=16, acked_ns=WAITS)
+REPORT = Report(messages=1000, seconds=0.01, cpu_s={}, verdict=Anomalies(), timed_every=16, acked_ns=WAITS)
 ROWS = [result(own={"partitions": count}) for count in (1, 2)]
 
 

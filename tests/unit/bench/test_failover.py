@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 from trilogue.actors.protocol.errors import Unavailable, UsageError
-from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import SteadyReport
 from trilogue.bench.scenarios.failover import (
     BEFORE_MS,
@@ -119,7 +119,7 @@ def report(told: Told) -> SteadyReport:
     """Build a report from tuples in submission order."""
     acked = sorted(range(len(told)), key=lambda k: told[k][1])
     return SteadyReport(
-        messages=len(told), seconds=1.0, cpu_s={}, verdict=Verdict(), numbers=np.array(acked),
+        messages=len(told), seconds=1.0, cpu_s={}, verdict=Anomalies(), numbers=np.array(acked),
         submitted_ns=np.array([int(told[k][0] * MS) for k in acked]), acked_ns=np.array([int(told[k][1] * MS) for k in acked]),
         epochs=np.array([epoch for _, _, epoch in told]),
     )  # fmt: skip

@@ -2,9 +2,9 @@
 
 import pytest
 
-from trilogue.bench.load.checker import Verdict
-from trilogue.bench.load.inbox import Inbox
-from trilogue.bench.scenarios.loads.messenger import Rooms
+from trilogue.bench.load.checker import Anomalies
+from trilogue.bench.load.inbox import MemberInbox
+from trilogue.bench.scenarios.loads.messenger import RoomTable
 
 
 def message(number, room="tea", seq=None):
@@ -12,7 +12,7 @@ def message(number, room="tea", seq=None):
 
 
 def anomalies(inbox, **heads):
-    verdict = Verdict()
+    verdict = Anomalies()
     inbox.verify(heads, verdict)
     return verdict.lost, verdict.duplicated, verdict.reordered
 
@@ -31,26 +31,26 @@ def anomalies(inbox, **heads):
     ],
 )
 def test_an_inbox_counts_what_differs_from_the_sent_messages(received, found):
-    inbox = Inbox("ann", {"tea": 1})
+    inbox = MemberInbox("ann", {"tea": 1})
     assert inbox.take_row({"session": "tea", "last_seq": 1}) is None
     inbox.take_messages("tea", received)
     assert anomalies(inbox, tea=3) == found
 
 
 def test_a_missing_room_and_a_strangers_room_are_anomalies():
-    inbox = Inbox("ann", {"tea": 1})
+    inbox = MemberInbox("ann", {"tea": 1})
     inbox.take_row({"session": "coffee", "last_seq": 1})
     assert anomalies(inbox, tea=1, coffee=1) == (1, 1, 0)
 
 
 def test_a_row_asks_only_for_the_messages_that_are_missing():
-    inbox = Inbox("ann", {"tea": 1})
+    inbox = MemberInbox("ann", {"tea": 1})
     inbox.take_messages("tea", [message(2)])
     assert inbox.take_row({"session": "tea", "last_seq": 5}) == ("tea", 2, 3)
 
 
 def test_all_members_and_a_tenth_of_them_have_rooms_of_the_same_number_and_size():
-    rooms = Rooms.at_random(300, seed=1)
+    rooms = RoomTable.at_random(300, seed=1)
     assert {len(set(hers)) for hers in rooms.of_each(300)} == {50}
     assert {len(set(members)) for members in rooms.members.values()} == {10}
     assert max(member for hers in rooms.of_each(30) for room in hers for member in rooms.members[room]) == 29

@@ -12,7 +12,7 @@ from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.bench.harness import fleet
 from trilogue.bench.harness.cpu_caps import CpuController, cpu_controller
 from trilogue.bench.harness.trial import CALLERS, Measurement
-from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.output.plots import rate_by_machines
 from trilogue.bench.scenarios.scale_out import ScalePoint
 
@@ -124,7 +124,7 @@ def test_a_cluster_refuses_what_it_cannot_provide(counts, cores, cause):
 def test_the_speedup_compares_medians():
     def point(machines, *operations):
         runs = [Measurement(CALLERS, count, 2.0, np.array([1]), np.array([]), {"client": 1.0}, 0) for count in operations]
-        return ScalePoint(machines, runs, Verdict(), 0)
+        return ScalePoint(machines, runs, Anomalies(), 0)
 
     found = point(12, 9000, 400, 500).as_json(point(3, 200, 20, 220))
     assert found["operations_per_s"] == {"median": 250, "min": 200, "max": 4500}

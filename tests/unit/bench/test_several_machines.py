@@ -14,7 +14,7 @@ from trilogue.bench.harness import scratch, system
 from trilogue.bench.harness.together import divided, send_together
 from trilogue.bench.harness.trial import CALLERS, Trial
 from trilogue.bench.load.callers import CallerSample
-from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import Report
 from trilogue.bench.load.endpoint import Endpoint
 from trilogue.bench.load.subprocesses import ProgressUpdate
@@ -72,7 +72,7 @@ def test_a_divided_load_lasts_until_the_last_ack_and_counts_every_clients_anomal
         )
         return Scripted([None, ProgressUpdate("sending", 1, 10, 0), None], report)
 
-    verdicts = (Verdict(), Verdict(lost=1), Verdict(reordered=2))
+    verdicts = (Anomalies(), Anomalies(lost=1), Anomalies(reordered=2))
     processes = [*map(client, STARTS_NS, (0, 0, 2), (3, 1, 2), verdicts)]
     total = send_together(ScriptedClients(processes), None, divided(30, 3, 3, 1), 1, Progress())
     assert [one.received for one in processes] == [[start_ns, None] for start_ns in STARTS_NS]

@@ -23,7 +23,7 @@ from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
 from trilogue.actors.session import readers
 from trilogue.client import Client, Forbidden, Rights, new_token
 from trilogue.client.client import parts_of
-from trilogue.client.connection.links import Signal
+from trilogue.client.connection.links import SessionSignal
 from trilogue.client.connection.signals import send_signal
 from trilogue.cluster.gateway import Gateway
 from trilogue.gateway.signals import SIGNALS_AT_ONCE, SIGNALS_PER_S
@@ -45,10 +45,10 @@ def bearer(name: str, write: str = "room*") -> str:
 
 
 @contextlib.asynccontextmanager
-async def listening(client: Client, session: str = "room") -> AsyncIterator[list[Signal]]:
+async def listening(client: Client, session: str = "room") -> AsyncIterator[list[SessionSignal]]:
     """Yield the signals that the client gets. It subscribes twice."""
     async with client, client.subscribe(session), client.subscribe(session):
-        parts_of(client).links.on_signal = (got := list[Signal]()).append
+        parts_of(client).links.on_signal = (got := list[SessionSignal]()).append
         yield got
 
 
@@ -108,7 +108,7 @@ async def test_a_restricted_token_neither_sends_nor_gets_signals(system: System)
     eve = Client(address=",".join(system.known.addresses), token=new_token(TOKEN, Rights("eve", ["*"], ["*"])))
     async with posting(system) as post, listening(eve) as got:
         with pytest.raises(Forbidden):
-            await send_signal(parts_of(eve).links, Signal("room", "ann", b"1"))
+            await send_signal(parts_of(eve).links, SessionSignal("room", "ann", b"1"))
         assert (await post("signal/room", 1)).status == 204
         await asyncio.sleep(1)
     assert got == []

@@ -4,7 +4,7 @@ import pytest
 
 from folding_stores import Log, Store
 from sizes import full_size
-from trilogue.actors.protocol.delivery.pattern_pages import Gap
+from trilogue.actors.protocol.delivery.pattern_pages import RemovedMessages
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.format.compacted_frame import header_of, payload_of_records
 from trilogue.actors.protocol.format.records import FOLD, REVISED, Alias, Run, Skip, unpack_items
@@ -71,7 +71,7 @@ def followed(store, log, position):
     while position[0] < log.last:
         entries, position = store.ask(MessageType.SCAN, log.last, [[*position], [["*"]], 4096], log.last, [])
         for *_, item in entries:
-            if isinstance(item, Gap):
+            if isinstance(item, RemovedMessages):
                 assert all(session != item.session for session, _ in messages)
                 gaps.add(item.session)
             else:

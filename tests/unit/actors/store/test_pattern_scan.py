@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from indexed_log import FOR_EVER, SENDERS, Log
-from trilogue.actors.protocol.delivery.pattern_pages import Gap, LogPosition, PageQuery
+from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, PageQuery, RemovedMessages
 from trilogue.actors.protocol.format.records import EDIT, EXPIRY, FLOOR, RUN, TRIM
 from trilogue.actors.store.pattern_scan import PatternScan
 
@@ -41,5 +41,5 @@ def test_a_scan_reflects_later_edits_and_deletions_of_a_message(
     log.append([(RUN, "s", SENDERS[0], 2, 2, 5, [7], [b"later"])])
     scan = PatternScan(log.index(keeper), log.read, PageQuery(LogPosition(), [["s"]], 10_000), (), lambda: True)
     entries, end = scan.page(4, log.frame)
-    assert [None if isinstance(entry, Gap) else entry.bodies[0] for *_, entry in entries] == [first, b"later"]
+    assert [None if isinstance(entry, RemovedMessages) else entry.bodies[0] for *_, entry in entries] == [first, b"later"]
     assert end == (4, 0)

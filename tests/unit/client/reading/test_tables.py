@@ -24,7 +24,7 @@ from trilogue.client import Client, InvalidRange, InvalidSession, Limits, SyncCl
 from trilogue.client.client import parts_of
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, pack
 from trilogue.client.reading.bulk import ReadPlanner, RecordsPage, SeqRange, Window, page_problem, parse_records_page
-from trilogue.client.reading.tables import INT64_MAX, SCHEMA, Columns
+from trilogue.client.reading.tables import INT64_MAX, SCHEMA, RowCollector
 from trilogue.cluster import App
 
 
@@ -398,7 +398,7 @@ def row_of(message: Message) -> dict[str, Any]:
 
 @given(RUNS, st.integers(1, 4))
 def test_table_rows_match_the_messages_for_any_batching(runs: list[Run], runs_each: int) -> None:
-    columns, parts = Columns(), []
+    columns, parts = RowCollector(), []
     for at in range(0, len(runs), runs_each):
         for run in runs[at : at + runs_each]:
             columns.take(run)
@@ -409,13 +409,13 @@ def test_table_rows_match_the_messages_for_any_batching(runs: list[Run], runs_ea
 
 
 def test_an_empty_table_has_the_full_schema() -> None:
-    batch = Columns().batch(Columns().cut())
+    batch = RowCollector().batch(RowCollector().cut())
     assert batch.schema == SCHEMA
     assert batch.num_rows == 0
 
 
 def test_an_out_of_range_timestamp_is_clamped() -> None:
-    columns = Columns()
+    columns = RowCollector()
     columns.take(Run(RUN, "s", f"ann/{'0' * 32}", 1, 1, 7, [2**64 - 1, 5], [b"", b""]))
     batch = columns.batch(columns.cut())
     assert batch["sent_at"].cast(pa.int64()).to_pylist() == [INT64_MAX, 5]

@@ -20,7 +20,7 @@ from trilogue.cluster import import_messages
 from trilogue.cluster.export import exporting, read_tasks
 from trilogue.cluster.export.comparison import compare
 from trilogue.cluster.export.datasets import plan_after
-from trilogue.cluster.export.manifest import Manifest
+from trilogue.cluster.export.manifest import ExportManifest
 from trilogue.cluster.importing.requests import Requests
 
 SMALL = Limits(part_rows_max=8, export_file_rows_max=16)
@@ -97,7 +97,7 @@ async def test_an_export_that_a_division_interrupts_finishes(system, patch, part
 
 def test_an_export_with_more_partitions_than_the_system_is_refused():
     with pytest.raises(WrongCluster, match="of 4 partitions, but the system has 2"):
-        Manifest("c", 4, 1).continued_in("c", Layout(2), "there")
+        ExportManifest("c", 4, 1).continued_in("c", Layout(2), "there")
 
 
 @in_system

@@ -36,7 +36,7 @@ from trilogue.cluster.export.manifest import (
     RANGES,
     DataFile,
     Exported,
-    Manifest,
+    ExportManifest,
     Ranges,
     coverage,
     is_ours,
@@ -200,7 +200,7 @@ async def test_export_replaces_the_leftover_files_of_a_killed_export(tmp_path: P
         manifest = read_manifest(ExportTarget.open(str(tmp_path)))
         assert manifest is not None
         assert len(manifest.files) > 1
-        fewer = Manifest(manifest.cluster, manifest.partitions, manifest.run, manifest.files[:-1])
+        fewer = ExportManifest(manifest.cluster, manifest.partitions, manifest.run, manifest.files[:-1])
         ExportTarget.open(str(tmp_path)).write(MANIFEST, fewer.as_json())  # as if killed before listing its last file
         (tmp_path / "partition=00000/_writing-part.parquet").write_bytes(b"half")
         report = await compare(known, str(tmp_path), NoBars())
@@ -302,7 +302,7 @@ async def test_messages_duplicated_across_two_files_are_detected(tmp_path: Path)
 async def test_destination_with_unrelated_content_is_refused_and_left_unchanged(tmp_path: Path) -> None:
     async with system({"s": 2}) as (known, _):
         other, foreign, strange = tmp_path / "other", tmp_path / "foreign", tmp_path / "strange"
-        ExportTarget.open(str(other)).write(MANIFEST, Manifest("another", 1, 1).as_json())
+        ExportTarget.open(str(other)).write(MANIFEST, ExportManifest("another", 1, 1).as_json())
         for refused in (export(known, str(other), EVERYTHING, silent), compare(known, str(other), NoBars())):
             with pytest.raises(WrongCluster):
                 await refused
@@ -401,10 +401,10 @@ def test_exported_seq_ranges_split_at_session_boundaries_and_trimmed_gaps() -> N
 
 
 def test_manifest_round_trips_and_a_newer_format_is_refused() -> None:
-    manifest = Manifest("c", 4, 7, (DataFile("p", "r", 3, 5, 9, 1, "a", "ü"),))
-    assert Manifest.of_json(manifest.as_json(), "here") == manifest
+    manifest = ExportManifest("c", 4, 7, (DataFile("p", "r", 3, 5, 9, 1, "a", "ü"),))
+    assert ExportManifest.of_json(manifest.as_json(), "here") == manifest
     with pytest.raises(NewerFormat, match="upgrade"):
-        Manifest.of_json(b'{"trilogue_export": 99}', "here")
+        ExportManifest.of_json(b'{"trilogue_export": 99}', "here")
 
 
 def test_only_file_names_that_an_export_generates_are_recognized_as_export_files() -> None:
@@ -634,15 +634,15 @@ def test_invalid_destinations_and_manifests_are_refused_in_one_line(tmp_path: Pa
         with pytest.raises(UsageError) as error:
             ExportTarget.open(nowhere)
         str(error.value).encode()
-    good = Manifest("c", 1, 1, (DataFile("p", "r", 0, 5, 9, 1, "a", "ü"),)).as_json()
+    good = ExportManifest("c", 1, 1, (DataFile("p", "r", 0, 5, 9, 1, "a", "ü"),)).as_json()
     for wrong in (b'"run": "x"', b'"run": null', b'"run": []'):
         with pytest.raises(UsageError, match=r"run: Input should be a valid integer.*; name another directory"):
-            Manifest.of_json(good.replace(b'"run": 1', wrong), "here")
+            ExportManifest.of_json(good.replace(b'"run": 1', wrong), "here")
     with pytest.raises(UsageError, match=r"files\.0\.path: Input should be a valid string"):
-        Manifest.of_json(good.replace(b'"path": "p"', b'"path": 1'), "here")
+        ExportManifest.of_json(good.replace(b'"path": "p"', b'"path": 1'), "here")
     for wrong in (b"\xff\xfe", b"[]", b"1", b"null", b"{}", b'{"trilogue_export": 1}'):
         with pytest.raises(UsageError, match="that is no manifest"):
-            Manifest.of_json(wrong, "here")
+            ExportManifest.of_json(wrong, "here")
 
 
 @in_loop

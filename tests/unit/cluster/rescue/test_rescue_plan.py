@@ -15,7 +15,7 @@ from trilogue.actors.protocol.format.wire_messages import FenceResponse, Message
 from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica, decode_record, encode_record
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.rescue import rescue
-from trilogue.cluster.rescue.rescue import Layout, Rescue
+from trilogue.cluster.rescue.rescue import Rescue, RescueSettings
 from trilogue.cluster.rescue.rescue_plan import VACANT, Recovery, SurvivingLog, is_vacant, least_ensemble, recover
 
 A, B, C = (Replica(f"store-{k}", f"uuid {k}", 1) for k in (1, 2, 3))
@@ -171,7 +171,7 @@ def test_rescue_reads_the_original_header_from_a_compacted_frame() -> None:
     payload = pack_records([(RUN, "s", "ann/" + "0" * 32, 1, 1, 5, [1], [bytes(500)])])
     whole, crc = encode_frame(log_id=7, partition=0, epoch=3, index=9, prev_crc=4, count=1, committed_upto=8, payload=payload)
     peer: Any = ThinPeer(compact_frame(whole, lambda _: True, 0))
-    header = asyncio.run(Rescue(Layout(("store-1",), 1, 1, 1), {"store-1": peer}, ())._header("store-1", 0, 9))
+    header = asyncio.run(Rescue(RescueSettings(("store-1",), 1, 1, 1), {"store-1": peer}, ())._header("store-1", 0, 9))
     assert header is not None
     assert (header.index, header.prev_crc, header.header_crc) == (9, 4, crc)
 

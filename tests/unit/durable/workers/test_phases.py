@@ -14,7 +14,7 @@ from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.sequencing.conditional_writes import Written
+from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.client.calls.cancellations import Cancellation
 from trilogue.client.commits.commits import AT_ONCE, Claim, GroupSessionNames, HandlerCommit, Parked, pack
 from trilogue.cluster import App
@@ -24,9 +24,9 @@ from trilogue.durable.workers.phases import TRANSITIONS, Phase
 
 SESSION = "Tally/a"
 STATE = pack({"count": 1})
-STORED = Written(Code.OK, 1, False)
-CONFLICT = Written(Code.CONFLICTING_RETRY, 0, False)
-REFUSED = Written(Code.OUT_OF_ORDER, 0, False)
+STORED = RunOutcome(Code.OK, 1, False)
+CONFLICT = RunOutcome(Code.CONFLICTING_RETRY, 0, False)
+REFUSED = RunOutcome(Code.OUT_OF_ORDER, 0, False)
 FIRST = HandlerCommit(1, STATE)
 WAITER: Any = object()
 
@@ -74,7 +74,7 @@ class Driver:
     def report(self, reported: CallResult | None) -> Phase:
         return self.after(self.core.call_reported, self.handled, reported)
 
-    def written(self, outcome: Written | None = STORED) -> Phase:
+    def written(self, outcome: RunOutcome | None = STORED) -> Phase:
         return self.after(self.core.commit_written, self.effect, outcome)
 
 
@@ -102,7 +102,7 @@ def test_a_blocked_session_only_notes_messages_and_alarms(one: Driver) -> None:
 
 
 @pytest.mark.parametrize("outcome", [None, CONFLICT, STORED._replace(duplicate=True)])
-def test_a_commit_that_is_not_newly_stored_leads_to_loading(one: Driver, outcome: Written | None) -> None:
+def test_a_commit_that_is_not_newly_stored_leads_to_loading(one: Driver, outcome: RunOutcome | None) -> None:
     one.report(result())
     assert one.written(outcome) is Phase.REBASING
     assert one.after(one.core.rebase, one.effect, 2, pack(HandlerCommit(2, STATE))) is Phase.LOADING

@@ -12,7 +12,7 @@ import pytest
 from trilogue.actors.protocol.delivery import pattern_pages
 from trilogue.actors.protocol.delivery.feeds import Feeds, WorkerSlot
 from trilogue.actors.protocol.delivery.pattern_index import PatternIndex
-from trilogue.actors.protocol.delivery.pattern_pages import Gap, LogPosition, PageBuilder, PageQuery, gap_of
+from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, PageBuilder, PageQuery, RemovedMessages, gap_of
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.records import GONE, RUN, Run, TrimmedRun, part_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
@@ -60,7 +60,7 @@ class World:
         self.index = PatternIndex(len(self.frames))
 
     def page(self, position: LogPosition) -> PageBuilder:
-        def current(run: Run | TrimmedRun, skip: int) -> list[Run | Gap]:
+        def current(run: Run | TrimmedRun, skip: int) -> list[Run | RemovedMessages]:
             if isinstance(run, TrimmedRun):
                 return [gap_of(run.session, run.first_seq + skip, run.messages - skip, 0)]
             return [part_of(run, run.first_seq + skip, self.random.randint(1, len(run.bodies) - skip))]
@@ -80,7 +80,7 @@ class World:
         return builder
 
 
-def unpacked(builder: PageBuilder) -> Iterator[tuple[int, int, Run | Gap]]:
+def unpacked(builder: PageBuilder) -> Iterator[tuple[int, int, Run | RemovedMessages]]:
     for frame, passed, entry in builder.entries:
         if not isinstance(entry, bytes):
             yield frame, passed, entry
@@ -94,10 +94,10 @@ def read_part_of_a_page(world: World, position: LogPosition, got: dict[str, int]
     """Check some messages of the next page, and return the cursor after them."""
     builder = world.page(position)
     for frame, passed, entry in unpacked(builder):
-        for k in range(entry.messages if isinstance(entry, Gap) else len(entry.bodies)):
+        for k in range(entry.messages if isinstance(entry, RemovedMessages) else len(entry.bodies)):
             got[entry.session] += 1
             assert entry.first_seq + k == got[entry.session]
-            assert ((entry.session, entry.first_seq + k) in world.gone) == isinstance(entry, Gap)
+            assert ((entry.session, entry.first_seq + k) in world.gone) == isinstance(entry, RemovedMessages)
             if world.random.random() < 0.1:
                 return LogPosition(frame, passed + k + 1)
     return builder.position
@@ -124,7 +124,7 @@ def test_every_message_is_delivered_once_in_order_or_reported_as_a_gap(monkeypat
 
 def test_workers_and_pattern_readers_get_the_same_runs_of_a_large_commit() -> None:
     """The pattern reader's pages stay within the requested size."""
-    feeds, position, got = Feeds(0, DEFAULT_LIMITS), LogPosition(), list[Run | Gap]()
+    feeds, position, got = Feeds(0, DEFAULT_LIMITS), LogPosition(), list[Run | RemovedMessages]()
     runs = [Run(RUN, f"chat-{k}", "s", 1, 1, 0, [0], [bytes(100)]) for k in range(3_000)]
     feeds.ask("worker", 1, WorkerSlot("group", "worker", 0, 1), 0, 0, 0)
     feeds.fill(PageBuilder(PageQuery(position, [["*"]], 1), lambda: True), 0, 0, may_serve=True)

@@ -39,7 +39,7 @@ INSTRUMENTED = {
         "actors.protocol.storage.store_state",
         "actors.store.reader",
     ),
-    "http": ("cluster.gateway", "client.direct.read_positions", "actors.protocol.sequencing.mutations"),
+    "http": ("gateway", "client.direct.read_positions", "actors.protocol.sequencing.mutations"),
     "payloads": (
         "actors.protocol.format.records",
         "actors.protocol.format.compacted_frame",

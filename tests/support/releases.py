@@ -88,7 +88,11 @@ def install(commit: str, directory: Path) -> Path:
     archive = git("archive", commit, *folders.values())
     subprocess.run(["tar", "-x", "-m", "-C", str(directory / "trilogue")], input=archive, check=True)
     # Releases up to 0.3.0 are namespace packages. Python would prefer the current regular package, even later in the path.
-    (directory / "trilogue" / "__init__.py").write_bytes(git("show", f"{commit}:{root}/__init__.py") if root else b"")
+    (directory / "trilogue" / "__init__.py").touch()
+    if root:
+        subprocess.run(
+            ["tar", "-x", "-m", "-C", str(directory / "trilogue")], input=git("archive", f"{commit}:{root}"), check=True
+        )
 
     project = settings["project"]
     version = project.get("version") or runpy.run_path(str(directory / "trilogue" / "actors" / "release.py"))["RELEASE"]

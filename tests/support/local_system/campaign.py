@@ -24,8 +24,8 @@ from local_system.system import LocalSystem
 from local_system.waiting import eventually
 
 # Recovery bounds (G11) for messages enqueued after a fault. On two idle cores a spare takes over in 0.1 s (1 s if the writer
-# hangs), and a full restart from `kill -9` through `trilogue up` takes 10 to 15 s. `trilogue bench failover` measures this, and
-# `make fault` prints a table. The bounds here hold on a machine that is ten times slower.
+# hangs), and a full restart from `kill -9` through `trilogue up` takes 10 to 15 s. `trilogue bench failover` measures this.
+# The bounds here hold on a machine that is ten times slower.
 SPARE_BOUND_S = 100.0
 ACTOR_BOUND_S = 200.0
 SYSTEM_BOUND_S = 600.0

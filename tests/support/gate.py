@@ -73,8 +73,11 @@ FAULTS = {
     "Any process is killed while partitions are added": in_file(
         "fault/test_division_under_kills", "test_a_bank_grows_from_one_partition_under_kills[short]"
     ),
-    "Any process is killed while a replica moves": in_file(
-        "simulation/test_moves_simulation", "test_moves_lose_nothing_and_end_with_even_stores_and_freed_space"
+    "Any process is killed while a replica moves": (
+        *in_file("simulation/test_moves_simulation", "test_moves_lose_nothing_and_end_with_even_stores_and_freed_space"),
+        *in_file(
+            "fault/test_moves_under_kills", "test_nothing_is_lost_when_the_writer_the_source_or_the_target_of_a_move_is_killed"
+        ),
     ),
     "Any process is killed while one copy grows to three": in_file(
         "fault/test_one_copy_under_kills", "test_a_running_system_grows_from_one_copy_under_kills[short]"

@@ -11,7 +11,7 @@
 # Each machine's disk is at $MACHINES/disk, the same path on every machine. The rest of the file system is shared.
 set -euo pipefail
 : "${MACHINES:?name a directory on a disk}"
-ns=m-$(printf %s "$MACHINES" | cksum | cut -c1-4)
+ns=m-$(printf %08x "$(printf %s "$MACHINES" | cksum | cut -d ' ' -f 1)")
 
 first() { cat "$MACHINES/pid-$1" 2>/dev/null || { echo "machine $1 is off" >&2; exit 1; }; }  # its first process
 inside() { # K CMD…

@@ -226,11 +226,11 @@ def test_an_import_of_an_earlier_release_is_recognized_although_its_text_differs
 READ = r"""
 import re, sys
 from trilogue.cluster.importing.columns import Columns
-from trilogue.cluster.importing.findings import Findings
-from trilogue.cluster.importing.sources import Source
+from trilogue.cluster.importing.findings import InputFindings
+from trilogue.cluster.importing.sources import InputSource
 
 def read(path):
-    files = Source(path, None, None, Columns({}, {}, Findings("")), Findings("")).files()
+    files = InputSource(path, None, None, Columns({}, {}, InputFindings("")), InputFindings("")).files()
     rows = sum(1 for file in files for _ in file.records)
     print(rows, re.search(r"VmHWM:\s*(\d+)", open("/proc/self/status").read())[1])
 

@@ -103,12 +103,13 @@ class Clock:
         """Advance to the next timer, if there is one and all threads are waiting."""
         with self._jumping:
             # Snapshot all waits before checking any, so that a thread cannot wake another and then start waiting unnoticed.
+            threads = threading.enumerate()
             others = [
-                (thread.ident, _blocked.get(thread))
-                for thread in threading.enumerate()
+                (thread.ident, self._waiting.get(thread.ident), _blocked.get(thread))
+                for thread in threads
                 if thread not in self._foreign and thread.ident != me and not isinstance(thread, threading._DummyThread)
             ]
-            if not all(self._waits(*other) for other in others):
+            if not all(self._waits(*other) for other in others) or threading.enumerate() != threads:
                 return False
             if self._waiting[me][0].has_news():  # A thread may have written just before it started waiting.
                 return False
@@ -117,10 +118,11 @@ class Clock:
                 self.now = max(self.now, upto)
             return upto < math.inf
 
-    def _waits(self, thread: int | None, is_blocked: Callable[[], bool] | None) -> bool:
-        if (loop := self._waiting.get(thread)) is not None:
+    def _waits(self, thread: int | None, loop: tuple[Selector, float] | None, is_blocked: Callable[[], bool] | None) -> bool:
+        if loop is not None:
             selector, until = loop
-            return self.now < until and not selector.has_news()
+            # A loop that has left this wait may have read its news already.
+            return self.now < until and not selector.has_news() and self._waiting.get(thread) is loop
         return is_blocked is not None and is_blocked()
 
 

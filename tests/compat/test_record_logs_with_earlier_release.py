@@ -5,16 +5,14 @@ from __future__ import annotations
 import pytest
 
 import releases
-from evaluating import EVALUATE_LINES, program, until
+from evaluating import EVALUATE_LINES, IMPORT_INTERNALS, program, until
 from local_system.bare import NEW, TOKEN, BareSystem
 
-PROGRAM = """
+PROGRAM = IMPORT_INTERNALS
+PROGRAM += """
 import asyncio, json, sys
 from dataclasses import dataclass, field
 from trilogue.client import Client, SyncClient
-from trilogue.client.client import parts_of
-from trilogue.client.commits.partition_io import partition_for
-from trilogue.durable.management import operator_commands
 from trilogue.cluster import App, Context
 app, runs, stops = App("jobs"), [], []
 

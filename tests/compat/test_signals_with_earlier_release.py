@@ -7,16 +7,14 @@ import contextlib
 import pytest
 
 import releases
-from evaluating import EVALUATE_LINES, program, until
+from evaluating import EVALUATE_LINES, IMPORT_INTERNALS, program, until
 from local_system.bare import NEW, TOKEN, BareSystem
 
 PROGRAM = f"""
 import asyncio, json, sys
 from dataclasses import dataclass
 from trilogue.client import Client, SyncClient
-from trilogue.client.client import parts_of
-from trilogue.client.commits.partition_io import partition_for
-from trilogue.durable.management import operator_commands
+{IMPORT_INTERNALS}
 from trilogue.cluster import App, Context
 app, runs = App("jobs"), []
 

@@ -20,6 +20,15 @@ EVALUATE_LINES = """\
         print(json.dumps(result, default=repr), flush=True)
 """
 """The end of such a program, inside one block."""
+IMPORT_INTERNALS = """\
+from trilogue.client.client import parts_of
+from trilogue.client.management import operator_commands
+try:  # The release's path comes first, because an editable install would add the current module to a release.
+    from trilogue.client.durable.partition_io import partition_for
+except ImportError:
+    from trilogue.client.commits.partition_io import partition_for
+"""
+"""Imports what such a program needs to read commits and to give an operator's orders, from release 0.3.0 on."""
 
 
 @contextlib.contextmanager

@@ -18,7 +18,16 @@ from trilogue.cluster.config.descriptions import one_copy_in_words
 from trilogue.cluster.config.settings import REDUNDANCY, Settings, changes, leaves_one_copy
 from trilogue.cluster.files import session_names
 from trilogue.cluster.locate import LocatedSystem, check_system_responds, connection_to, wait_for
-from trilogue.cluster.status import StatusPoller, gather, layout_in, leading, record_in, session_actors_in, stores_in
+from trilogue.cluster.status import (
+    StatusPoller,
+    gather,
+    gather_running,
+    layout_in,
+    leading,
+    record_in,
+    session_actors_in,
+    stores_in,
+)
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Progress, run, shell_command_line
 
@@ -172,14 +181,14 @@ def grow(system: LocatedSystem, partitions: int, timeout_s: float, progress: Pro
     Return the numbers (before, now), or None if nothing was changed. The work goes on if this process ends. Raises
     `SettingsDiffer`, `Unavailable`, or `LaunchError` if nothing has advanced for `timeout_s`.
     """
-    status = run(gather(system))
+    status = run(gather_running(system))
     if len(status["partitions"]) == partitions and not status.get("division"):
         return None
     if (supervisor := leading(status["actors"])) is not None and supervisor["version"] < DIVISION_SINCE:
         raise SettingsDiffer("more partitions need a newer release on every machine: upgrade the running system first")
     if "division" not in status and status["missing"]:  # A restarting actor would make the Supervisor refuse.
         progress(f"waiting for {', '.join(status['missing'])}")
-        wait_for(lambda: not run(gather(system))["missing"], DEFAULT_LIMITS.come_back_ms)
+        wait_for(lambda: not run(gather_running(system))["missing"], DEFAULT_LIMITS.come_back_ms)
     changed = run(request_supervisor(system, MessageType.CHANGE, {"partitions": partitions})).get("partitions")
     poller, shown = StatusPoller(system), ""
     seen: object = None

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 from trilogue.actors.net.addresses import newest
+from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout, partition_number
@@ -77,6 +78,11 @@ async def gather(system: LocatedSystem) -> SystemStatus:
         raise system.no_response_error(responses)
     actors = {str(response["name"]): _with_scrubber_counts(response) for response in responding.values()}
     return _summarize(system, dict(sorted(actors.items())), newest(routes) if routes else {})
+
+
+async def gather_running(system: LocatedSystem) -> SystemStatus:
+    """Like `gather`, for a system that is known to run. On a busy machine, all its actors can miss one request's timeout."""
+    return await retry_until(asyncio.get_running_loop().time() + DEFAULT_LIMITS.come_back_ms / 1000, lambda: gather(system))
 
 
 def _with_scrubber_counts(actor: AnyActorStatus) -> AnyActorStatus:

@@ -18,7 +18,7 @@ from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.machines import living_nodes, on_each, others
 from trilogue.cluster.on_ray.startup import is_responding
 from trilogue.cluster.on_ray.worker_homes import join_system
-from trilogue.cluster.status import gather
+from trilogue.cluster.status import gather_running
 from trilogue.cluster.terminal import Progress, shell_command_line
 
 FILE: Final = "apps.json"
@@ -102,7 +102,7 @@ def start_apps(
 
 
 def _groups_with_workers(run: RunFile) -> set[str]:
-    actors = terminal.run(gather(LocatedSystem.of(run)))["actors"].values()
+    actors = terminal.run(gather_running(LocatedSystem.of(run)))["actors"].values()
     return {group for one in actors if one["role"] == "session" for group, workers in one.get("workers", {}).items() if workers}
 
 

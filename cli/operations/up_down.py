@@ -62,7 +62,7 @@ from trilogue.cluster.on_ray.startup import (
     start_lock,
     start_system,
 )
-from trilogue.cluster.status import gather, is_change_complete, leading, record_in
+from trilogue.cluster.status import gather_running, is_change_complete, leading, record_in
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Progress, run, shell_command_line
 
@@ -114,7 +114,7 @@ def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: 
 
 def _is_adding_copies(run_file: RunFile) -> bool:
     """Ask the system, because a machine without stores does not get the changes of the record."""
-    status = wait_for(lambda: _with_supervisor(run(gather(LocatedSystem.of(run_file)))), DEFAULT_LIMITS.come_back_ms)
+    status = wait_for(lambda: _with_supervisor(run(gather_running(LocatedSystem.of(run_file)))), DEFAULT_LIMITS.come_back_ms)
     records = read_record(Path(run_file.data)), record_in(status) if status else None
     return any(record is not None and record.is_adding_copies for record in records)
 
@@ -180,7 +180,7 @@ def _join(settings: Settings, ray_address: str | None, progress: Progress) -> Ru
 
 
 def _current_addresses(run_file: RunFile) -> dict[str, str]:
-    return {name: one["address"] for name, one in run(gather(LocatedSystem.of(run_file)))["actors"].items()}
+    return {name: one["address"] for name, one in run(gather_running(LocatedSystem.of(run_file)))["actors"].items()}
 
 
 def _record_addresses_on_machines(run_file: RunFile) -> RunFile:
@@ -200,7 +200,7 @@ def _request_for(settings: Settings, system: LocatedSystem) -> tuple[dict[str, A
     requested = changes(settings)
     if settings.keep_rules is None and not settings.confirm_keep:
         return requested, ""
-    status = wait_for(lambda: _with_supervisor(run(gather(system))), DEFAULT_LIMITS.come_back_ms)
+    status = wait_for(lambda: _with_supervisor(run(gather_running(system))), DEFAULT_LIMITS.come_back_ms)
     if not status or (supervisor := leading(status["actors"])) is None or (record := record_in(status)) is None:
         raise LaunchError("no Supervisor responds, so the retention rules were not changed: see `trilogue status`")
     if supervisor["version"] >= GRACE_SINCE:
@@ -238,7 +238,7 @@ def _change(
     progress("changing the system" if changed else "waiting until every partition accepts messages")
 
     def complete() -> SystemStatus | None:
-        status = run(gather(system))
+        status = run(gather_running(system))
         return status if is_change_complete(status, new, copies, spares) else None
 
     if not (status := wait_for(complete, int(1000 * timeout_s))):

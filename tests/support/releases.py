@@ -29,7 +29,6 @@ PROGRAMS = {
         "golden_actor_scenario",
         "golden_dataset",
         "golden_thread",
-        "pickled_group",
         "stored_states",
         "local_system.steady_sender",
         "local_system.steady_caller",

@@ -55,8 +55,9 @@ STATES = {
 
 
 def codec_of(state):
-    is_moved = (Path(client.__file__).parent / "durable").is_dir()
-    return import_module(f"trilogue.client.{'durable' if is_moved else 'handlers'}.states").StateCodec(type(state))
+    folders, package = ("durable", "client/durable", "client/handlers"), Path(client.__file__).parents[1]
+    [home] = [folder for folder in folders if (package / folder / "states.py").exists()]
+    return import_module(f"trilogue.{home.replace('/', '.')}.states").StateCodec(type(state))
 
 
 def differing(stored):

@@ -18,6 +18,8 @@ LEVELS_WITHOUT_A_SYSTEM = ("tests/tidy/", "tests/unit/", "tests/model/", "tests/
 SIMULATIONS_PART = 0.25
 OPENING_S_MAX = 300.0
 TURN_S_MIN, TURN_S_MAX = 3.0, 60.0
+TURNS_PART = 0.5
+"""The part of a phase that one turn of each simulation may plan. Starting a process and ending the last seed take the rest."""
 CLEAN_UP_S = 30.0
 CUT_OFF_FACTOR = 1.2
 """A test that was cut off starts again only with this much more time, so that it is not cut off at the same point."""
@@ -59,7 +61,7 @@ def phases_of(budget_s: float) -> Phases:
 
 def simulation_turn_s(phase_s: float, simulations: int) -> float:
     """Return how long a simulation starts new seeds, so that each gets a turn in the phase."""
-    return min(max(phase_s * LANES / max(1, simulations), TURN_S_MIN), TURN_S_MAX)
+    return min(max(TURNS_PART * phase_s * LANES / max(1, simulations), TURN_S_MIN), TURN_S_MAX)
 
 
 def next_simulation(record: Record, excluded: Collection[str], rng: Random) -> str | None:

@@ -52,7 +52,7 @@ class Handlers(Workload):
         return eventually(lambda: [one for one in workers if one not in self._paused], PATIENCE_S, "a worker runs")
 
     def _aim_pause(self, fault: str, dice: Random) -> Strike:
-        """The pause ends by itself, so the next faults hit during it."""
+        """The pause ends automatically, so the next faults hit during it."""
         workers = self._workers[:-1] if fault == "hung worker" else self._workers  # Nobody stands in for the last one.
         victim, pause_s = dice.choice(self._running(workers)), dice.uniform(*PAUSES_S[fault])
 

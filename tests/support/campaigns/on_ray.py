@@ -1,4 +1,4 @@
-"""Kills of the actors of a system on Ray, which recovers by itself."""
+"""Kills of the actors of a system on Ray, which recovers automatically."""
 
 from __future__ import annotations
 
@@ -36,6 +36,6 @@ def ray_faults(system: LocalSystem, *, one_at_a_time: bool = False, partition: i
 
 
 def kill_unless_gone(system: LocalSystem, pid: int) -> None:
-    """`kill -9` an actor that was chosen while the system changes. A replaced writer exits by itself."""
+    """`kill -9` an actor that was chosen while the system changes. A replaced writer exits automatically."""
     if pid in [one.pid for one in system.processes()]:
         system.signal(pid, signal.SIGKILL)

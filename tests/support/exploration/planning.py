@@ -92,7 +92,7 @@ def passed_at(tests: Collection[LongTest]) -> float:
 
 
 def advance_round(record: Record, available_s: float, had_turns: Collection[str]) -> None:
-    """Begin the next round if this one has no test left that fits `available_s`, and this run can go on with another test."""
+    """Begin the next round if this one has no test left that fits `available_s`, and this run can start another test."""
     fitting = {name: test for name, test in record.tests.items() if test.needs_s <= available_s}
     if all(test.round == record.round for test in fitting.values()) and any(name not in had_turns for name in fitting):
         record.round += 1

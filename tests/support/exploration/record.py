@@ -91,7 +91,7 @@ def load(path: Path, simulations: list[str]) -> Record:
     except ValidationError as error:
         first = error.errors()[0]
         cause = ": ".join([*map(str, first["loc"]), first["msg"]])
-        raise Refused(f"the record {path} is corrupt ({cause}). Repair it, or delete it to start anew.") from None
+        raise Refused(f"the record {path} is corrupt ({cause}). Repair it, or delete it to start again.") from None
     record.simulations = {name: record.simulations.get(name, Seeds()) for name in simulations}
     return record
 

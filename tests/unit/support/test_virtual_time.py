@@ -1,4 +1,4 @@
-"""The virtual clock stands still while any thread has work, however the threads interleave."""
+"""The virtual clock does not advance while any thread has work, however the threads interleave."""
 
 import math
 import threading

@@ -82,9 +82,8 @@ def test_a_killed_writer_swaps_roles_with_the_spare(system: Any, kill: Callable[
     after = _when_well(system)
     assert after["partitions"][partition]["epoch"] > before["partitions"][partition]["epoch"]
     assert after["partitions"][partition]["failovers"] > before["partitions"][partition]["failovers"]
-    if after["failovers"] == before["failovers"] + 1:  # On a busy machine, a late heartbeat can cause further swaps.
-        assert [after["partitions"][partition]["actor"]] == before["spare_sessions"]
-        assert after["spare_sessions"] == [owner]
+    assert [after["partitions"][partition]["actor"]] == before["spare_sessions"]
+    assert after["spare_sessions"] == [owner]
 
 
 def test_the_spare_store_replaces_a_killed_replica(system: Any, kill: Callable[[str], int]) -> None:

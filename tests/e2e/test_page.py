@@ -32,6 +32,12 @@ ALL_IN_INDEXED_DB = """async () => {
   }
   return JSON.stringify(all)
 }"""
+# One script does both, because more messages may be drawn between two.
+READ_AND_SCROLL = """(scroller, [index, top]) => {
+  const text = [...scroller.querySelectorAll("#messages .text")].at(index).innerText
+  scroller.scrollTop = top
+  return text
+}"""
 
 
 class Room:
@@ -517,10 +523,9 @@ def test_scrolling_through_10_000_messages_loads_pages_without_jumps_or_gaps(dev
     room.post(*map(str, range(1, 10_001)))
     page = device.signed_in()
     texts, scroller = page.locator("#messages .text"), page.get_by_role("region", name="Messages")
-    expect(texts.last).to_have_text("10000")
-    for edge, top in [(texts.first, 0)] * 6 + [(texts.last, 10**6)] * 2:
-        was = edge.inner_text()
-        scroller.evaluate("(scroller, top) => scroller.scrollTop = top", top)
+    expect(texts).to_have_text([*map(str, range(9951, 10_001))])
+    for edge, index, top in [(texts.first, 0, 0)] * 6 + [(texts.last, -1, 10**6)] * 2:
+        was = scroller.evaluate(READ_AND_SCROLL, [index, top])
         expect(edge).not_to_have_text(was)
         expect(texts.get_by_text(was, exact=True)).to_be_in_viewport()
         shown = [*map(int, texts.all_inner_texts())]

@@ -10,13 +10,12 @@ from typing import Annotated, Any, Final
 import typer
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.rights import Rights
 from trilogue.cli.commands.declaring import Commands
 from trilogue.cli.commands.options import Address, Data, Json, named_by, named_path
 from trilogue.cli.commands.output import end_with
 from trilogue.cli.operations.limited_tokens import write_limited_token
-from trilogue.cluster.changes import request_supervisor
+from trilogue.cli.operations.token_rotation import rotate_token
 from trilogue.cluster.config.quantities import FOREVER, bytes_text, seconds_of, size_of
 from trilogue.cluster.locate import locate
 from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, shell_word
@@ -90,5 +89,5 @@ def _rotate(address: str | None, data: Path | None, json: bool, summary: str, *,
     system = locate(address, data)
     system.trust.need_all_rights("rotate tokens")
     with reporting_interruption("rotating the token", "`trilogue doctor` shows how many tokens are valid"):
-        run(request_supervisor(system, MessageType.ROTATE, is_new))
+        run(rotate_token(system, is_new))
     end_with({"tokens": 2 if is_new else 1}, json, summary)

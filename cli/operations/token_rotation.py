@@ -1,0 +1,23 @@
+"""`trilogue tokens rotate` and `retire`: add a second system token, or revoke the older one."""
+
+from __future__ import annotations
+
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.cluster.changes import request_supervisor
+from trilogue.cluster.locate import LocatedSystem, check_system_responds
+from trilogue.cluster.status import gather_running, record_in
+from trilogue.cluster.status_types import SystemStatus
+
+
+async def rotate_token(system: LocatedSystem, is_new: bool) -> None:
+    """Add a second token, or retire the older one. Raises the errors of `request_supervisor`."""
+    await check_system_responds(system)
+    before = record_in(await gather_running(system))
+
+    def is_done(status: SystemStatus) -> bool:
+        # Two valid tokens prove nothing, because an earlier command may have added the second.
+        now = record_in(status)
+        has_changed = before is not None and now is not None and now.token_changes > before.token_changes
+        return has_changed and all(one.get("tokens") == (2 if is_new else 1) for one in status["actors"].values())
+
+    await request_supervisor(system, MessageType.ROTATE, is_new, is_done=is_done)

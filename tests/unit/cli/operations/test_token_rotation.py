@@ -1,0 +1,37 @@
+"""A rotation whose first response is lost."""
+
+import asyncio
+import contextlib
+import json
+from unittest import mock
+
+import pytest
+
+from trilogue.actors.net.connection import Refused
+from trilogue.actors.protocol.format.wire_messages import Code
+from trilogue.cli.operations import token_rotation
+from trilogue.client import Unavailable
+from trilogue.cluster import changes
+from trilogue.cluster.files import ClusterRecord, fields_of
+
+
+def status(token_changes, tokens):
+    record = json.loads(json.dumps(fields_of(ClusterRecord("c", 7, 1, 3, 0, "now", 0, 3, 1, token_changes=token_changes))))
+    return {"actors": {"supervisor": {"role": "supervisor", "address": "here", "record": record, "tokens": tokens}}}
+
+
+def test_a_refused_retry_is_a_success_only_if_this_command_has_added_the_token(monkeypatch):
+    def rotate(before, after):
+        responses = [Unavailable("the connection is closed"), Refused(Code.INVALID_RANGE, "two tokens are valid already")]
+        connection = mock.Mock(request=mock.AsyncMock(side_effect=responses))
+        monkeypatch.setattr(changes, "connection_to", lambda *_: contextlib.nullcontext(connection))
+        monkeypatch.setattr(token_rotation, "gather_running", mock.AsyncMock(return_value=before))
+        monkeypatch.setattr(changes, "gather", mock.AsyncMock(return_value=after))
+        asyncio.run(token_rotation.rotate_token(mock.Mock(), is_new=True))
+
+    for module in (changes, token_rotation):
+        monkeypatch.setattr(module, "check_system_responds", mock.AsyncMock())
+    monkeypatch.setattr(changes, "EFFECT_S_MAX", 0)
+    rotate(status(0, 1), status(1, 2))
+    with pytest.raises(Unavailable, match="two tokens are valid already"):
+        rotate(status(1, 2), status(1, 2))

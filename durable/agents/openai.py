@@ -56,7 +56,7 @@ async def run_agent(
     tools emit nothing.
 
     A later attempt recognizes the run by its agent's name and its input, apart from dates and times. If the input can vary
-    otherwise, pass a `name` that is unique within the call.
+    otherwise, or if runs with equal input can change their order, pass a `name` that is unique within the call.
 
     Raises the SDK's errors, and `UsageError` for what a replay could not repeat, such as another kind of session.
     """

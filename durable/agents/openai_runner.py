@@ -9,23 +9,18 @@ from __future__ import annotations
 import asyncio
 import copy
 import dataclasses
-from decimal import Decimal
-from enum import Enum
-from typing import Any, Final
-from uuid import UUID
+from typing import Any
 
 from agents import Agent, Handoff, RunConfig, RunContextWrapper, RunResult, RunResultStreaming, RunState, Tool
 from agents.run import AgentRunner, Runner, get_default_agent_runner, set_default_agent_runner
 from agents.run_internal.model_provider_lifecycle import _normalize_run_config_for_runner
-from pydantic import BaseModel
 
 from trilogue.actors.protocol.errors import UsageError
+from trilogue.durable.agents.openai_descriptions import details_of, setup_of, text_of
 from trilogue.durable.agents.openai_models import StepProvider, in_steps
 from trilogue.durable.agents.openai_tools import durable_guardrails, durable_tool
 from trilogue.durable.agents.runs import AgentRun, Mistake, RunPart, current_part
 from trilogue.durable.handlers.context import Context
-
-DESCRIBED_DEPTH_MAX: Final = 6
 
 
 async def run(
@@ -39,7 +34,7 @@ async def run(
     if name is None:
         begun = _begin(ctx, agent, input, options, streams=streams)
     else:
-        begun = AgentRun.begin(ctx, _parent_name() + name, "", streams=streams, is_named=True)
+        begun = AgentRun.begin(ctx, _parent_name() + name, "", "", streams=streams, is_named=True)
     error: BaseException
     try:
         with RunPart(begun).entered():
@@ -61,26 +56,12 @@ class _Begun:
 
 
 def _begin(ctx: Context, agent: Agent[Any], input: Any, options: dict[str, Any], *, streams: bool) -> AgentRun:
-    context = options.get("context")
-    details = [agent.instructions, context.context if isinstance(context, RunContextWrapper) else context]
-    return AgentRun.begin(ctx, _text_of([_parent_name(), agent.name, input]), _text_of(details), streams=streams)
+    prompt = text_of([_parent_name(), agent.name, input])
+    return AgentRun.begin(ctx, prompt, details_of(agent, options), setup_of(agent, options), streams=streams)
 
 
 def _parent_name() -> str:
     return "" if (part := current_part()) is None else part.run.id.step_name(part.label)
-
-
-def _text_of(value: Any, depth: int = 0) -> str:
-    """Describe the plain data within a value. Reading anything else could have effects, or give its address."""
-    if value is None or isinstance(value, str | int | float | Decimal | UUID | Enum):
-        return repr(value)
-    if isinstance(value, BaseModel) or (dataclasses.is_dataclass(value) and not isinstance(value, type)):
-        names = type(value).model_fields if isinstance(value, BaseModel) else [one.name for one in dataclasses.fields(value)]
-        value = {name: getattr(value, name, None) for name in names}
-    if depth >= DESCRIBED_DEPTH_MAX or not isinstance(value, dict | list | tuple):
-        return type(value).__name__
-    parts = [one for pair in value.items() for one in pair] if isinstance(value, dict) else value
-    return f"({', '.join(_text_of(one, depth + 1) for one in parts)})"
 
 
 class _DurableRunner(AgentRunner):
@@ -103,6 +84,7 @@ class _DurableRunner(AgentRunner):
             with part.entered():
                 result = await self._runner.run(copies.of(starting_agent), input, **options)
         finally:
+            part.run.claim.end()
             if is_own:
                 await config.model_provider.aclose()
         result._last_agent = _original(result.last_agent)

@@ -8,13 +8,21 @@ of such runs that the branch has begun before. Each recorded id is taken once. A
 3. The recorded id with its place, because a prompt may contain the time. If a later run has the inputs of that id, the answers
    have gone to the wrong run, which is an error.
 4. A new id.
+
+A run reserves the first kind of id when it begins, but takes one only at its first step. So a run that raises before that, and
+therefore has no record, leaves the other runs' records alone.
+
+A run's *setup* is its model, its tools, its session and so on. It is not part of the id, because a deploy may change it, but it
+is recorded with the first response. If a run gets the record of another setup, and a run of that setup with the same inputs
+gets none of its own, the answers have gone to the wrong run. That is an error too.
 """
 
 from __future__ import annotations
 
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable
+from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
@@ -43,36 +51,98 @@ class RunId(NamedTuple):
         return f"{label} [{self.inputs}-{self.place}]"
 
 
+@dataclass(eq=False)
+class RunClaim:
+    """One run's claim to an id."""
+
+    ids: RunIds
+    own: RunId  # The id with the run's inputs and its place.
+    topic: str  # A digest of its inputs without dates and times.
+    setup: str  # A digest.
+    taken: RunId | None = None
+
+    def settle(self) -> RunId:
+        """Return the run's id. Raises `UsageError`."""
+        if self.taken is None:
+            self.taken = self.ids.take(self)
+        return self.taken
+
+    def check_setup(self, recorded: str | None) -> None:
+        """Note the setup of the run's first recorded response, or None if there is no such response. Raises `UsageError`."""
+        if recorded != self.setup:
+            self.ids.mismatched(self, recorded)
+
+    def end(self) -> None:
+        """Note that the run has ended."""
+        if self.taken is None:
+            self.ids.release(self)
+
+
 class RunIds:
     """The ids of one attempt's runs. `step_names` are those that earlier attempts have recorded."""
 
     def __init__(self, step_names: Iterable[str]) -> None:
-        recorded = dict.fromkeys(RunId(*found.groups()) for found in map(_ID_AT_END.search, step_names) if found)
+        self._recorded = dict.fromkeys(RunId(*found.groups()) for found in map(_ID_AT_END.search, step_names) if found)
         self._by_inputs: dict[str, list[RunId]] = {}
-        for one in recorded:
+        for one in self._recorded:
             self._by_inputs.setdefault(one.inputs, []).append(one)
-        self._by_place = {one.place: one for one in recorded}
-        self._taken: set[RunId] = set()
+        self._by_place = {one.place: one for one in self._recorded}
+        self._holders: dict[RunId, RunClaim] = {}  # Of the reserved and the taken ids.
         self._guessed: set[str] = set()
         self._counts = Counter[str]()
+        # By topic: the setups whose record went to a run of another setup, and those with a run that got no record of its own.
+        self._given_away = defaultdict[str, set[str]](set)
+        self._deprived = defaultdict[str, set[str]](set)
 
-    def take(self, branch: bytes, prompt: str, details: str = "") -> RunId:
-        """Return the id of a run that begins. `details` tell runs with equal prompts apart, and may vary between attempts."""
-        series = digest(branch, _DATES_AND_TIMES.sub("", prompt))
+    def claim(self, branch: bytes, prompt: str, details: str, setup: str) -> RunClaim:
+        """Note that a run begins. `details` tell runs with equal prompts apart, and may vary between attempts."""
+        undated = _DATES_AND_TIMES.sub("", prompt)
+        series = digest(branch, undated)
         self._counts[series] += 1
         own = RunId(digest(prompt, details), digest(series, self._counts[series]))
-        equal = [one for one in self._by_inputs.get(own.inputs, ()) if one not in self._taken]
-        if equal:
-            chosen = own if own in equal else equal[0]
-        elif own.inputs in self._guessed:
-            text = "an agent run got the recorded answers of another one, whose input differs only in times or in its context"
-            raise UsageError(f"{text}: keep the order of the runs, or pass a `name` to each `run_agent`")
-        elif (placed := self._by_place.get(own.place)) is not None and placed not in self._taken:
-            chosen = placed
-            self._guessed.add(placed.inputs)
-        else:
-            chosen = own
-            while chosen in self._taken:
-                chosen = chosen._replace(place=digest(chosen.place))
-        self._taken.add(chosen)
+        claim = RunClaim(self, own, digest(undated, _DATES_AND_TIMES.sub("", details)), digest(setup))
+        if own in self._recorded:
+            self._holders.setdefault(own, claim)
+        return claim
+
+    def take(self, claim: RunClaim) -> RunId:
+        """Return the id of a run that makes its first step. Raises `UsageError`."""
+        chosen = claim.own if self._holders.get(claim.own) is claim else self._free_id(claim.own)
+        self._check_setups(claim.topic)
+        self._holders[chosen] = claim
         return chosen
+
+    def release(self, claim: RunClaim) -> None:
+        """Note that a run has ended without a step. A repetition of the run may then continue its record."""
+        if self._holders.get(claim.own) is claim:
+            del self._holders[claim.own]
+            self._deprived[claim.topic].add(claim.setup)
+
+    def mismatched(self, claim: RunClaim, recorded_setup: str | None) -> None:
+        """Note that a run has got no record, or that of another setup. Raises `UsageError`."""
+        if recorded_setup is not None:
+            self._given_away[claim.topic].add(recorded_setup)
+        self._deprived[claim.topic].add(claim.setup)
+        self._check_setups(claim.topic)
+
+    def _free_id(self, own: RunId) -> RunId:
+        equal = [one for one in self._by_inputs.get(own.inputs, ()) if one not in self._holders]
+        if equal:
+            return own if own in equal else equal[0]
+        if own.inputs in self._guessed:
+            raise _mix_up("whose input differs only in times or in its context")
+        if (placed := self._by_place.get(own.place)) is not None and placed not in self._holders:
+            self._guessed.add(placed.inputs)
+            return placed
+        while own in self._holders:
+            own = own._replace(place=digest(own.place))
+        return own
+
+    def _check_setups(self, topic: str) -> None:
+        if self._given_away[topic] & self._deprived[topic]:
+            raise _mix_up("which has the same input, but another model, session or configuration")
+
+
+def _mix_up(difference: str) -> UsageError:
+    text = f"an agent run got the recorded answers of another one, {difference}"
+    return UsageError(f"{text}: keep the order of the runs, or pass a `name` to each `run_agent`")

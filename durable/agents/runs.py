@@ -16,9 +16,10 @@ from weakref import WeakKeyDictionary
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.call_messages import check_name
 from trilogue.client.calls.schedules import Duration
-from trilogue.durable.agents.run_ids import RunId, RunIds, digest
+from trilogue.durable.agents.run_ids import RunClaim, RunId, RunIds, digest
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.replay.once import Steps, in_step
+from trilogue.durable.retries import RetryPolicy
 from trilogue.former_paths import keeps_former_path
 
 P = ParamSpec("P")
@@ -57,9 +58,10 @@ async def result_of(returned: Any) -> Any:
     return await returned if inspect.isawaitable(returned) else returned
 
 
-def step(ctx: Context, name: str, work: Callable[[], Any]) -> Awaitable[Any]:
+def step(ctx: Context, name: str, work: Callable[[], Any], retry: RetryPolicy | None = None) -> Awaitable[Any]:
     """Run `work` as a step, in the event loop."""
-    return ctx.once(name, _perform, _Work(work))
+    options = {} if retry is None else {"retry": retry}
+    return ctx.once(name, _perform, _Work(work), **options)
 
 
 @dataclass(eq=False)
@@ -67,14 +69,15 @@ class AgentRun:
     """One call of the SDK's `Runner`."""
 
     ctx: Context
-    id: RunId
+    claim: RunClaim
     streams: bool
     turn: int = 0  # The number of its model's responses.
+    failures: list[Any] = field(default_factory=list)  # The usage, or None, of each failed try at the next response.
     calls: set[asyncio.Task[Any]] = field(default_factory=set)  # The tasks in its tools and guardrails, and in nested runs'.
     _counts: Counter[str] = field(default_factory=Counter)
 
     @classmethod
-    def begin(cls, ctx: Context, prompt: str, details: str, *, streams: bool, is_named: bool = False) -> AgentRun:
+    def begin(cls, ctx: Context, prompt: str, details: str, setup: str, *, streams: bool, is_named: bool = False) -> AgentRun:
         """Begin a run in the running branch. A named run's `prompt` is its name, and it matches no other."""
         if isinstance(ctx, _PartContext):
             ctx = ctx._part.run.ctx
@@ -82,11 +85,16 @@ class AgentRun:
         if steps not in _ids:
             _ids[steps] = RunIds(steps.names())
         branch = prompt.encode(errors="surrogatepass") if is_named else ctx._call.drawing_branch().id
-        return cls(ctx, _ids[steps].take(branch, prompt, details), streams)
+        return cls(ctx, _ids[steps].claim(branch, prompt, details, setup), streams)
 
-    def step(self, label: str, work: Callable[[], Any]) -> Awaitable[Any]:
+    @property
+    def id(self) -> RunId:
+        """The run's id. Its first use settles which record the run continues, and may raise `UsageError`."""
+        return self.claim.settle()
+
+    def step(self, label: str, work: Callable[[], Any], retry: RetryPolicy | None = None) -> Awaitable[Any]:
         """Run `work` as a step. `label` must be unique within the run."""
-        return step(self.ctx, self.id.step_name(label), work)
+        return step(self.ctx, self.id.step_name(label), work, retry)
 
     def numbered(self, label: str) -> str:
         """Return the label with the number of its use."""

@@ -9,6 +9,7 @@ import re
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -282,6 +283,94 @@ def test_runs_that_have_swapped_answers_fail_the_call(system, sdk):
         handle.result()
 
 
+def test_a_step_has_the_name_that_released_workers_give_it(system, sdk):
+    handle = start(system, answer_of(sdk.Agent("one", model=scripted(sdk, "m"))))
+    assert [event.step for event in handle.events()] == ["model 1 [0d05afdd5484b6dc-ea71951a22a6f28b]"]
+
+
+def run_with(sdk, ctx: Context, model: str, *, is_missing: bool = False, **options: Any) -> Any:
+    """Run one agent and input with this model. If that is missing, the run raises before its first step."""
+
+    class Provider(sdk.ModelProvider):
+        def get_model(self, name):
+            if is_missing:
+                raise LookupError(name)
+            return scripted(sdk, name)
+
+    return answer_of(sdk.Agent("one"), run_config=sdk.RunConfig(model=model, model_provider=Provider()), **options)(ctx)
+
+
+@pytest.mark.parametrize("is_concurrent", [False, True])
+@pytest.mark.parametrize("first", ["a", "b"])
+def test_a_run_that_raises_before_its_first_step_takes_no_record(system, sdk, first, is_concurrent):
+    async def body(ctx):
+        runs = [run_with(sdk, ctx, first, is_missing=True), run_with(sdk, ctx, "b")]
+        if is_concurrent:
+            return (await asyncio.gather(*runs, return_exceptions=True))[1]
+        with pytest.raises(LookupError):
+            await runs[0]
+        return await runs[1]
+
+    assert results_of_both_attempts(system, body) == "b(q)"
+
+
+def test_a_run_without_a_record_leaves_that_of_a_concurrent_run_alone(system, sdk):
+    async def body(ctx):
+        runs = [run_with(sdk, ctx, "a", is_missing=ctx.attempt == 1), run_with(sdk, ctx, "b")]
+        return [*map(str, await asyncio.gather(*runs, return_exceptions=True))]
+
+    handle = start(system, replayed(body))
+    system.advance(1)
+    assert (handle.result(), work) == ([["a", "b(q)"], ["a(q)", "b(q)"]], ["b q 0", "a q 0"])
+
+
+def in_turn(sdk, *attempts: str, is_named: bool = False) -> Callable[[Context], Any]:
+    """Return a body that runs one model for each letter of its attempt. A capital letter is a missing model."""
+
+    async def body(ctx):
+        answers = []
+        for letter in attempts[ctx.attempt - 1]:
+            with suppress(LookupError):
+                model = letter.lower()
+                answers.append(await run_with(sdk, ctx, model, is_missing=letter != model, name=model if is_named else None))
+        return answers
+
+    return replayed(body)
+
+
+@pytest.mark.parametrize("attempts", [("ab", "ba"), ("a", "ba"), ("Ab", "ab"), ("a", "Ab")], ids="-".join)
+def test_a_record_that_goes_to_a_run_with_another_model_fails_the_call(system, sdk, attempts):
+    assert "pass a `name`" in failure_of(system, in_turn(sdk, *attempts))
+    assert work == [f"{model} q 0" for model in attempts[0] if model.islower()]
+
+
+@pytest.mark.parametrize(
+    ("attempts", "is_named", "answers", "asked"),
+    [
+        (("ab", "ba"), True, "ba", "ab"),
+        (("a", "bb"), False, "ab", "ab"),
+        (("aa", "ba"), False, "aa", "aa"),
+        (("a", "Aa"), False, "a", "a"),
+    ],
+    ids=["names", "deploy", "deploy of one run", "repetition"],
+)
+def test_runs_keep_their_records_despite_other_models(system, sdk, attempts, is_named, answers, asked):
+    handle = start(system, in_turn(sdk, *attempts, is_named=is_named))
+    system.advance(1)
+    assert (handle.result()[1], work) == ([f"{model}(q)" for model in answers], [f"{model} q 0" for model in asked])
+
+
+def test_a_record_that_goes_to_a_run_with_another_session_fails_the_call(system, sdk):
+    agent = sdk.Agent("one", model=scripted(sdk, "m"))
+
+    async def body(ctx):
+        async with Client() as client:
+            users = ["ann", "bob"][:: 1 if ctx.attempt == 1 else -1]
+            return [await answer_of(agent, session=TrilogueSession(user, client))(ctx) for user in users]
+
+    assert "pass a `name`" in failure_of(system, replayed(body))
+
+
 def test_handoffs_guardrails_and_named_models_are_replayed(system, sdk):
     @sdk.input_guardrail
     async def polite(context, agent, input):
@@ -361,6 +450,22 @@ def test_a_streamed_agent_as_a_tool_is_replayed(system, sdk):
     tool = sdk.Agent("expert", model=scripted(sdk, "expert")).as_tool("ask", "", on_stream=lambda event: None)
     boss = sdk.Agent("boss", model=scripted(sdk, "boss", ("ask", {"input": "a"})), tools=[tool])
     assert results_of_both_attempts(system, answer_of(boss)) == "boss(q, expert(a))"
+
+
+def test_a_streamed_agent_as_a_tool_counts_its_failed_tries_in_a_replay(system, sdk):
+    async def fail(_):
+        raise ConnectionError
+
+    model = sdk.testing.ScriptedModel([sdk.testing.ModelStep.respond(fail), [sdk.testing.assistant_message("kept")]])
+    retry = sdk.ModelRetrySettings(max_retries=1, backoff={"initial_delay": 0.001}, policy=lambda _: True)
+    expert = sdk.Agent("expert", model=model, model_settings=sdk.ModelSettings(retry=retry))
+    tool = expert.as_tool("ask", "", on_stream=lambda event: None)
+    boss = sdk.Agent("boss", model=scripted(sdk, "boss", ("ask", {"input": "a"})), tools=[tool])
+
+    async def body(ctx):
+        return (await run_agent(ctx, boss, "q")).context_wrapper.usage.requests
+
+    assert results_of_both_attempts(system, body) == 4
 
 
 def test_a_plain_handler_runs_an_agent_durably(system, sdk):

@@ -12,7 +12,7 @@ from typing import Final
 from trilogue.actors.protocol.errors import InvalidArguments, InvalidRange, TerminalError, UsageError
 from trilogue.actors.protocol.format.grants import GRANTS
 from trilogue.actors.protocol.ids import check_writable
-from trilogue.client.commits.log_guard import GUARD_TARGET
+from trilogue.client.commits.commit_codec import GUARD_TARGET
 from trilogue.former_paths import keeps_former_path
 
 SECONDS_MAX: Final = 365 * 86_400

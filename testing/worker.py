@@ -22,7 +22,8 @@ from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.client import Client, parts_of
-from trilogue.client.commits.commits import SPAN_US, GroupSessionNames, HandlerCommit, Parked, commit_of, unpack
+from trilogue.client.commits.commit_codec import commit_of
+from trilogue.client.commits.commits import SPAN_US, GroupSessionNames, HandlerCommit, Parked, unpack
 from trilogue.client.commits.partition_io import PartitionAccess, partition_for, retry_forever
 from trilogue.client.commits.signals import Suspension
 from trilogue.client.parts import ClientParts

@@ -17,7 +17,8 @@ from trilogue.client import Client
 from trilogue.client.calls.call_messages import CALL, SEND, pack_call, session_of
 from trilogue.client.calls.outcomes import failure_in
 from trilogue.client.client import parts_of
-from trilogue.client.commits.commits import HandlerCommit, check_group, commit_of
+from trilogue.client.commits.commit_codec import commit_of
+from trilogue.client.commits.commits import HandlerCommit, check_group
 from trilogue.client.commits.partition_io import PartitionAccess, access_to
 from trilogue.client.commits.state_io import current_state
 from trilogue.client.commits.state_log import is_manifest

@@ -11,7 +11,8 @@ from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.runtime.clocks import wall_us
-from trilogue.client.commits.commits import AT_ONCE, SIGNALLED, GroupSessionNames, HandlerCommit, commit_of
+from trilogue.client.commits.commit_codec import commit_of, pack_commit
+from trilogue.client.commits.commits import AT_ONCE, SIGNALLED, GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.record_io import write_logs
 from trilogue.client.commits.record_logs import LogsWrite
@@ -72,7 +73,7 @@ async def amend_commit(
         await access.wake(names, session, wall_us() + BACKSTOP_US)
     if changed.logs is not None and (changed.timers is not commit.timers or changed.steps != commit.steps):
         changed = await write_logs(access, names, session, number, LogsWrite(changed, access.limits))
-    is_stored = changed is not None and await access.write_next(name, number + 1, changed.packed())
+    is_stored = changed is not None and await access.write_next(name, number + 1, pack_commit(changed))
     if wakes or has_signalled:
         await access.wake(names, session, SIGNALLED if has_signalled and is_stored else AT_ONCE)
     if changed is None or not is_stored:

@@ -34,9 +34,8 @@ from trilogue.actors.protocol.format.handler_sessions import COMMITS, RESULTS, S
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, joined, split
 from trilogue.actors.protocol.ids import RESERVED, partition_of, sender_id_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
-from trilogue.client.commits.log_guard import GUARD, LOG_KEY, NO_SKIP, without_guard
 from trilogue.client.commits.signals import CallSignal, Suspension, Taken, remaining
-from trilogue.client.commits.timers import TimerIndex, Timers, UnreadTimers, first_due_us, first_of, without
+from trilogue.client.commits.timers import TimerIndex, Timers, first_of, without
 from trilogue.client.commits.trails import with_skipped, with_timer
 
 CHECKPOINTS: Final = f"{RESERVED}checkpoints/"
@@ -120,7 +119,7 @@ NO_LOGS: Final = RecordLogs()
 class HandlerCommit(NamedTuple):
     """The complete state of a session after its messages up to `cursor` were handled. Treat the fields as immutable.
 
-    The order of the fields is the stored format. Add a new field after `taken`, with a default, and set it by name.
+    ``commit_codec`` stores the fields in this order. Add a new field after `taken`, with a default, and set it by name.
     """
 
     cursor: int
@@ -147,47 +146,13 @@ class HandlerCommit(NamedTuple):
     call_seqs: Sequence[Any] = ()
     cancelled: Mapping[int, int] = {}  # {seq: `Cancellation`} for the waiting calls that must never run.
     is_forgotten: bool = False  # True if the messages up to `cursor` and the older commits must still be deleted.
-    logs: RecordLogs | None = None  # Only `spent` is stored in this place. ``log_guard`` says where the manifests are.
+    logs: RecordLogs | None = None
     # (identity, n, {seq: sender name}): the handlers that await some of the `results`. `identity` and `n` are as in `archive`,
     # for the latest message of ``kept_outcomes``. This commit sends that message if it archives any such result.
     awaited_by: Sequence[Any] = ()
     taken: Taken = {}  # noqa: RUF012  # The tokens of the latest signals that calls have got.
-    # ``log_guard`` says where these two are stored.
     signals: Sequence[CallSignal] = ()
     suspension: Suspension | None = None  # Set if the unfinished event only waits.
-
-    def packed(self) -> bytes:
-        """Serialize the commit. Its record logs must be up to date (`LogsWrite`)."""
-        stored = self._with_grant_numbers(+1)
-        is_plain = self.logs is None and not self.signals and self.suspension is None
-        body: bytes = pack((stored if is_plain else stored._stored_with(self.logs or NO_LOGS))[:_STORED_FIELDS])
-        return body
-
-    def _with_grant_numbers(self, shift: int) -> HandlerCommit:
-        """Shift the numbers of the sends that change grants. They are stored one too high.
-
-        A worker of an earlier release sends them to an empty session (``grants``, rule 1). That refuses any number above 1, so
-        the worker parks the handled session and keeps the sends, and a current worker resumes it.
-        """
-        refused = self.parked.refused if self.parked is not None else ()
-        if not (self.sends or refused) or not any(send[0].startswith(GRANTS) for send in (*self.sends, *refused)):
-            return self
-
-        def shifted(sends: Sequence[Send]) -> list[Send]:
-            return [(to, identity, n + shift * to.startswith(GRANTS), bodies) for to, identity, n, bodies in sends]
-
-        return self._replace(sends=shifted(self.sends), parked=self.parked and self.parked._replace(refused=shifted(refused)))
-
-    def _stored_with(self, logs: RecordLogs) -> HandlerCommit:
-        fields: dict[str, Any] = {"logs": logs.spent or None}
-        if logs.journal:
-            fields["steps"] = {**self.steps, LOG_KEY: logs.journal}
-        if logs.timers:
-            fields["timers"] = {LOG_KEY: (first_due_us(self.timers), logs.timers)}
-        if logs.journal or logs.timers or self.signals or self.suspension:
-            fields["sends"] = [*without_guard(self.sends), GUARD]
-            fields["cancelled"] = {**self.cancelled, NO_SKIP: (self.signals, self.suspension)}
-        return self._replace(**fields)
 
     def size_without_logs(self) -> int:
         """Return the commit's size in bytes, without what is or will be in record logs."""
@@ -409,43 +374,6 @@ def listed_seqs(call_seqs: Sequence[Any]) -> tuple[int, Sequence[Any]]:
 def rank_of(identity: int) -> int:
     """Return a key that sorts a handler's identities from the oldest to the newest."""
     return {FORMER_IDENTITY: 0, FIRST_IDENTITY: 1}.get(identity, identity)
-
-
-def commit_of(body: bytes) -> HandlerCommit:
-    """Deserialize a commit, ignoring fields from later versions."""
-    items = unpack(body)[:_STORED_FIELDS]
-    for at, kind in _NESTED:
-        if at < len(items) and items[at] is not None:
-            items[at] = kind(*items[at][: len(kind._fields)])
-    commit = HandlerCommit(*items)._with_grant_numbers(-1)
-    is_guarded = NO_SKIP in commit.cancelled or LOG_KEY in commit.steps or LOG_KEY in commit.timers
-    return _with_logs(commit) if commit.logs or is_guarded else commit
-
-
-def _with_logs(stored: HandlerCommit) -> HandlerCommit:
-    """Undo `HandlerCommit._stored_with`."""
-    spent: Any = stored.logs or {}
-    steps = dict(stored.steps)
-    journal = steps.pop(LOG_KEY, b"")
-    first_us, timer_log = stored.timers.get(LOG_KEY, (0, b""))
-    waits: Any = stored.cancelled.get(NO_SKIP)
-    signals, suspension, *_ = waits or ((), None)
-    return stored._replace(
-        signals=[CallSignal(*one[: len(CallSignal._fields)]) for one in signals],
-        suspension=suspension and Suspension(*suspension[: len(Suspension._fields)]),
-        timers=UnreadTimers(first_us) if timer_log else stored.timers,
-        steps=steps,
-        sends=without_guard(stored.sends),
-        cancelled={seq: why for seq, why in stored.cancelled.items() if seq != NO_SKIP},
-        logs=RecordLogs(journal, timer_log, spent) if journal or timer_log or spent else None,
-    )
-
-
-_STORED_FIELDS: Final = HandlerCommit._fields.index("signals")
-_NESTED: Final[list[tuple[int, Any]]] = [
-    (HandlerCommit._fields.index("parked"), Parked),
-    (HandlerCommit._fields.index("claim"), Claim),
-]
 
 
 def check_group(group: object) -> str:

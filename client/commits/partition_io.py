@@ -26,6 +26,7 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.protocol.sequencing.mutations import ANY, DELETE, Mutation, MutationResult
 from trilogue.actors.status import BlockingCall
+from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import (
     AT_ONCE,
     CHECKPOINTS,
@@ -35,7 +36,6 @@ from trilogue.client.commits.commits import (
     GroupSessionNames,
     HandlerCommit,
     check_group,
-    commit_of,
     pack,
 )
 from trilogue.client.connection.queries import History

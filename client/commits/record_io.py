@@ -9,7 +9,8 @@ from typing import Final
 
 from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.actors.protocol.format.handler_sessions import LogKind
-from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit, commit_of
+from trilogue.client.commits.commit_codec import commit_of
+from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.record_logs import MISSING_TIMERS, LogsWrite, RecordReader, unread_log, with_records
 from trilogue.client.commits.state_io import Attempts, once, read_chunks, write_chunks

@@ -15,7 +15,8 @@ from functools import partial
 from typing import Any, Final
 
 from trilogue.actors.protocol.format.handler_sessions import LogKind
-from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, commit_of
+from trilogue.client.commits.commit_codec import commit_of
+from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess, partition_for
 from trilogue.client.commits.record_logs import RecordReader
 from trilogue.client.commits.state_log import LogReader, StoredState, inline, is_manifest, states_of

@@ -16,7 +16,8 @@ from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.format.handler_sessions import COMMITS, name_in_partition
 from trilogue.actors.protocol.ids import RESERVED, partition_of
-from trilogue.client.commits.commits import GroupSessionNames, commit_of, pack, unpack
+from trilogue.client.commits.commit_codec import commit_of
+from trilogue.client.commits.commits import GroupSessionNames, pack, unpack
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.timers import first_due_us
 from trilogue.client.reading.bulk import SeqRange

@@ -11,7 +11,8 @@ from typing import Final
 from trilogue.actors.protocol.errors import HistoryTrimmed
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.commits.amending import CommitConflict, NumberedCommit, amend_commit
-from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, Parked, commit_of
+from trilogue.client.commits.commit_codec import commit_of
+from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, Parked
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange
 

@@ -19,14 +19,8 @@ from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.amending import NumberedCommit, amend_commit
 from trilogue.client.commits.cancelling import cancel_call
-from trilogue.client.commits.commits import (
-    FORGETTING,
-    REMOVED,
-    SIGNALLED,
-    GroupSessionNames,
-    HandlerCommit,
-    commit_of,
-)
+from trilogue.client.commits.commit_codec import commit_of
+from trilogue.client.commits.commits import FORGETTING, REMOVED, SIGNALLED, GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import (
     Partition,
     PartitionAccess,

@@ -18,7 +18,8 @@ from trilogue.actors.protocol.format.records import ERASED, Run, part_of
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls.one_way import OutgoingCall
-from trilogue.client.commits.commits import HandlerCommit, commit_of
+from trilogue.client.commits.commit_codec import commit_of
+from trilogue.client.commits.commits import HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.record_io import journal_of
 from trilogue.client.commits.timers import UnreadTimers, without

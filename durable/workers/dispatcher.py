@@ -60,17 +60,8 @@ from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, RunOutcome
 from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
-from trilogue.client.commits.commits import (
-    AT_ONCE,
-    SIGNALLED,
-    SPAN_US,
-    Claim,
-    GroupSessionNames,
-    HandlerCommit,
-    Parked,
-    commit_of,
-    pack,
-)
+from trilogue.client.commits.commit_codec import commit_of, pack_commit
+from trilogue.client.commits.commits import AT_ONCE, SIGNALLED, SPAN_US, Claim, GroupSessionNames, HandlerCommit, Parked, pack
 from trilogue.client.commits.record_logs import LogsWrite, unread_log, without_records
 from trilogue.client.commits.signals import Timeouts, remaining
 from trilogue.client.commits.state_log import INLINE_BYTES_MAX, MANIFEST, StoredState
@@ -885,7 +876,7 @@ class Dispatcher:
 
     def _write_commit(self, handled: HandledSession, commit: HandlerCommit, waiter: CommitWaiter | None) -> None:
         handled.enter(COMMITTING)
-        self.effects.append(_new(WriteCommitEffect, (handled, handled.number + 1, commit.packed(), commit, waiter)))
+        self.effects.append(_new(WriteCommitEffect, (handled, handled.number + 1, pack_commit(commit), commit, waiter)))
 
     def _send(self, handled: HandledSession) -> None:
         handled.enter(Phase.SENDING)

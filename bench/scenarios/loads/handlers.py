@@ -29,7 +29,8 @@ from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import Workload
 from trilogue.client import Client
 from trilogue.client.client import parts_of
-from trilogue.client.commits.commits import GroupSessionNames, commit_of, unpack
+from trilogue.client.commits.commit_codec import commit_of
+from trilogue.client.commits.commits import GroupSessionNames, unpack
 from trilogue.client.commits.partition_io import PartitionAccess, workers_of
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.cluster.app import App

@@ -12,7 +12,8 @@ from trilogue.actors.protocol.errors import Forbidden, HistoryTrimmed, NoResult
 from trilogue.actors.protocol.format.records import messages_of
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.runtime.clocks import wall_us
-from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, commit_of
+from trilogue.client.commits.commit_codec import commit_of
+from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.connection.queries import History
 from trilogue.client.parts import ClientParts

@@ -12,6 +12,7 @@ from unittest.mock import patch
 from handled.seeded_run import play
 from trilogue.actors.protocol.delivery import feeds
 from trilogue.actors.protocol.delivery.feeds import Feeds
+from trilogue.client.commits import commit_codec
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.record_logs import LogsWrite
@@ -158,7 +159,7 @@ BACKLOG_BUGS = {
 }
 
 LOG_BUGS = {
-    "spent chunks are known only in memory": Bug(6, HandlerCommit, "_stored_with", "logs.spent or None", "None"),
+    "spent chunks are known only in memory": Bug(6, commit_codec, "_guarded", "logs.spent or None", "None"),
     "cached timers serve any manifest": Bug(30, StateCache, "_get", " or entry.manifest != manifest", ""),
     "the last spent chunk stays": Bug(0, LogsWrite, "stored", "old.last_seq + 1", "old.last_seq"),
 }

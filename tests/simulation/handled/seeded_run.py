@@ -17,7 +17,8 @@ from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, RUN, Expiry, 
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.session.retention import expiry_rules
-from trilogue.client.commits.commits import AT_ONCE, SPAN_US, WRITER, GroupSessionNames, commit_of, pack, unpack
+from trilogue.client.commits.commit_codec import commit_of, pack_commit
+from trilogue.client.commits.commits import AT_ONCE, SPAN_US, WRITER, GroupSessionNames, pack, unpack
 from trilogue.client.commits.record_io import write_logs
 from trilogue.client.commits.record_logs import LogsWrite
 from trilogue.durable.bookkeeping.checkpoints import Checkpoint
@@ -241,7 +242,7 @@ class HandlerRun:
         if changed.logs is not None:
             changed = await write_logs(self.world.home_of(name), names, session, number, LogsWrite(changed, self.world.limits))
         if changed is not None:
-            await self.world.write(name, WRITER, number + 1, [changed.packed()])
+            await self.world.write(name, WRITER, number + 1, [pack_commit(changed)])
         await self._insist(names.alarms(AT_ONCE), pack((AT_ONCE, session)))
         if pauses:
             await self._insist(names.parked, session.encode())

@@ -7,7 +7,8 @@ import pytest
 from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.commits import record_logs, sorted_tree
-from trilogue.client.commits.commits import HandlerCommit, Parked, commit_of
+from trilogue.client.commits.commit_codec import commit_of, pack_commit
+from trilogue.client.commits.commits import HandlerCommit, Parked
 from trilogue.client.commits.record_logs import LogsWrite, RecordReader, unread_log, with_records
 from trilogue.durable.handlers import timer_table
 from trilogue.durable.handlers.timer_table import TimerTable
@@ -77,9 +78,9 @@ def test_timers_keep_their_contents_and_order_in_every_form(seed, monkeypatch):
         commit = chunks.write(commit._replace(timers=table.finished()))
         if model and dice.random() < 0.1:  # An operator skips a timer without reading the log.
             name, _ = model.pop(dice.randrange(len(model)))
-            skipped = commit_of(commit.packed())._replace(parked=Parked("", 0, 0, name)).skipped()
-            commit = chunks.read(chunks.write(skipped).packed())
-        for one in commit, chunks.read(commit.packed()):
+            skipped = commit_of(pack_commit(commit))._replace(parked=Parked("", 0, 0, name)).skipped()
+            commit = chunks.read(pack_commit(chunks.write(skipped)))
+        for one in commit, chunks.read(pack_commit(commit)):
             assert [(name, tuple(timer)) for name, timer in one.timers.items()] == model
             assert not model or one.first_timer() == min(model, key=lambda one: (one[1][0], one[0][0] != "!"))[0]
         forms.append(bool(chunks.bodies))

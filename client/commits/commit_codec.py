@@ -1,0 +1,108 @@
+"""The stored form of a `HandlerCommit`. No other module knows it. Pure.
+
+A commit is the msgpack array of its fields up to `taken`. Release 0.3.0 drops the fields that it does not know, and must not
+misread a commit that has a record log, signals or a suspension. So these are stored in fields that it preserves:
+
+1. The manifests are among the steps and in place of the timers, under `LOG_KEY`. That is no string, so code which lists
+   steps or schedules raises an error instead of showing too few. The field `logs` has only what is spent.
+2. The commit has one more send, `GUARD`, which every SessionActor refuses because its number is too high. A worker runs nothing
+   until a commit's sends are stored. It parks and lists the session instead, and a current worker resumes it from that list.
+3. Only `skip` drops a refused send. It compares the seqs of the cancelled calls, and so fails on `NO_SKIP` before it writes.
+   The signals and the suspension (``signals``) are stored as that key's value.
+4. The numbers of the sends that change grants are stored one too high. That release sends them to an empty session
+   (``grants``, rule 1), which refuses any number above 1. So it parks the session and keeps the sends, as in rule 2.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from trilogue.actors.protocol.format.grants import GRANTS
+from trilogue.actors.protocol.ids import RESERVED
+from trilogue.client.commits.commits import NO_LOGS, Claim, HandlerCommit, Parked, RecordLogs, Send, pack, unpack
+from trilogue.client.commits.signals import CallSignal, Suspension
+from trilogue.client.commits.timers import UnreadTimers, first_due_us
+
+LOG_KEY: Final[Any] = 0
+GUARD_TARGET: Final = f"{RESERVED}upgrade-the-workers"
+"""The reason for parking quotes this name."""
+GUARD: Final = f"{GUARD_TARGET}~0", 0, 2, [b""]
+NO_SKIP: Final[Any] = ""
+_STORED_FIELDS: Final = HandlerCommit._fields.index("signals")
+_NESTED: Final[list[tuple[int, Any]]] = [
+    (HandlerCommit._fields.index("parked"), Parked),
+    (HandlerCommit._fields.index("claim"), Claim),
+]
+
+
+def pack_commit(commit: HandlerCommit) -> bytes:
+    """Serialize a commit. Its record logs must be up to date (`LogsWrite`)."""
+    if commit.sends or commit.parked is not None:
+        commit = _with_grant_numbers(commit, +1)
+    if commit.logs is not None or commit.signals or commit.suspension is not None:
+        commit = _guarded(commit)
+    body: bytes = pack(commit[:_STORED_FIELDS])
+    return body
+
+
+def commit_of(body: bytes) -> HandlerCommit:
+    """Deserialize a commit, ignoring fields from later versions."""
+    items = unpack(body)[:_STORED_FIELDS]
+    for at, kind in _NESTED:
+        if at < len(items) and items[at] is not None:
+            items[at] = kind(*items[at][: len(kind._fields)])
+    commit = _with_grant_numbers(HandlerCommit(*items), -1)
+    is_guarded = NO_SKIP in commit.cancelled or LOG_KEY in commit.steps or LOG_KEY in commit.timers
+    return _unguarded(commit) if commit.logs or is_guarded else commit
+
+
+def _with_grant_numbers(commit: HandlerCommit, shift: int) -> HandlerCommit:
+    """Apply or undo rule 4."""
+    parked = commit.parked
+    refused = parked.refused if parked is not None else ()
+    if not (commit.sends or refused) or not any(send[0].startswith(GRANTS) for send in (*commit.sends, *refused)):
+        return commit
+
+    def shifted(sends: Sequence[Send]) -> list[Send]:
+        return [(to, identity, n + shift * to.startswith(GRANTS), bodies) for to, identity, n, bodies in sends]
+
+    return commit._replace(sends=shifted(commit.sends), parked=parked and parked._replace(refused=shifted(refused)))
+
+
+def _guarded(commit: HandlerCommit) -> HandlerCommit:
+    """Apply rules 1 to 3."""
+    logs = commit.logs or NO_LOGS
+    fields: dict[str, Any] = {"logs": logs.spent or None}
+    if logs.journal:
+        fields["steps"] = {**commit.steps, LOG_KEY: logs.journal}
+    if logs.timers:
+        fields["timers"] = {LOG_KEY: (first_due_us(commit.timers), logs.timers)}
+    if logs.journal or logs.timers or commit.signals or commit.suspension:
+        fields["sends"] = [*_without_guard(commit.sends), GUARD]
+        fields["cancelled"] = {**commit.cancelled, NO_SKIP: (commit.signals, commit.suspension)}
+    return commit._replace(**fields)
+
+
+def _unguarded(stored: HandlerCommit) -> HandlerCommit:
+    """Undo rules 1 to 3."""
+    spent: Any = stored.logs or {}
+    steps = dict(stored.steps)
+    journal = steps.pop(LOG_KEY, b"")
+    first_us, timer_log = stored.timers.get(LOG_KEY, (0, b""))
+    waits: Any = stored.cancelled.get(NO_SKIP)
+    signals, suspension, *_ = waits or ((), None)
+    return stored._replace(
+        signals=[CallSignal(*one[: len(CallSignal._fields)]) for one in signals],
+        suspension=suspension and Suspension(*suspension[: len(Suspension._fields)]),
+        timers=UnreadTimers(first_us) if timer_log else stored.timers,
+        steps=steps,
+        sends=_without_guard(stored.sends),
+        cancelled={seq: why for seq, why in stored.cancelled.items() if seq != NO_SKIP},
+        logs=RecordLogs(journal, timer_log, spent) if journal or timer_log or spent else None,
+    )
+
+
+def _without_guard(sends: Sequence[Send]) -> list[Send]:
+    """Return the real sends. A worker may have renamed the guard's target for its partition."""
+    return [send for send in sends if not send[0].startswith(GUARD_TARGET)]

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgpack
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
-from trilogue.client.commits.state_log import is_manifest
+from trilogue.client.commits.chunked_log import is_manifest
 from trilogue.client.values.collections.references import Attacher, Separator, SplitState, State, data_of, root_of
 from trilogue.client.values.value_format import BadValue, Memory, UnknownFields, join, pack_exact, split
 

@@ -17,11 +17,11 @@ from trilogue.client import Client
 from trilogue.client.calls.call_messages import CALL, SEND, pack_call, session_of
 from trilogue.client.calls.outcomes import failure_in
 from trilogue.client.client import parts_of
+from trilogue.client.commits.chunked_log import is_manifest
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import HandlerCommit, check_group
 from trilogue.client.commits.partition_io import PartitionAccess, access_to
 from trilogue.client.commits.state_io import current_state
-from trilogue.client.commits.state_log import is_manifest
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.client.values.collections.references import State
 from trilogue.cluster.locate import LocatedSystem, check_system_responds, client_of

@@ -14,8 +14,8 @@ from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.commits.commit_codec import commit_of, pack_commit
 from trilogue.client.commits.commits import AT_ONCE, SIGNALLED, GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess
-from trilogue.client.commits.record_io import write_logs
 from trilogue.client.commits.record_logs import LogsWrite
+from trilogue.client.commits.state_io import write_chunks
 
 BACKSTOP_US: Final = 10_000_000
 """If a signal's sender crashes between its commit and its wake-up, the worker finds the signal after this time."""
@@ -72,7 +72,9 @@ async def amend_commit(
     if has_signalled := signals and changed.signals is not commit.signals:
         await access.wake(names, session, wall_us() + BACKSTOP_US)
     if changed.logs is not None and (changed.timers is not commit.timers or changed.steps != commit.steps):
-        changed = await write_logs(access, names, session, number, LogsWrite(changed, access.limits))
+        write = LogsWrite(changed, access.limits)
+        seqs = await write_chunks(access, names, session, number, write.appends)
+        changed = None if seqs is None else write.stored(seqs)
     is_stored = changed is not None and await access.write_next(name, number + 1, pack_commit(changed))
     if wakes or has_signalled:
         await access.wake(names, session, SIGNALLED if has_signalled and is_stored else AT_ONCE)

@@ -13,8 +13,8 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import HistoryTrimmed
 from trilogue.actors.protocol.format.handler_sessions import LogKind
+from trilogue.client.commits.chunked_log import states_of
 from trilogue.client.commits.commits import GroupSessionNames, pack, unpack
-from trilogue.client.commits.state_log import states_of
 from trilogue.client.connection.queries import History
 
 PAGE_RECORDS_MAX: Final = 1_000

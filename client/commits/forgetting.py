@@ -26,9 +26,9 @@ from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, check_writable, s
 from trilogue.actors.protocol.sequencing.mutations import ANY, MutationOutcome
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.commits.amending import NumberedCommit, amend_commit
+from trilogue.client.commits.chunked_log import states_of
 from trilogue.client.commits.commits import FORGETTING, GroupSessionNames, HandlerCommit, Parked, Send
 from trilogue.client.commits.partition_io import PartitionAccess, access_to
-from trilogue.client.commits.state_log import states_of
 from trilogue.client.parts import ClientParts
 
 running_session: ContextVar[str | None] = ContextVar("running_session", default=None)

@@ -1,4 +1,4 @@
-"""Reads, writes and trims the chunks of record logs (``record_logs``), under the rules of ``state_io``."""
+"""Reads and trims the chunks of record logs (``record_logs``), under the rules of ``state_io``."""
 
 from __future__ import annotations
 
@@ -9,29 +9,15 @@ from typing import Final
 
 from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.actors.protocol.format.handler_sessions import LogKind
+from trilogue.client.commits.chunked_log import states_of
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess
-from trilogue.client.commits.record_logs import MISSING_TIMERS, LogsWrite, RecordReader, unread_log, with_records
-from trilogue.client.commits.state_io import Attempts, once, read_chunks, write_chunks
-from trilogue.client.commits.state_log import states_of
+from trilogue.client.commits.record_logs import MISSING_TIMERS, RecordReader, unread_log, with_records
+from trilogue.client.commits.state_io import Attempts, once, read_chunks
 from trilogue.client.commits.timers import UnreadTimers
 
 INDEXED_IN_LOOP_RECORDS_MAX: Final = 20_000  # More are indexed in a thread, so that the event loop keeps running.
-
-
-async def write_logs(
-    access: PartitionAccess, names: GroupSessionNames, session: str, number: int, write: LogsWrite, attempts: Attempts = once
-) -> HandlerCommit | None:
-    """Write the chunks for the commit after `number`, and return that commit. Return None if there is a newer one."""
-    seqs = {}
-    for kind, append in write.appends.items():
-        if append.chunks is not None:
-            written = await write_chunks(access, names, session, number, append.last_seq, append.chunks, attempts, kind)
-            if written is None:
-                return None
-            seqs[kind] = written
-    return write.stored(seqs)
 
 
 async def read_log(
@@ -39,7 +25,7 @@ async def read_log(
 ) -> RecordReader | None:
     """Read the log of the manifest `packed`. Return None if chunks are missing."""
     reader = RecordReader(packed)
-    return reader if await read_chunks(access, states_of(names, session, kind), reader, attempts) and reader.finish() else None
+    return reader if await read_chunks(access, states_of(names, session, kind), reader, attempts) else None
 
 
 async def load_log(

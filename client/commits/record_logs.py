@@ -1,7 +1,6 @@
 """The *record logs* of a session, which let a commit hold only the new records of its journal and its timers. Pure. Rules:
 
-1. Like a change log (``state_log``), a record log is a stream of msgpack records in chunks and a tail, with a `ChunkManifest`.
-   Its `cost_bytes` is the length of the stream. Each `LogKind` has a session of its own, and so is trimmed on its own.
+1. A record log is a ``chunked_log`` whose `cost_bytes` is the length of its stream. Each `LogKind` has a session of its own.
 2. The *journal's* records are opaque entries of the unfinished event. The log ends with the first commit that has no steps.
 3. The *timers'* records are [name, `PlacedTimer` or nil]. The log begins with a snapshot in chunks, and begins anew once it is
    twice as large as the timers. It ends with the first commit that holds the timers itself.
@@ -12,67 +11,24 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import chain
 from typing import Any, Final
-from zlib import crc32
 
 import msgpack
 
 from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.actors.protocol.limits import Limits
-from trilogue.client.commits.commits import NO_LOGS, HandlerCommit, RecordLogs, pack
-from trilogue.client.commits.state_log import (
-    CHUNK_BYTES_MAX,
-    MANIFEST,
+from trilogue.client.commits.chunked_log import (
     NO_LOG,
-    RANGES_MAX,
-    SLACK_BYTES,
     TAIL_BYTES_MAX,
-    TAIL_REWRITTEN_BYTES_MAX,
-    ChunkManifest,
-    chunks_of,
+    Append,
+    ChunkReader,
     manifest_of,
-    with_seq,
 )
+from trilogue.client.commits.commits import NO_LOGS, HandlerCommit, RecordLogs
 from trilogue.client.commits.timers import PlacedTimer, TimerIndex, UnreadTimers, first_due_us
 
 MISSING_TIMERS: Final = "the timers cannot be loaded: a part of their log was deleted. Restore a backup, or forget the session"
 MISSING_JOURNAL: Final = "the steps cannot be loaded: a part of their log was deleted. Restore a backup, or skip the event"
-
-
-class Append:
-    """Adds records to a log. They join the tail if that then fits `room_bytes`. Otherwise they and the tail are `chunks`."""
-
-    def __init__(self, log: ChunkManifest, records: Iterable[Any], room_bytes: int, limits: Limits) -> None:
-        self.last_seq = log.last_seq
-        self.chunks: Iterator[bytes] | None = None
-        if len(log.tail) * log.tail_commits > TAIL_REWRITTEN_BYTES_MAX:
-            room_bytes = 0
-        chunked_bytes = log.cost_bytes - len(log.tail)
-        # A shared packer would keep the buffer of its largest record.
-        stream = chain([log.tail], map(msgpack.Packer(buf_size=1024).pack, records))
-        tail = b""
-        for part in stream:
-            tail += part
-            if len(tail) > room_bytes:
-                self._log = ChunkManifest(log.ranges, log.crc, chunked_bytes)
-                self.chunks = self._counted(chunks_of(chain([tail], stream), min(CHUNK_BYTES_MAX, limits.commit_bytes_max)))
-                return
-        self._log = ChunkManifest(log.ranges, log.crc, chunked_bytes + len(tail), log.tail_commits + bool(tail), tail)
-
-    def _counted(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
-        for chunk in chunks:
-            log = self._log
-            self._log = log._replace(crc=crc32(chunk, log.crc), cost_bytes=log.cost_bytes + len(chunk))
-            yield chunk
-
-    def manifest(self, seqs: Iterable[int]) -> bytes:
-        """Return the packed manifest. `seqs` are those of the written chunks."""
-        ranges = self._log.ranges
-        for seq in seqs:
-            ranges = with_seq(ranges, seq)
-        packed: bytes = MANIFEST + pack(self._log._replace(ranges=ranges))
-        return packed
 
 
 class LogsWrite:
@@ -85,20 +41,16 @@ class LogsWrite:
         # The tails take only room that nothing else needs.
         room_bytes = max(0, min(TAIL_BYTES_MAX, (limits.commit_bytes_max - commit.size_without_logs()) // 2))
         if commit.steps and (logs.journal or logs.new_entries):
-            self.appends[LogKind.JOURNAL] = Append(manifest_of(logs.journal), logs.new_entries, room_bytes, limits)
+            self.appends[LogKind.JOURNAL] = Append(manifest_of(logs.journal), _packed(logs.new_entries), room_bytes, limits)
         log = manifest_of(logs.timers)
         if type(timers) is UnreadTimers:
-            self.appends[LogKind.TIMERS] = Append(log, [(name, None) for name in timers.dropped], room_bytes, limits)
+            self.appends[LogKind.TIMERS] = Append(log, _packed((name, None) for name in timers.dropped), room_bytes, limits)
         elif type(timers) is TimerIndex and timers:
-            if (
-                logs.logged_timers is None
-                or log.cost_bytes > 2 * timers.size_bytes + SLACK_BYTES
-                or len(log.ranges) >= RANGES_MAX
-            ):
-                self.appends[LogKind.TIMERS] = Append(NO_LOG, timers.by_name.items_from(""), 0, limits)
+            if logs.logged_timers is None or log.is_worn_out(timers.size_bytes):
+                self.appends[LogKind.TIMERS] = Append(NO_LOG, _packed(timers.by_name.items_from("")), 0, limits)
             else:
                 changes = () if timers is logs.logged_timers else timers.by_name.changes_since(logs.logged_timers.by_name)
-                self.appends[LogKind.TIMERS] = Append(log, changes, room_bytes, limits)
+                self.appends[LogKind.TIMERS] = Append(log, _packed(changes), room_bytes, limits)
 
     @property
     def has_chunks(self) -> bool:
@@ -108,7 +60,10 @@ class LogsWrite:
     def stored(self, seqs: Mapping[LogKind, Sequence[int]]) -> HandlerCommit:
         """Return the commit to write. `seqs` are those of the written chunks."""
         former, timers = self.commit.logs or NO_LOGS, self.commit.timers
-        manifests = {kind: append.manifest(seqs.get(kind, ())) for kind, append in self.appends.items()}
+        manifests = {
+            kind: append.manifest(seqs.get(kind, ()), append.former.cost_bytes + append.added_bytes).packed()
+            for kind, append in self.appends.items()
+        }
         spent = dict(former.spent)
         for kind, packed in (LogKind.JOURNAL, former.journal), (LogKind.TIMERS, former.timers):
             if packed and (kind in seqs or kind not in manifests):
@@ -121,30 +76,21 @@ class LogsWrite:
         return self.commit._replace(timers=timers, logs=logs if manifests or spent else None)
 
 
-class RecordReader:
-    """Collects the `records` of the log whose manifest is `packed`. Pass it all chunks in order, and then call `finish`."""
+def _packed(records: Iterable[Any]) -> Iterator[bytes]:
+    return map(msgpack.Packer(buf_size=1024).pack, records)  # A shared packer would keep the buffer of its largest record.
+
+
+class RecordReader(ChunkReader):
+    """Collects the `records` of a record log."""
 
     def __init__(self, packed: bytes) -> None:
-        self.manifest = manifest_of(packed)
+        super().__init__(packed, use_list=False)
         self.records: list[Any] = []
         self.ends: list[int] = []  # The length of the stream up to and including each record.
-        self._crc = 0
-        self._unpacker = msgpack.Unpacker(read_size=4096, max_buffer_size=1 << 30, use_list=False)
 
-    def add(self, chunk: bytes) -> None:
-        """Collect the records that end in this chunk."""
-        self._crc = crc32(chunk, self._crc)
-        self._unpacker.feed(chunk)
-        for record in self._unpacker:
-            self.records.append(record)
-            self.ends.append(self._unpacker.tell())
-
-    def finish(self) -> bool:
-        """Return whether the chunks were those of the manifest."""
-        if self._crc != self.manifest.crc:
-            return False
-        self.add(self.manifest.tail)
-        return True
+    def _apply(self, record: Any) -> None:
+        self.records.append(record)
+        self.ends.append(self._unpacker.tell())
 
 
 def index_of(records: Iterable[Any], earlier: TimerIndex | None = None) -> TimerIndex:

@@ -1,4 +1,4 @@
-"""Reads and writes the chunks of change logs (``state_log``). Rules:
+"""Reads and writes the chunks of a ``chunked_log``, and loads states from theirs. Rules:
 
 1. Chunks are numbered like commits, so a writer knows the seq of each one that it has stored.
 2. If a writer does not know the session's last seq, or finds its number taken, it reads that seq. It continues only if its
@@ -10,16 +10,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
 from trilogue.actors.protocol.format.handler_sessions import LogKind
+from trilogue.client.commits.chunked_log import Append, ChunkReader, is_manifest, states_of
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess, partition_for
-from trilogue.client.commits.record_logs import RecordReader
-from trilogue.client.commits.state_log import LogReader, StoredState, inline, is_manifest, states_of
+from trilogue.client.commits.state_log import StateReader, StoredState, inline
 from trilogue.client.connection.routes import Divided
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.values.collections.references import State
@@ -40,31 +40,27 @@ async def write_chunks(
     names: GroupSessionNames,
     session: str,
     number: int,
-    last_seq: int,
-    chunks: Iterable[bytes],
+    appends: Mapping[LogKind, Append],
     attempts: Attempts = once,
-    kind: LogKind = LogKind.STATE,
-) -> list[int] | None:
-    """Write chunks for the commit after `number`, and return their seqs. Return None if there is a newer commit.
-
-    `last_seq` is that of the last chunk that commit `number` lists, or 0.
-    """
-    states, commits = states_of(names, session, kind), names.commits(session)
-    head: int | None = last_seq or None
-    seqs = []
-    for chunk in chunks:
-        while True:
-            try:
-                if head is not None and await access.write_new(states, head + 1, chunk):
-                    break
-                head = (await attempts(partial(access.heads, [states])))[states]
-                if (await attempts(partial(access.heads, [commits])))[commits] > number:
-                    return None
-            except Divided:
-                access, names = await partition_for(access.parts, names.group, session)
-                states, commits, head = states_of(names, session, kind), names.commits(session), None
-        head += 1
-        seqs.append(head)
+) -> Mapping[LogKind, Sequence[int]] | None:
+    """Write the chunks for the commit after `number`, and return their seqs. Return None if there is a newer commit."""
+    seqs: dict[LogKind, list[int]] = {}
+    for kind, append in appends.items():
+        head = append.former.last_seq or None
+        for chunk in append.chunks or ():
+            while True:
+                log, commits = states_of(names, session, kind), names.commits(session)
+                try:
+                    if head is not None and await access.write_new(log, head + 1, chunk):
+                        break
+                    head = (await attempts(partial(access.heads, [log])))[log]
+                    if (await attempts(partial(access.heads, [commits])))[commits] > number:
+                        return None
+                except Divided:
+                    access, names = await partition_for(access.parts, names.group, session)
+                    head = None
+            head += 1
+            seqs.setdefault(kind, []).append(head)
     return seqs
 
 
@@ -77,15 +73,15 @@ async def read_state(
     """
     if not is_manifest(packed):
         return inline(packed)
-    reader = LogReader(packed)
-    if await read_chunks(access, states_of(names, session), reader, attempts) and (stored := reader.finish()):
-        return stored
+    reader = StateReader(packed)
+    if await read_chunks(access, states_of(names, session), reader, attempts):
+        return reader.stored()
     [(_, body)] = await attempts(partial(access.newest, [names.commits(session)]))
     return inline(packed) if body and commit_of(body).state == packed else None
 
 
-async def read_chunks(access: PartitionAccess, states: str, reader: LogReader | RecordReader, attempts: Attempts) -> bool:
-    """Pass the reader its chunks, and return False if one is missing."""
+async def read_chunks(access: PartitionAccess, states: str, reader: ChunkReader, attempts: Attempts) -> bool:
+    """Pass the reader its whole log, and return False if a chunk is missing or wrong."""
     applied_bytes = 0
     for seq, last in reader.manifest.ranges:
         while seq <= last:
@@ -102,7 +98,7 @@ async def read_chunks(access: PartitionAccess, states: str, reader: LogReader | 
                     if applied_bytes >= TURN_BYTES:
                         applied_bytes = 0
                         await asyncio.sleep(0)
-    return True
+    return reader.finish()
 
 
 async def current_state(

@@ -19,6 +19,7 @@ from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.amending import NumberedCommit, amend_commit
 from trilogue.client.commits.cancelling import cancel_call
+from trilogue.client.commits.chunked_log import all_states
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import FORGETTING, REMOVED, SIGNALLED, GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import (
@@ -29,7 +30,6 @@ from trilogue.client.commits.partition_io import (
     workers_of,
 )
 from trilogue.client.commits.state_io import current_state
-from trilogue.client.commits.state_log import all_states
 from trilogue.durable.bookkeeping.parked_list import review_parked
 from trilogue.durable.bookkeeping.trimming import trim_all
 from trilogue.durable.catalogue.publishing import free_class_names

@@ -18,18 +18,11 @@ from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.amending import CommitConflict, NumberedCommit, amend_commit
+from trilogue.client.commits.chunked_log import is_manifest, manifest_of, states_of, trimmed_before
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for, workers_of
 from trilogue.client.commits.state_io import read_state, write_chunks
-from trilogue.client.commits.state_log import (
-    StoredState,
-    inline,
-    is_manifest,
-    manifest_of,
-    snapshot,
-    states_of,
-    trimmed_before,
-)
+from trilogue.client.commits.state_log import StoredState, inline, snapshot
 from trilogue.client.commits.trails import trail_of
 from trilogue.client.connection.routes import Divided
 from trilogue.client.values.collections.references import State
@@ -179,8 +172,8 @@ class _SessionRebuild:
             return inline(state)
         if not is_manifest(commit.state) and state.size_bytes <= access.limits.commit_bytes_max:
             return inline(in_full(handled.handler.state, state))
-        write, last_seq = snapshot(state, access.limits), manifest_of(commit.state).last_seq
-        seqs = await write_chunks(access, self._names, handled.session, number, last_seq, write.chunks or ())
+        write = snapshot(state, access.limits)
+        seqs = await write_chunks(access, self._names, handled.session, number, write.appends)
         if seqs is None:
             raise _Busy("a worker keeps committing it")
         return write.stored(seqs)

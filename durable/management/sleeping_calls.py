@@ -16,10 +16,10 @@ from typing import Final, NamedTuple, TypedDict
 from trilogue.actors.protocol.errors import Forbidden
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.client.commits import record_io
+from trilogue.client.commits.chunked_log import manifest_of
 from trilogue.client.commits.commits import NO_LOGS, HandlerCommit, listed_seqs, unpack
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.signals import LISTED_NAMES_MAX
-from trilogue.client.commits.state_log import manifest_of
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of
 from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue
 from trilogue.durable.replay.inline_form import journal_of

@@ -23,9 +23,9 @@ from pydantic_core import to_json
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.client import Client, parts_of
+from trilogue.client.commits.chunked_log import is_manifest
 from trilogue.client.commits.partition_io import with_partition_for
 from trilogue.client.commits.state_io import current_state
-from trilogue.client.commits.state_log import is_manifest
 from trilogue.client.values.arrays import as_lists, is_numpy, is_numpy_scalar
 from trilogue.client.values.collections.references import DURABLE_CLASSES, State
 from trilogue.client.values.hints import Hint, Option, annotations_of, is_record, variables_of

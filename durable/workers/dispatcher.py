@@ -52,6 +52,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.delivery.contests import Begun
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, share_of
+from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.format.records import REPLACED, RUN, Run, headers_of
 from trilogue.actors.protocol.format.wire_messages import Code
@@ -60,11 +61,12 @@ from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, RunOutcome
 from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
+from trilogue.client.commits.chunked_log import MANIFEST
 from trilogue.client.commits.commit_codec import commit_of, pack_commit
 from trilogue.client.commits.commits import AT_ONCE, SIGNALLED, SPAN_US, Claim, GroupSessionNames, HandlerCommit, Parked, pack
 from trilogue.client.commits.record_logs import LogsWrite, unread_log, without_records
 from trilogue.client.commits.signals import Timeouts, remaining
-from trilogue.client.commits.state_log import INLINE_BYTES_MAX, MANIFEST, StoredState
+from trilogue.client.commits.state_log import INLINE_BYTES_MAX, StoredState
 from trilogue.client.commits.timers import first_due_us
 from trilogue.durable.workers.backlog import Arrival, Backlog
 from trilogue.durable.workers.claims import DEATHS_MAX, deaths_of, guarded, watch_claim
@@ -82,7 +84,6 @@ from trilogue.durable.workers.effects import (
     HandledSession,
     LoadCommitEffect,
     LoadLogEffect,
-    LoadStateEffect,
     PendingRun,
     ReadFramesEffect,
     ReadMessagesEffect,
@@ -96,7 +97,6 @@ from trilogue.durable.workers.effects import (
     WriteCheckpointEffect,
     WriteChunksEffect,
     WriteCommitEffect,
-    WriteLogsEffect,
     named_run,
 )
 from trilogue.durable.workers.failures import Failures
@@ -424,8 +424,11 @@ class Dispatcher:
             if commit.suspension.due_us and not commit.alarm_us:
                 self._commit(handled, commit)
             return handled.is_blocked or handled.delay_ms > 0
-        if commit.logs is not None and unread_log(commit):
-            self._load_log(handled, commit)
+        if commit.logs is not None and (unread := unread_log(commit)):
+            handled.commit = with_cached_timers(self.states.cache, handled.session, commit)
+            if handled.commit is commit:
+                kind, _ = unread
+                self._load_log(handled, commit, kind)
             return True
         runs = runs_after(handled, commit.cursor) if handled.head > commit.cursor else []
         if not runs and handled.head > commit.cursor:
@@ -458,8 +461,7 @@ class Dispatcher:
             runs = runs_up_to(runs, stopped - 1)
         state = self.states.state_of(handled, commit.state) if commit.state.startswith(MANIFEST) else commit.state
         if state is None:
-            self.backlog.finish(handled)
-            self._block(handled, Phase.LOADING_STATE, LoadStateEffect(handled, commit.state))
+            self._load_log(handled, commit, LogKind.STATE)
             return
         journal = () if commit.logs is None else commit.logs.entries
         splits, may_log = self.states.splits(state), self._may_log_records()
@@ -518,14 +520,6 @@ class Dispatcher:
         if before is None or before.cursor != handled.commit.cursor:
             handled.tries = 0
         handled.delay_ms = 0
-        self._advance(handled)
-
-    def state_loaded(self, handled: HandledSession, stored: StoredState | None) -> None:
-        """Handle the result of a `LoadStateEffect`, which is None if the commit is outdated."""
-        handled.unblock(Phase.LOADING_STATE)
-        handled.stored = stored
-        if stored is None:
-            handled.commit = None
         self._advance(handled)
 
     def read(self, effect: ReadMessagesEffect, runs: Sequence[Sequence[Any]], deleted_upto: int = 0) -> None:
@@ -595,34 +589,36 @@ class Dispatcher:
             return Begun()
         return (handled.begun_timer or Begun())._replace(seq=handled.begun_seq)
 
-    def _supersede(self, handled: HandledSession, write: WriteCommitEffect | WriteLogsEffect | None = None) -> None:
-        """Drop the cached commit, because another writer may have stored a newer one. `write` has failed because of that."""
-        has_work = handled.is_called or handled.results or write is not None
+    def _supersede(
+        self, handled: HandledSession, lost: HandlerCommit | None = None, waiter: CommitWaiter | None = None
+    ) -> None:
+        """Drop the cached commit, because another writer may have stored a newer one. `lost` has failed because of that."""
+        has_work = handled.is_called or handled.results or lost is not None
         if has_work and handled.commit is not None and handled.handler.runner is not None:
-            self._block(handled, Phase.REBASING, RebaseEffect(handled, handled.commit, write))
-        elif write is not None and write.waiter is not None:
-            self.effects.append(ResumeCallEffect(write.waiter, False))
+            self._block(handled, Phase.REBASING, RebaseEffect(handled, handled.commit, lost, waiter))
+        elif waiter is not None:
+            self.effects.append(ResumeCallEffect(waiter, False))
         handled.commit = None
 
     def rebase(self, effect: RebaseEffect, number: int, body: bytes | None) -> None:
         """Let the call continue or commit on the loaded commit if that only amends the former (rules 22 and 35)."""
-        handled, superseded, write = effect
+        handled, superseded, lost, waiter = effect
         handled.unblock(Phase.REBASING)
         newest = _NO_COMMIT if body is None else commit_of(body).renamed(self._names)
-        progress = superseded if write is None else write.commit
+        progress = superseded if lost is None else lost
         added = newest.signals[len(superseded.signals) :]
-        is_late = any(map(progress.has_begun, newest.cancelled)) or (write is not None and precede(added, handled.timed_out))
+        is_late = any(map(progress.has_begun, newest.cancelled)) or (lost is not None and precede(added, handled.timed_out))
         if newest.only_amends(superseded) and not is_late:
             handled.number = number
             handled.commit = superseded._replace(cancelled=newest.cancelled, signals=newest.signals)
             if added and handled.is_called:
                 handled.signals = newest.signals
                 self.effects.append(SignalCallEffect(handled))
-            if write is not None:
-                signals = [*progress.signals, *remaining(added, progress.cursor, {})]
-                self._write(handled, progress._replace(cancelled=newest.cancelled, signals=signals), write.waiter)
-        elif write is not None and write.waiter is not None:
-            self.effects.append(ResumeCallEffect(write.waiter, False))
+            if lost is not None:
+                signals = [*lost.signals, *remaining(added, lost.cursor, {})]
+                self._write(handled, lost._replace(cancelled=newest.cancelled, signals=signals), waiter)
+        elif waiter is not None:
+            self.effects.append(ResumeCallEffect(waiter, False))
         self._advance(handled)
 
     def _pass_cancelled(self, handled: HandledSession, commit: HandlerCommit) -> None:
@@ -788,43 +784,39 @@ class Dispatcher:
             parked = last.parked if cursor == last.cursor else None
             self._commit(handled, commit._replace(parked=parked, claim=claim), sends, waiter)
 
-    def chunks_written(self, effect: WriteChunksEffect, seqs: Sequence[int] | None) -> None:
-        """Handle the seqs of the stored chunks, which are None if the commit is outdated."""
-        handled = effect.handled
-        handled.unblock(Phase.WRITING_CHUNKS)
-        if seqs is None:
-            self._supersede(handled)
-        else:
-            handled.results[0] = handled.results[0]._replace(stored=effect.write.stored(seqs))
-        self._advance(handled)
+    # ------------------------------------------------------------------ chunked logs
 
-    # ------------------------------------------------------------------ record logs
+    def _load_log(self, handled: HandledSession, commit: HandlerCommit, kind: LogKind) -> None:
+        self.backlog.finish(handled)
+        self._block(handled, Phase.LOADING_LOG, LoadLogEffect(handled, commit, kind))
 
-    def _load_log(self, handled: HandledSession, commit: HandlerCommit) -> None:
-        handled.commit = with_cached_timers(self.states.cache, handled.session, commit)
-        if handled.commit is commit:
-            self.backlog.finish(handled)
-            self._block(handled, Phase.LOADING_LOG, LoadLogEffect(handled, commit))
+    def log_loaded(self, effect: LoadLogEffect, loaded: StoredState | HandlerCommit | None) -> None:
+        """Handle the state, or the commit with one more record log read, which is unchanged if chunks are missing.
 
-    def log_loaded(self, effect: LoadLogEffect, commit: HandlerCommit | None) -> None:
-        """Handle the commit with one more log read. It is None if it is outdated, and unchanged if chunks are missing."""
+        `loaded` is None if the commit is outdated.
+        """
         handled = effect.handled
         handled.unblock(Phase.LOADING_LOG)
-        handled.commit = commit
-        if commit is effect.commit:
-            self._commit(handled, parked_without_log(commit, self.now_us))
-        elif commit is not None:
-            self.states.cache.put_timers(handled.session, commit.logs)
+        if isinstance(loaded, StoredState):
+            handled.stored = loaded
+        elif loaded is effect.commit:
+            self._commit(handled, parked_without_log(loaded, self.now_us))
+        else:
+            handled.commit = loaded
+            if loaded is not None:
+                self.states.cache.put_timers(handled.session, loaded.logs)
         self._advance(handled)
 
-    def logs_written(self, effect: WriteLogsEffect, commit: HandlerCommit | None) -> None:
-        """Write the commit that lists the new chunks. It is None if another writer has stored a newer one."""
-        handled = effect.handled
-        handled.unblock(Phase.WRITING_LOGS)
-        if commit is None:
-            self._supersede(handled, effect)
+    def chunks_written(self, effect: WriteChunksEffect, seqs: Mapping[LogKind, Sequence[int]] | None) -> None:
+        """Handle the seqs of the stored chunks, which are None if the commit is outdated."""
+        handled, _, write, waiter = effect
+        handled.unblock(Phase.WRITING_CHUNKS)
+        if seqs is None:
+            self._supersede(handled, write.commit if isinstance(write, LogsWrite) else None, waiter)
+        elif isinstance(write, LogsWrite):
+            self._write_commit(handled, write.stored(seqs), waiter)
         else:
-            self._write_commit(handled, commit, effect.waiter)
+            handled.results[0] = handled.results[0]._replace(stored=write.stored(seqs))
         self._advance(handled)
 
     def logs_trimmed(self, handled: HandledSession) -> None:
@@ -869,7 +861,7 @@ class Dispatcher:
         if commit.logs is not None or type(commit.timers) is not dict:
             write = LogsWrite(commit, self._limits)
             if write.has_chunks:
-                self._block(handled, Phase.WRITING_LOGS, WriteLogsEffect(handled, handled.number, write, waiter))
+                self._block(handled, Phase.WRITING_CHUNKS, WriteChunksEffect(handled, handled.number, write, waiter))
                 return
             commit = write.stored({})
         self._write_commit(handled, commit, waiter)
@@ -927,7 +919,7 @@ class Dispatcher:
             if waiter is not None:
                 self.effects.append(ResumeCallEffect(waiter, True))
         else:
-            self._supersede(handled, write)
+            self._supersede(handled, commit, waiter)
         self._advance(handled)
 
     def sent(self, write: SendEffect, outcome: RunOutcome | None) -> None:

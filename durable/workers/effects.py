@@ -9,14 +9,14 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from trilogue.actors.protocol.delivery.contests import Begun
-from trilogue.actors.protocol.format.handler_sessions import Results
+from trilogue.actors.protocol.format.handler_sessions import LogKind, Results
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.invariants import violated
 from trilogue.client.commits.commits import Claim, HandlerCommit, Parked, Send
 from trilogue.client.commits.record_logs import LogsWrite
 from trilogue.client.commits.signals import CallSignal, Suspension, Taken, Timeouts
-from trilogue.client.commits.state_log import LogWrite, StoredState
+from trilogue.client.commits.state_log import StateWrite, StoredState
 from trilogue.client.commits.timers import Timers
 from trilogue.client.values.collections.references import State
 from trilogue.durable.workers.phases import BLOCKED, IDLE, READY, RUNNING, TRANSITIONS, Phase
@@ -253,41 +253,21 @@ class CallHandlerEffect(NamedTuple):
         return self.commit.timer_body(self.timer)
 
 
-class LoadStateEffect(NamedTuple):
-    """Load the state of the manifest `packed`. Respond with `Dispatcher.state_loaded`."""
-
-    handled: HandledSession
-    packed: bytes
-
-
-class WriteChunksEffect(NamedTuple):
-    """Write chunks for the commit after `number`, whose last chunk is `last_seq`. Respond with `Dispatcher.chunks_written`."""
-
-    handled: HandledSession
-    number: int
-    last_seq: int
-    write: LogWrite
-
-
 class LoadLogEffect(NamedTuple):
-    """Read the next unread record log of `commit` (`load_log`). Respond with `Dispatcher.log_loaded`."""
+    """Read the commit's log of this kind. Respond with `Dispatcher.log_loaded`."""
 
     handled: HandledSession
     commit: HandlerCommit
+    kind: LogKind
 
 
-class WriteLogsEffect(NamedTuple):
-    """Write the chunks of record logs for the commit after `number` (`write_logs`). Respond with `Dispatcher.logs_written`."""
+class WriteChunksEffect(NamedTuple):
+    """Write the chunks of `write.appends` for the commit after `number`. Respond with `Dispatcher.chunks_written`."""
 
     handled: HandledSession
     number: int
-    write: LogsWrite
-    waiter: CommitWaiter | None
-
-    @property
-    def commit(self) -> HandlerCommit:
-        """The commit that needs the chunks."""
-        return self.write.commit
+    write: StateWrite | LogsWrite
+    waiter: CommitWaiter | None = None
 
 
 class TrimLogsEffect(NamedTuple):
@@ -363,7 +343,8 @@ class RebaseEffect(NamedTuple):
 
     handled: HandledSession
     superseded: HandlerCommit
-    lost_write: WriteCommitEffect | WriteLogsEffect | None  # The write that has failed because of the newer commit.
+    lost: HandlerCommit | None  # The commit that could not be written because of the newer one, and its waiter.
+    waiter: CommitWaiter | None
 
 
 class DelayEffect(NamedTuple):
@@ -422,10 +403,8 @@ Effect = (
     LoadCommitEffect
     | ReadMessagesEffect
     | CallHandlerEffect
-    | LoadStateEffect
     | WriteChunksEffect
     | LoadLogEffect
-    | WriteLogsEffect
     | TrimLogsEffect
     | CancelCallEffect
     | SignalCallEffect

@@ -23,7 +23,6 @@ class Phase(IntEnum):  # A plain `Enum` computes its hash in Python, which would
     READY = auto()  # It has no call, and its next step is being decided. No session stays here after an input.
     RUNNING = auto()  # It waits only for its call.
     LOADING = auto()  # `LoadCommitEffect`
-    LOADING_STATE = auto()  # `LoadStateEffect`
     LOADING_LOG = auto()  # `LoadLogEffect`
     TRIMMING_LOGS = auto()  # `TrimLogsEffect`
     READING = auto()  # `ReadMessagesEffect`
@@ -32,7 +31,6 @@ class Phase(IntEnum):  # A plain `Enum` computes its hash in Python, which would
     CHECKING = auto()  # `CheckCommitEffect`
     DELAYED = auto()  # `DelayEffect`
     WRITING_CHUNKS = auto()  # `WriteChunksEffect`
-    WRITING_LOGS = auto()  # `WriteLogsEffect`
     COMMITTING = auto()  # `WriteCommitEffect`
     SENDING = auto()  # One or more of `SendEffect`
     REBASING = auto()  # `RebaseEffect`
@@ -46,14 +44,13 @@ COMMITTING: Final = Phase.COMMITTING
 
 _ONLY_BETWEEN_CALLS: Final = {
     Phase.LOADING,
-    Phase.LOADING_STATE,
     Phase.LOADING_LOG,
     Phase.TRIMMING_LOGS,
     Phase.READING,
     Phase.SEARCHING,
     Phase.DELETING,
 }
-_ALSO_DURING_CALLS: Final = {Phase.CHECKING, Phase.DELAYED, Phase.WRITING_CHUNKS, Phase.WRITING_LOGS, COMMITTING, Phase.SENDING}
+_ALSO_DURING_CALLS: Final = {Phase.CHECKING, Phase.DELAYED, Phase.WRITING_CHUNKS, COMMITTING, Phase.SENDING}
 
 BLOCKED: Final = frozenset({*_ONLY_BETWEEN_CALLS, *_ALSO_DURING_CALLS, Phase.REBASING})
 
@@ -62,7 +59,6 @@ TRANSITIONS: Final[Mapping[Phase, Set[Phase]]] = {
     READY: {IDLE, RUNNING, Phase.REBASING, *_ONLY_BETWEEN_CALLS, *_ALSO_DURING_CALLS},
     RUNNING: {READY, Phase.REBASING, *_ALSO_DURING_CALLS},
     Phase.LOADING: {READY},
-    Phase.LOADING_STATE: {READY},
     Phase.LOADING_LOG: {READY},
     Phase.TRIMMING_LOGS: {READY},
     Phase.READING: {READY},
@@ -71,7 +67,6 @@ TRANSITIONS: Final[Mapping[Phase, Set[Phase]]] = {
     Phase.CHECKING: {READY, RUNNING},
     Phase.DELAYED: {READY, RUNNING},
     Phase.WRITING_CHUNKS: {READY, RUNNING},
-    Phase.WRITING_LOGS: {READY, RUNNING},
     COMMITTING: {READY, RUNNING},
     Phase.SENDING: {READY, RUNNING},
     Phase.REBASING: {READY, RUNNING},

@@ -15,10 +15,10 @@ from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.calls import tracer
 from trilogue.client.calls.outcomes import describe_error
 from trilogue.client.calls.parties import UNKNOWN, Party
+from trilogue.client.commits.chunked_log import is_manifest
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.partition_io import PartitionAccess, retry_forever
-from trilogue.client.commits.state_log import is_manifest
 from trilogue.client.values.collections.references import State
 from trilogue.durable.handlers.group import Group, Handler
 from trilogue.durable.handlers.resources import Resources

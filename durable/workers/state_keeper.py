@@ -12,16 +12,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from trilogue.actors.protocol.limits import Limits
+from trilogue.client.commits.chunked_log import is_manifest, manifest_of, states_of, trimmed_before
 from trilogue.client.commits.commits import GroupSessionNames
-from trilogue.client.commits.state_log import (
-    StoredState,
-    inline,
-    is_manifest,
-    manifest_of,
-    next_write,
-    states_of,
-    trimmed_before,
-)
+from trilogue.client.commits.state_log import StoredState, inline, next_write
 from trilogue.client.values.collections.references import SplitState, State
 from trilogue.durable.workers.effects import Effect, HandledSession, TrimSessionEffect, WriteChunksEffect
 from trilogue.durable.workers.state_cache import StateCache
@@ -55,9 +48,7 @@ class StateKeeper:
         if write is None:
             assert isinstance(state, bytes)
             return inline(state)
-        if write.chunks is None:
-            return write.stored()
-        return WriteChunksEffect(handled, handled.number, former.manifest.last_seq, write)
+        return WriteChunksEffect(handled, handled.number, write) if write.appends else write.stored({})
 
     def committed(self, handled: HandledSession, before: bytes, packed: bytes) -> list[Effect]:
         """Note that a commit with the state `packed` has replaced one with the state `before`."""

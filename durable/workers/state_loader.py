@@ -7,19 +7,22 @@ import contextlib
 from typing import Final
 
 from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client.commits.chunked_log import is_manifest, manifest_of, states_of
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess, retry_forever
 from trilogue.client.commits.record_io import load_log
 from trilogue.client.commits.record_logs import unread_log
 from trilogue.client.commits.state_io import read_state
-from trilogue.client.commits.state_log import StoredState, is_manifest, manifest_of, states_of
+from trilogue.client.commits.state_log import StoredState
 from trilogue.client.connection.routes import Divided
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.values.collections.durable_dict import DurableDict
 from trilogue.client.values.collections.references import SplitState
 from trilogue.client.values.collections.stored import StoredDict
 from trilogue.durable.states import views_in
+from trilogue.durable.workers.effects import LoadLogEffect
 from trilogue.durable.workers.state_cache import StateCache
 
 LARGE_LOG_BYTES: Final = 1 << 20
@@ -50,9 +53,12 @@ class StateLoader:
         return await asyncio.shield(done)
 
     async def load_log(
-        self, access: PartitionAccess, names: GroupSessionNames, session: str, commit: HandlerCommit
-    ) -> HandlerCommit | None:
-        """Run `load_log` within the same bounds as the loads of states."""
+        self, effect: LoadLogEffect, access: PartitionAccess, names: GroupSessionNames
+    ) -> StoredState | HandlerCommit | None:
+        """Return the response to the effect. All kinds of logs are loaded within the same bounds."""
+        session, commit = effect.handled.session, effect.commit
+        if effect.kind is LogKind.STATE:
+            return await self.load(access, names, session, effect.handled.handler.state, commit.state)
         _, packed = unread_log(commit) or (None, b"")
         async with self._large if manifest_of(packed).cost_bytes >= LARGE_LOG_BYTES else self._small:
             return await load_log(access, names, session, commit, retry_forever)

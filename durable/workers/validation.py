@@ -54,7 +54,5 @@ def _rules_of(handled: HandledSession) -> Iterator[tuple[bool, str]]:
         yield commit is None, "it has dropped its commit"
     elif phase in BLOCKED and phase not in (Phase.LOADING, Phase.DELAYED):
         yield commit is not None, "it has a commit"
-    if phase is Phase.WRITING_CHUNKS:
-        yield bool(handled.results), "it keeps the result to which the chunks belong"
-    elif phase is Phase.DELAYED:
+    if phase is Phase.DELAYED:
         yield handled.party is None, "it has given up its turn"

@@ -54,7 +54,7 @@ from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commits import WRITER, Claim, GroupSessionNames
 from trilogue.client.commits.forgetting import delete_past
 from trilogue.client.commits.partition_io import Partition, PartitionAccess, access_to, retry_forever
-from trilogue.client.commits.record_io import trim_spent, write_logs
+from trilogue.client.commits.record_io import trim_spent
 from trilogue.client.commits.state_io import write_chunks
 from trilogue.client.connection.routes import Divided
 from trilogue.client.parts import ClientParts
@@ -86,7 +86,6 @@ from trilogue.durable.workers.effects import (
     LoadCheckpointEffect,
     LoadCommitEffect,
     LoadLogEffect,
-    LoadStateEffect,
     ReadFramesEffect,
     ReadMessagesEffect,
     RebaseEffect,
@@ -102,7 +101,6 @@ from trilogue.durable.workers.effects import (
     WriteChunksEffect,
     WriteCommitEffect,
     WriteEffect,
-    WriteLogsEffect,
 )
 from trilogue.durable.workers.event_writers import EventWriters
 from trilogue.durable.workers.group_start import begin_group, retention_warnings
@@ -628,9 +626,7 @@ class _PartitionWorker:
             self.tasks.spawn(self._write_bookmarks(effect), "trilogue-bookmarks")
         elif isinstance(effect, WarnEffect):
             self.warn(*effect)
-        elif isinstance(effect, LoadStateEffect | WriteChunksEffect):
-            self.tasks.spawn(self._do_for_state(effect), "trilogue-state")
-        elif isinstance(effect, LoadLogEffect | WriteLogsEffect | TrimLogsEffect):
+        elif isinstance(effect, LoadLogEffect | WriteChunksEffect | TrimLogsEffect):
             self.tasks.spawn(self._do_for_logs(effect), "trilogue-logs")
         else:
             self.tasks.spawn(self._do_async(effect), "trilogue-answer")
@@ -703,27 +699,14 @@ class _PartitionWorker:
             upto = await retry_forever(self._access.committed) if alarms and self._dispatcher.shares != ALL_SHARES else 0
             self._now().progress.alarms_loaded(effect, span, alarms, upto)
 
-    async def _do_for_state(self, effect: LoadStateEffect | WriteChunksEffect) -> None:
-        handled = effect.handled
-        if isinstance(effect, LoadStateEffect):
-            load = partial(self._worker.states.load, session=handled.session, kind=handled.handler.state, packed=effect.packed)
-            stored = await self.in_partition_of(handled.session, load)
-            self._now().state_loaded(handled, stored)
-        else:
-            access, names = self._partition_of(handled.session)
-            chunks = effect.write.chunks or ()
-            seqs = await write_chunks(access, names, handled.session, effect.number, effect.last_seq, chunks, retry_forever)
-            self._now().chunks_written(effect, seqs)
-
-    async def _do_for_logs(self, effect: LoadLogEffect | WriteLogsEffect | TrimLogsEffect) -> None:
+    async def _do_for_logs(self, effect: LoadLogEffect | WriteChunksEffect | TrimLogsEffect) -> None:
         session = effect.handled.session
         if isinstance(effect, LoadLogEffect):
-            load = partial(self._worker.states.load_log, session=session, commit=effect.commit)
-            commit = await self.in_partition_of(session, load)
-            self._now().log_loaded(effect, commit)
-        elif isinstance(effect, WriteLogsEffect):
-            commit = await write_logs(*self._partition_of(session), session, effect.number, effect.write, retry_forever)
-            self._now().logs_written(effect, commit)
+            loaded = await self.in_partition_of(session, partial(self._worker.states.load_log, effect))
+            self._now().log_loaded(effect, loaded)
+        elif isinstance(effect, WriteChunksEffect):
+            seqs = await write_chunks(*self._partition_of(session), session, effect.number, effect.write.appends, retry_forever)
+            self._now().chunks_written(effect, seqs)
         else:
             await self.in_partition_of(session, partial(trim_spent, session=session))
             self._now().logs_trimmed(effect.handled)

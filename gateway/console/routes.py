@@ -13,10 +13,10 @@ from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.calls.call_messages import session_of
 from trilogue.client.client import parts_of
+from trilogue.client.commits.chunked_log import manifest_of
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions, with_partition_for
 from trilogue.client.commits.state_io import current_state
-from trilogue.client.commits.state_log import manifest_of
 from trilogue.client.parts import ClientParts
 from trilogue.durable.bookkeeping.parked_list import commits_of
 from trilogue.durable.catalogue.entries import Catalogue

@@ -21,10 +21,10 @@ from trilogue.actors.protocol.format.records import Fold
 from trilogue.client.calls.call_messages import pack_call, unpack_call
 from trilogue.client.calls.outcomes import failure_in
 from trilogue.client.calls.schedules import schedule_of
+from trilogue.client.commits.chunked_log import manifest_of
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.event_log import record_of
 from trilogue.client.commits.signals import stop_of, token_of
-from trilogue.client.commits.state_log import manifest_of
 from trilogue.client.values.value_format import split
 from trilogue.durable.bookkeeping.checkpoints import checkpoint_of
 from trilogue.durable.bookkeeping.kept_outcomes import KeptOutcome

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from itertools import groupby
 
 from trilogue.actors.protocol.format.handler_sessions import LogKind
+from trilogue.client.commits.chunked_log import ChunkManifest, manifest_of
 from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.record_io import journal_of, read_log
 from trilogue.client.commits.record_logs import RecordReader, index_of, with_index, with_records
-from trilogue.client.commits.state_log import ChunkManifest, manifest_of
 
 
 async def with_logs(

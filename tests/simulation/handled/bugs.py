@@ -45,7 +45,7 @@ BUGS = {
         2,
         Dispatcher,
         "commit_written",
-        "self._supersede(handled, write)",
+        "self._supersede(handled, commit, waiter)",
         "handled.number += 1; write.waiter and self.effects.append(ResumeCallEffect(write.waiter, False))",
     ),
     "the newest commit is trimmed": Bug(0, Dispatcher, "_settle", "(session, number)", "(session, number + 1)"),

@@ -10,7 +10,7 @@ import msgpack
 
 from handled.seeded_run import GROUP, HandlerRun
 from trilogue.actors.protocol.format.records import TRIM
-from trilogue.client.commits import record_logs
+from trilogue.client.commits import chunked_log, record_logs
 from trilogue.durable.handlers import timer_table
 from trilogue.durable.replay import recorder
 
@@ -32,8 +32,8 @@ class LoggedRun(HandlerRun):
             for module, name, values in (
                 (timer_table, "INLINE_TIMERS_BYTES_MAX", (0, 0, 40)),
                 (record_logs, "TAIL_BYTES_MAX", (0, 40)),
-                (record_logs, "CHUNK_BYTES_MAX", (24, 1000)),
-                (record_logs, "SLACK_BYTES", (0, 1000)),
+                (chunked_log, "CHUNK_BYTES_MAX", (24, 1000)),
+                (chunked_log, "SLACK_BYTES", (0, 1000)),
                 (recorder, "INLINE_ENTRIES_MAX", (0, 1)),
             ):
                 stack.enter_context(patch.object(module, name, self.dice.choice(values)))

@@ -19,8 +19,8 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.session.retention import expiry_rules
 from trilogue.client.commits.commit_codec import commit_of, pack_commit
 from trilogue.client.commits.commits import AT_ONCE, SPAN_US, WRITER, GroupSessionNames, pack, unpack
-from trilogue.client.commits.record_io import write_logs
 from trilogue.client.commits.record_logs import LogsWrite
+from trilogue.client.commits.state_io import write_chunks
 from trilogue.durable.bookkeeping.checkpoints import Checkpoint
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.retries import RetryPolicy
@@ -240,7 +240,9 @@ class HandlerRun:
         else:
             changed = commit.retried()
         if changed.logs is not None:
-            changed = await write_logs(self.world.home_of(name), names, session, number, LogsWrite(changed, self.world.limits))
+            write = LogsWrite(changed, self.world.limits)
+            seqs = await write_chunks(self.world.home_of(name), names, session, number, write.appends)
+            changed = None if seqs is None else write.stored(seqs)
         if changed is not None:
             await self.world.write(name, WRITER, number + 1, [pack_commit(changed)])
         await self._insist(names.alarms(AT_ONCE), pack((AT_ONCE, session)))

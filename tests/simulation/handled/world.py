@@ -35,7 +35,8 @@ from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite,
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.client.commits.commits import WRITER, GroupSessionNames
 from trilogue.client.commits.partition_io import PartitionAccess
-from trilogue.client.commits.record_io import load_log, trim_spent, write_logs
+from trilogue.client.commits.record_io import load_log, trim_spent
+from trilogue.client.commits.state_io import write_chunks
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.workers import effects as rules
@@ -367,10 +368,9 @@ class Shell:
                 self.happen(dispatcher.searched, effect, *await home.read([SeqRange(handled.session, after, upto)]))
             case rules.LoadLogEffect(handled, commit):
                 self.happen(dispatcher.log_loaded, effect, await load_log(home, self._names, handled.session, commit))
-            case rules.WriteLogsEffect(handled, number, write):
-                self.happen(
-                    dispatcher.logs_written, effect, await write_logs(home, self._names, handled.session, number, write)
-                )
+            case rules.WriteChunksEffect(handled, number, write):
+                seqs = await write_chunks(home, self._names, handled.session, number, write.appends)
+                self.happen(dispatcher.chunks_written, effect, seqs)
             case rules.TrimLogsEffect(handled):
                 await trim_spent(home, self._names, handled.session)
                 self.happen(dispatcher.logs_trimmed, handled)

@@ -22,7 +22,7 @@ from real_shells.world import BEGIN_S, Process
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import Client, Limits
-from trilogue.client.commits import commits, state_log
+from trilogue.client.commits import chunked_log, commits, state_log
 from trilogue.client.values.collections import paged, stored
 from trilogue.cluster.files import SUPERVISOR
 from trilogue.durable.bookkeeping import checkpoints
@@ -36,8 +36,9 @@ FAULTS = {
     "join": 3, "leave": 3, "kill_in_snapshot": 4, "pause_in_snapshot": 2,
 }  # fmt: skip
 TINY = [
-    (paged, "PAGE_ITEMS_MAX", 4), (stored, "PAGE_ITEMS_MAX", 4), (state_log, "CHUNK_BYTES_MAX", 2_500),
-    (state_log, "RECORD_BYTES", 500), (state_log, "TAIL_BYTES_MAX", 600), (state_log, "RANGES_MAX", 3),
+    (paged, "PAGE_ITEMS_MAX", 4), (stored, "PAGE_ITEMS_MAX", 4), (chunked_log, "CHUNK_BYTES_MAX", 2_500),
+    (state_log, "RECORD_BYTES", 500), (state_log, "TAIL_BYTES_MAX", 600), (chunked_log, "RANGES_MAX", 3),
+    (state_log, "CHUNK_BYTES_MAX", 2_500),
 ]  # fmt: skip
 SPAN_MODULES = (checkpoints, commits, dispatcher, group_start, partition_progress)
 
@@ -70,7 +71,7 @@ class GrowthSystem(System):
         if rng.random() < 0.5:  # Short spans make workers load and trim alarms within a run.
             plant([(module, "SPAN_US", 700_000) for module in SPAN_MODULES])
         # With a negative slack, a snapshot is due when the log is only a little larger than a small state.
-        plant([*TINY, (state_log, "SLACK_BYTES", rng.choice((-4_500, -4_000, -3_000)))])
+        plant([*TINY, (chunked_log, "SLACK_BYTES", rng.choice((-4_500, -4_000, -3_000)))])
         plant([(state_cache, "CACHED_STATES_BYTES_MAX", rng.choice((0, 1 << 20, 1 << 20)))])
 
     def client(self, name: str) -> Client:

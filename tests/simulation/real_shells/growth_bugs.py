@@ -7,7 +7,8 @@ from typing import Any
 from planting import Patch, first_detection
 
 from real_shells.growth import play_growth
-from trilogue.client.commits import state_log
+from trilogue.actors.protocol.format.handler_sessions import LogKind
+from trilogue.client.commits import chunked_log, state_log
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.durable.bookkeeping.checkpoints import Checkpoint
 from trilogue.durable.workers import state_keeper
@@ -17,7 +18,7 @@ SEEDS_MAX = 60
 
 
 def _trims_one_more(former: Any, manifest: Any) -> int:
-    return (seq := state_log.trimmed_before(former, manifest)) and seq + 1
+    return (seq := chunked_log.trimmed_before(former, manifest)) and seq + 1
 
 
 async def _always_stored(*arguments: Any, write: Any = PartitionAccess.write_new) -> bool:
@@ -25,7 +26,7 @@ async def _always_stored(*arguments: Any, write: Any = PartitionAccess.write_new
     return True
 
 
-def _without_tail(self: Any, finish: Any = state_log.LogReader.finish) -> Any:
+def _without_tail(self: Any, finish: Any = chunked_log.ChunkReader.finish) -> Any:
     self.manifest = self.manifest._replace(tail=b"")
     return finish(self)
 
@@ -35,8 +36,8 @@ def _without_last_collection(state: Any, contents_of: Any = state_log._contents_
 
 
 def _keeps_any_state(self: Any, handled: Any, packed: bytes, state_of: Any = state_keeper.StateKeeper.state_of) -> Any:
-    if (stored := self.cache._states.get(handled.session)) is not None:
-        handled.stored = stored._replace(packed=packed)
+    if (entry := self.cache._entries.get((handled.session, LogKind.STATE))) is not None:
+        handled.stored = entry.value._replace(packed=packed)
     return state_of(self, handled, packed)
 
 
@@ -49,7 +50,7 @@ def _skips_alarms(
 GROWTH_BUGS: dict[str, Patch] = {
     "a snapshot's first chunk is trimmed": (state_keeper, "trimmed_before", _trims_one_more),
     "a crashed worker's chunk counts as the next one": (PartitionAccess, "write_new", _always_stored),
-    "a loader ignores the changes in the commit": (state_log.LogReader, "finish", _without_tail),
+    "a loader ignores the changes in the commit": (chunked_log.ChunkReader, "finish", _without_tail),
     "a snapshot omits the items of one collection": (state_log, "_contents_of", _without_last_collection),
     "a worker trusts its cache after an actor has returned": (state_keeper.StateKeeper, "state_of", _keeps_any_state),
     "a worker's checkpoint counts for all shares": (Checkpoint, "merged", lambda _self, own, *_: own),

@@ -17,10 +17,9 @@ def watching_snapshots(on_chunk: Callable[[int, int], None]) -> list[tuple[Any, 
     """
     snapshot, write_chunks, snapshots = state_log.snapshot, worker.write_chunks, WeakSet()
 
-    def noted(*arguments: Any) -> state_log.LogWrite:
+    def noted(*arguments: Any) -> state_log.StateWrite:
         write = snapshot(*arguments)
-        if write.chunks is not None:
-            snapshots.add(write.chunks)
+        snapshots.update(write.appends.values())
         return write
 
     def watched(chunks: Iterator[bytes], partition: int) -> Iterator[bytes]:
@@ -28,8 +27,10 @@ def watching_snapshots(on_chunk: Callable[[int, int], None]) -> list[tuple[Any, 
             yield chunk
             on_chunk(partition, count)
 
-    def write(access: Any, names: Any, session: str, number: int, last_seq: int, chunks: Any, attempts: Any) -> Any:
-        chunks = watched(chunks, names.partition) if chunks in snapshots else chunks
-        return write_chunks(access, names, session, number, last_seq, chunks, attempts)
+    def write(access: Any, names: Any, session: str, number: int, appends: Any, attempts: Any) -> Any:
+        for append in appends.values():
+            if append in snapshots:
+                append.chunks = watched(append.chunks, names.partition)
+        return write_chunks(access, names, session, number, appends, attempts)
 
     return [(state_log, "snapshot", noted), (worker, "write_chunks", write)]

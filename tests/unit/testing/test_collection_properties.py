@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from sizes import examples
 from trilogue.client import DEFAULT_LIMITS, CallFailed, DurableDict, DurableList
-from trilogue.client.commits import state_log
+from trilogue.client.commits import chunked_log, state_log
 from trilogue.client.commits.byte_delta import delta_bytes, delta_of, patched
 from trilogue.client.values.collections import paged, stored
 from trilogue.cluster import App, Context, read_only
@@ -107,7 +107,8 @@ def tiny_pages_and_chunks(monkeypatch):
     monkeypatch.setattr(stored, "PAGE_ITEMS_MAX", 4)
     sizes = {"CHUNK_BYTES_MAX": 150, "RECORD_BYTES": 80, "TAIL_BYTES_MAX": 120, "TAIL_SNAPSHOT_BYTES_MAX": 40, "SLACK_BYTES": 0}
     for name, size in sizes.items():
-        monkeypatch.setattr(state_log, name, size)
+        for module in [module for module in (chunked_log, state_log) if hasattr(module, name)]:
+            monkeypatch.setattr(module, name, size)
 
 
 @settings(max_examples=examples(1500), **SETTINGS)
@@ -126,14 +127,15 @@ def test_a_state_that_is_loaded_from_its_change_log_equals_the_plain_one(commits
         if (write := state_log.next_write(former, state, DEFAULT_LIMITS)) is None:
             former = state_log.inline(state)
             continue
-        new = [*(write.chunks or ())]
-        former = write.stored(range(len(chunks) + 1, len(chunks) + len(new) + 1))
+        new = [chunk for append in write.appends.values() for chunk in append.chunks]
+        former = write.stored(dict.fromkeys(write.appends, range(len(chunks) + 1, len(chunks) + len(new) + 1)))
         chunks += new
-        reader = state_log.LogReader(former.packed)
+        reader = state_log.StateReader(former.packed)
         for first, last in reader.manifest.ranges:
             for chunk in chunks[first - 1 : last]:
                 reader.add(chunk)
-        read = reader.finish()
+        assert reader.finish()
+        read = reader.stored()
         assert contents(StateCodec(Holder).load(read.state)) == contents(expected)
         assert read.size_bytes == former.size_bytes
         former = read if is_reloaded else former

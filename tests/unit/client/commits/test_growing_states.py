@@ -22,8 +22,8 @@ from trilogue.client import (
     new_token,
 )
 from trilogue.client.client import parts_of
+from trilogue.client.commits.chunked_log import states_of
 from trilogue.client.commits.commits import GroupSessionNames
-from trilogue.client.commits.state_log import states_of
 from trilogue.cluster import App, Context, read_only
 from trilogue.durable import states
 from trilogue.durable.management import operator_commands

@@ -6,7 +6,7 @@ import pytest
 
 from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.client.commits import record_logs, sorted_tree
+from trilogue.client.commits import chunked_log, sorted_tree
 from trilogue.client.commits.commit_codec import commit_of, pack_commit
 from trilogue.client.commits.commits import HandlerCommit, Parked
 from trilogue.client.commits.record_logs import LogsWrite, RecordReader, unread_log, with_records
@@ -63,7 +63,7 @@ def change(dice, table, model, grows):
 def test_timers_keep_their_contents_and_order_in_every_form(seed, monkeypatch):
     monkeypatch.setattr(sorted_tree, "NODE_ITEMS_MAX", 4)
     monkeypatch.setattr(timer_table, "INLINE_TIMERS_BYTES_MAX", 400)
-    monkeypatch.setattr(record_logs, "SLACK_BYTES", 500)
+    monkeypatch.setattr(chunked_log, "SLACK_BYTES", 500)
     dice, chunks, commit, model, forms = Random(seed), Chunks(), HandlerCommit(0), [], []
     for turn in range(400):
         table = TimerTable(commit.timers, may_log=True)

@@ -181,11 +181,11 @@ def test_a_large_state_is_written_before_its_commit_and_loaded_before_a_call() -
     one, text = Driver(), Random(0).randbytes(100_000).hex()
     one.load(HandlerCommit(1, pack({"text": text, "count": 1})))
     assert one.report(result(state=pack({"text": text, "count": 2}))) is Phase.WRITING_CHUNKS
-    seqs = range(1, 1 + len([*one.effect.write.chunks]))
+    seqs = {kind: range(1, 1 + len([*append.chunks])) for kind, append in one.effect.write.appends.items()}
     assert one.after(one.core.chunks_written, one.effect, seqs) is Phase.COMMITTING
     other = Driver(seq=3)
-    assert other.load(one.effect.commit) is Phase.LOADING_STATE
-    assert other.after(other.core.state_loaded, other.handled, None) is Phase.LOADING
+    assert other.load(one.effect.commit) is Phase.LOADING_LOG
+    assert other.after(other.core.log_loaded, other.effect, None) is Phase.LOADING
 
 
 def test_a_call_in_a_lost_share_commits_but_no_other_begins(one: Driver) -> None:

@@ -108,6 +108,11 @@ class StateCodec:
             self._watching(len(root_of(packed))).saved(state, following, has_attributes, load_again)
         return packed, following
 
+    @property
+    def has_drawn(self) -> bool:
+        """Whether a loaded state has lacked a field whose default may differ at the next load."""
+        return self._memory is not None and self._memory.draws > 0
+
     def _load_quickly(self, state: State) -> Any:
         if isinstance(state, bytes):
             data, mark = split(state)
@@ -211,6 +216,27 @@ def in_full(kind: type, state: State) -> bytes:
     packed, _ = codec.save(codec.load(state))
     assert isinstance(packed, bytes)
     return packed
+
+
+def dump_new_state(kind: type, state: Any) -> bytes:
+    """Return a state that `kind()` has just created in serialized form, or nothing if it cannot be stored."""
+    try:
+        packed, _ = StateCodec(kind).save(state)
+    except UsageError:
+        return b""
+    assert isinstance(packed, bytes)
+    return packed
+
+
+@cache
+def constant_new_state(kind: type) -> bytes | None:
+    """Return the serialized state of each new actor of this class, or None if a factory or an initializer may vary it."""
+    from trilogue.client.values.hints import is_record
+    from trilogue.client.values.models import record_of
+
+    if kind is dict:
+        return b""
+    return None if not is_record(kind) or record_of(kind, kind, True).draws_for({}) else dump_new_state(kind, kind())
 
 
 def views_in(kind: type, state: SplitState) -> list[DurableCollection]:

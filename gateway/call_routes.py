@@ -105,7 +105,8 @@ class CallRoutes:
         group = await self._authorize(admitted, call, name)
         token = token_of(call.seq, name, repr((admitted.rights.name, key)) if self._has_keys else key)
         signal = CallSignal(call.seq, name, token, value)
-        is_stored = await signal_call(self._parts, group, call.session, signal, is_restricted=self._has_keys)
+        is_restricted = self._has_keys and not admitted.rights.may("trim")(call.session)
+        is_stored = await signal_call(self._parts, group, call.session, signal, is_restricted=is_restricted)
         return json_response({"stored": is_stored})
 
     async def _authorize(self, admitted: AdmittedRequest, call: CallAddress, name: str) -> str:

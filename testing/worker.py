@@ -8,6 +8,7 @@ import heapq
 import math
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
@@ -243,7 +244,7 @@ class ProbedPartition(_PartitionWorker):
 
     def describe_work(self) -> list[str]:
         """Return a line for each busy session, with the stack at which its handler waits."""
-        stacks = {handled: stack_of(one.task.get_coro()) for handled, one in [*self._calls._running.items()]}
+        stacks = {handled: stack_of(one.task) for handled, one in [*self._calls._running.items()]}
         return [
             f"{self._names.group}: session {handled.session!r} "
             + (f"waits at\n{stacks[handled]}" if handled in stacks else "is busy")
@@ -376,6 +377,9 @@ class ProbedPartition(_PartitionWorker):
 
     async def _in_thread(self, function: Callable[[], Any], reserve: Hashable) -> Any:
         return await self._job(super()._in_thread(function, reserve))
+
+    async def _join(self, outcome: Future[Any], timeout_s: float) -> bool:
+        return await self._job(super()._join(outcome, timeout_s))
 
     async def is_newest(self, handled: HandledSession) -> bool:
         return await self._job(super().is_newest(handled))

@@ -125,12 +125,12 @@ class MethodInterface:
             raise unsent_call(f"{self.label}({', '.join(self.values)}): {error}{advice}") from None
         return bound
 
-    def decode(self, arguments: Arguments, is_json: bool) -> dict[str, Any]:
+    def decode(self, arguments: Arguments, is_json: bool, known: dict[str, Any] | None = None) -> dict[str, Any]:
         """Decode and validate a stored call's arguments, and add the defaults that a ``Field(…)`` gives.
 
-        Raises `InvalidArguments` if they do not fit this version of the method.
+        `known` has further values. Raises `InvalidArguments` if the arguments do not fit this version of the method.
         """
-        values, decoded = self.values, {}
+        values, decoded = self.values, known or {}
         for name, encoded in arguments.items():
             if name not in values or type(encoded) is not (str if is_json else bytes):
                 raise InvalidArguments(f"{self.label}({', '.join(values)}) got an unexpected argument {name!r:.100}")

@@ -237,7 +237,8 @@ class CallHandle(Generic[R]):
         `VersionMismatch` while a worker or the SessionActor runs an earlier release. After `Unavailable`, repeat this call.
 
         With `running`, a call that has begun is stopped: its method gets `asyncio.CancelledError` once, and may compensate.
-        The result is False if the call ends first. To find that out, this waits up to 10 s for a worker.
+        This waits up to 10 s for a worker to deliver the stop. If the result is True, the stop takes effect. It is False if the
+        call has ended otherwise, or is still running after an earlier stop.
         """
         method = self._method
         return await method._caller().stored.cancel(method._group, method._session, self.seq, running)

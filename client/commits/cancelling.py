@@ -124,10 +124,17 @@ async def check_call_exists(history: History, session: str, seq: int) -> None:
 
 async def cancel_call(parts: ClientParts, group: str, session: str, seq: int, *, running: bool = False) -> bool:
     """Implement `CallHandle.cancel`."""
+    is_first_attempt = True
 
     async def once(access: PartitionAccess, names: GroupSessionNames) -> bool:
+        nonlocal is_first_attempt
         await check_call_exists(access.history, session, seq)
         has_workers = running and await check_workers(access, group)
+        if running and is_first_attempt:  # A later attempt could find its own stop.
+            _, commit = await access.newest_commit(names, session)
+            if stop_of(seq).token in commit.taken:  # A method gets only one stop.
+                return await _has_passed_cancelled(parts, group, session, seq, commit.cursor)
+            is_first_attempt = False
         if not running and await access.links.ask(
             access.log, lambda status: group in status.get("outdated_groups", [group]), MessageType.STATUS
         ):
@@ -148,9 +155,10 @@ async def cancel_call(parts: ClientParts, group: str, session: str, seq: int, *,
 async def _was_cancelled(
     access: PartitionAccess, names: GroupSessionNames, session: str, seq: int, running: bool, has_workers: bool
 ) -> bool:
-    """Return whether a call that has begun is cancelled. It may end before it gets its stop, so this waits for the worker.
+    """Return whether a call that has begun is cancelled.
 
-    After a failover, a worker that is not yet connected may be running the call. Only a suspended call is sure to get its stop.
+    A worker of release 0.4.0 may let the call end without its stop, so this waits for the worker. After a failover, one that is
+    not yet connected may be running the call. Only a suspended call is sure to get its stop from such a worker.
     """
     stop = stop_of(seq)
 

@@ -2,6 +2,8 @@
 
 1. If a worker is about to decide what becomes of the signal or the stop, its sender waits for that, for a bounded time.
 2. The signals of restricted callers may fill only half of the room, so that those of all other callers still succeed.
+3. Signals that no call wants must not block one that is needed. So the running call's first signal with a name may use another
+   half of the room, and twice the room if the call is suspended for it.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from typing import Any, Final
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import InvalidArguments, MessageTooLarge, Overloaded, VersionMismatch
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import MIB, Limits
 from trilogue.client.commits.amending import NumberedCommit, amend_commit
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
@@ -77,9 +79,12 @@ def _check_room(commit: HandlerCommit, signal: CallSignal, limits: Limits, is_re
     if signal.size_bytes > bytes_max // 2:
         text = f"the signal {signal.name!r} takes {signal.size_bytes:,} bytes, and the limit is {bytes_max // 2:,}"
         raise MessageTooLarge(f"{text}: store the value in a session, and signal its seq")
-    share = 2 if is_restricted else 1
+    halves = 1 if is_restricted else 2
+    if signal.seq == commit.cursor + 1 and not any((one.seq, one.name) == (signal.seq, signal.name) for one in commit.signals):
+        halves = 4 if commit.suspension is not None and signal.name in commit.suspension.receives else halves + 1
+    room_bytes = min(halves * bytes_max // 2, max(bytes_max, limits.body_bytes_max - MIB))  # A commit takes up to 1 MiB.
     size_bytes = sum(one.size_bytes for one in (*commit.signals, signal))
-    if share * len(commit.signals) >= SIGNALS_MAX or share * size_bytes > bytes_max:
+    if 2 * len(commit.signals) >= halves * SIGNALS_MAX or size_bytes > room_bytes:
         raise Overloaded(f"the actor has no room beside the {len(commit.signals):,} signals that its calls have not received")
 
 

@@ -4,6 +4,7 @@
    dataclass's fields, because its constructor ignores them. A model has been validated by the caller that created it.
 2. A custom serializer's output is left to those validators, so that they do not run once to read it and once more for rule 1.
 3. A field that the class lacks is refused, unless the caller has left it unset.
+4. The sender of a signal does not know its type. So plain data that stands for a model or a dataclass is validated in full.
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ from typing import Any
 
 from trilogue.client.values.conversion import validated, validated_argument
 from trilogue.client.values.decoder import Decoder
-from trilogue.client.values.encoder import Encoder, serialized
-from trilogue.client.values.hints import ANY, CLASSES_CACHED_MAX, Hint, Option
+from trilogue.client.values.encoder import Encoder, record_for, serialized
+from trilogue.client.values.hints import ANY, CLASSES_CACHED_MAX, Hint, Option, is_record
 from trilogue.client.values.models import RecordSchema, hints_within
 from trilogue.client.values.overlay import overlay_of
 from trilogue.client.values.value_format import INPUT, UNEXPECTED_FIELD, BadValue, Mark, Memory, Mismatch, Raw
@@ -136,6 +137,27 @@ class ArgumentDecoder(Decoder):
             return
         if dropped := _dropped_keys(data, kept):
             raise unexpected_field(dropped[0])
+
+
+class UntypedArgumentDecoder(ArgumentDecoder):
+    """Decodes a value that was encoded without its hint (rule 4)."""
+
+    __slots__ = ()
+
+    def _exactly(self, data: Any, mark: Mark, hint: Hint) -> Any:
+        cls = hint.implied.get(type(data)) if mark is None or mark[0] is None else None
+        if cls is None or not is_record(cls):
+            return super()._exactly(data, mark, hint)
+        record = record_for(cls, hint.by_class[cls])
+        declared = [one for part in hints_within(hint, enters_records=True) for one in part.by_class]
+        self._memory.classes |= {f"{one.__module__}:{one.__qualname__}": one for one in declared}
+        try:
+            value = validated(copy.deepcopy(self.decode(data, mark, ANY)), record.whole)
+        except Mismatch as refusal:  # As in `_validated`.
+            raise BadValue(refusal.args[0]).within(refusal.path) from None
+        if not (record.upgrades or record.excluded):  # These may rightly drop keys.
+            self._keep_unknown(value, data, None, record.whole)
+        return value
 
 
 @lru_cache(CLASSES_CACHED_MAX)

@@ -6,26 +6,36 @@ import contextlib
 import dataclasses
 import inspect
 import typing
+from enum import Enum
 from functools import cached_property
 from typing import Annotated, Any, Final, get_args, get_origin
 
 import pydantic
 from pydantic.fields import FieldInfo
 
-from trilogue.client.values.arguments import ArgumentDecoder, ValidatorRaised, needs_validation, unexpected_field
+from trilogue.client.values.arguments import (
+    ArgumentDecoder,
+    UntypedArgumentDecoder,
+    ValidatorRaised,
+    needs_validation,
+    unexpected_field,
+)
 from trilogue.client.values.codec import ValueCodec
 from trilogue.client.values.conversion import validated_argument
+from trilogue.client.values.hints import is_record
 from trilogue.client.values.json_fields import UnknownJsonFields
 from trilogue.client.values.json_marks import may_have_marks, parse_marked
 from trilogue.client.values.json_values import JsonSchemas
 from trilogue.client.values.models import hints_within
+from trilogue.client.values.scalars import SCALARS
 from trilogue.client.values.shortcuts import Shortcut, shortcut_for
 from trilogue.client.values.typed_value import TypedValue
-from trilogue.client.values.value_format import INPUT, Memory, Mismatch, join, split
+from trilogue.client.values.value_format import INPUT, PRIMITIVES, BadValue, Memory, Mismatch, join, split
 
 _EMPTY: Final = inspect.Parameter.empty
 _DOCUMENTATION: Final = ("title", "description", "examples", "json_schema_extra", "discriminator")
 _UNTYPED: Final = ValueCodec()
+_SEEN: Final = TypedValue(Any, "value")
 
 
 class Parameter(TypedValue):
@@ -33,6 +43,8 @@ class Parameter(TypedValue):
 
     `field` is the ``Field(…)`` that gives the parameter's default or makes it required, and None if the signature does.
     """
+
+    _decoder: type[ArgumentDecoder] = ArgumentDecoder
 
     def __init__(self, hint: Any, parameter: inspect.Parameter, package: str) -> None:
         hint, self.field = _without_default(hint, parameter.default)
@@ -68,6 +80,60 @@ class Parameter(TypedValue):
                     raise unexpected_field(name)
         return super().load_json(text)
 
+    def load_encoded(self, encoded: bytes | str) -> Any:
+        """Decode and validate JSON text, or bytes in the value codec."""
+        return self.load_json(encoded) if isinstance(encoded, str) else self.load(encoded)
+
+    # ------------------------------------------------------------------ for the later attempts of a call
+
+    @property
+    def has_computed_default(self) -> bool:
+        """Whether a factory or a validator makes the default."""
+        return self.field is not None and (self.field.default_factory is not None or bool(self.field.validate_default))
+
+    def may_vary(self, *, is_plain_data: bool) -> bool:
+        """Return whether decoding may run the user's code. That includes the code of a class that is built from plain data."""
+        return self._has_validators or (is_plain_data and self._has_records)
+
+    def dump_seen(self, value: Any) -> bytes | None:
+        """Serialize a decoded value for `load_seen`, or return None if a validator has returned something unstorable."""
+        with contextlib.suppress(BadValue):
+            return _SEEN.dump(value)
+        return None
+
+    def dump_constant_default(self) -> bytes | None:
+        """Like `dump_seen`, for a default that is a plain value. The identity of any other object may matter."""
+        is_plain = type(self._default) in PRIMITIVES or type(self._default) in SCALARS or isinstance(self._default, Enum)
+        return self.dump_seen(self._default) if is_plain and not self.is_required else None
+
+    def load_seen(self, packed: bytes) -> Any:
+        """Restore a value without validating it. Raises `BadValue`."""
+        try:
+            return _SEEN.load(packed)
+        except BadValue:  # Its class has moved, or only the hint leads to it.
+            return self._codec.load(packed)
+
+    def load_accepted(self, encoded: bytes | str) -> Any:
+        """Like `load_encoded`, for a value that was accepted before. Rules that a deploy has added since do not refuse it."""
+        try:
+            return self.load_encoded(encoded)
+        except Exception as refusal:  # A validator may raise anything.
+            holder = type("Hints", (), {"__annotations__": {"value": self.hint.source}})
+            bare = inspect.Parameter(self._name, inspect.Parameter.POSITIONAL_ONLY)
+            with contextlib.suppress(Exception):
+                return Parameter(typing.get_type_hints(holder)["value"], bare, self._package).load_encoded(encoded)
+            raise refusal from None
+
+    @cached_property
+    def _has_validators(self) -> bool:
+        return any(one.has_validators for one in hints_within(self.hint, enters_records=True))
+
+    @cached_property
+    def _has_records(self) -> bool:
+        return any(is_record(cls) for one in hints_within(self.hint, enters_records=False) for cls in one.by_class)
+
+    # ------------------------------------------------------------------ the codec
+
     @cached_property
     def _schema(self) -> dict[str, Any] | None:
         with contextlib.suppress(Exception):  # A type's own schema hook may raise anything.
@@ -76,8 +142,7 @@ class Parameter(TypedValue):
 
     @cached_property
     def _shortcut(self) -> Shortcut | None:
-        hints = hints_within(self.hint, enters_records=True)
-        return None if any(one.has_validators for one in hints) else shortcut_for(self.hint)
+        return None if self.may_vary(is_plain_data=self._decoder is not ArgumentDecoder) else shortcut_for(self.hint)
 
     def _dump(self, value: Any) -> bytes:
         try:
@@ -101,13 +166,19 @@ class Parameter(TypedValue):
                 return self._shortcut.decode(*split(packed))
         data, mark = self._codec.split(packed)
         try:
-            return ArgumentDecoder(Memory(package=self._package)).decode_root(data, mark, self.hint)
+            return self._decoder(Memory(package=self._package)).decode_root(data, mark, self.hint)
         except ValidatorRaised as raised:
             error = raised.args[0]
         except Exception:
             with self._codec.naming():
                 raise
         raise error
+
+
+class UntypedParameter(Parameter):
+    """The codec of a signal's value, which its sender has encoded without knowing the hint."""
+
+    _decoder = UntypedArgumentDecoder
 
 
 class _QuietSchemas(JsonSchemas):

@@ -33,7 +33,7 @@ from trilogue.durable.handlers.emitting import as_event
 from trilogue.durable.handlers.resources import resource_in
 from trilogue.durable.handlers.running_call import RunningCall
 from trilogue.durable.replay.once import in_step
-from trilogue.durable.replay.waits import WaitRunner, decoder_for
+from trilogue.durable.replay.waits import WaitRunner, codec_for
 from trilogue.durable.retries import RetryPolicy
 from trilogue.former_paths import keeps_former_path
 
@@ -294,7 +294,7 @@ class Context:
             raise UsageError("ctx.receive would wait forever: only a call to an actor can get signals, unless it is scheduled")
         delay_us = None if timeout is None else microseconds_in("timeout", timeout, -math.inf)
         package = call.runner.interface.cls.__module__.partition(".")[0]
-        return waits.wait(check_name("signal", name), delay_us, decoder_for(type, package))
+        return waits.wait(check_name("signal", name), delay_us, codec_for(type, package))
 
     def _waits(self, what: str) -> WaitRunner:
         self._check_async(what)

@@ -36,8 +36,14 @@ BODY_SHARE: Final = 4  # An event takes at most this fraction of a message.
 class EmitterHost(Protocol):
     """The services that a handler call provides to its emitter."""
 
-    is_over: bool
     session: str
+
+    @property
+    def is_over(self) -> bool:
+        """Whether nothing that the handler does counts any more."""
+
+    async def keep(self) -> None:
+        """Write a commit with a claim, which outdates the attempts of other workers."""
 
     @property
     def begun_attempt(self) -> Attempt | None:

@@ -48,6 +48,7 @@ from trilogue.client.commits.state_log import commit_bytes_of
 from trilogue.client.values.collections.references import State
 from trilogue.client.values.value_format import PRIMITIVES
 from trilogue.durable.handlers import scheduled_calls
+from trilogue.durable.handlers.call_start import CallStart, restored_arguments, with_defaults, with_varying_arguments
 from trilogue.durable.handlers.context import EPOCH, Context
 from trilogue.durable.handlers.event import Event, EventWithHeaders
 from trilogue.durable.handlers.group import is_async_function
@@ -106,8 +107,10 @@ class ActorRunner:
         """Handle an event of a class with async methods."""
         if (begun := self._begin(event, context)) is not None:
             call, method, arguments = begun
+            if is_async := method.name in self.async_methods:
+                context._call.start = with_varying_arguments(context._call.start, method, call, arguments)
             value = _invoke(method, context, arguments)
-            if method.name in self.async_methods and inspect.isawaitable(value):
+            if is_async and inspect.isawaitable(value):
                 value = await self._within_timeout(method, value, context._call.scope)
             self._finish(event, context, call, method, value)
 
@@ -115,6 +118,12 @@ class ActorRunner:
         """Return whether the event with this body calls an async method."""
         call = unpack_call(body)
         return call is not None and call.kind <= SEND and call.method in self.async_methods
+
+    def with_defaults(self, start: CallStart, body: bytes) -> CallStart:
+        """Add the constant defaults of the running call that has this body."""
+        call = unpack_call(body)
+        assert call is not None
+        return with_defaults(start, self.interface.methods[call.method], call)
 
     def _begin(self, event: Event, context: Context) -> tuple[CallMessage, MethodInterface, dict[str, Any]] | None:
         """Decode the event. Return the call to run, or None if the event only changes schedules."""
@@ -166,6 +175,8 @@ class ActorRunner:
             method = self.interface.methods.get(call.method) or self.interface.method(call.method)
             if restricted:
                 _check_restricted(method, running.event.sender)
+            if running.stored_steps:
+                return method, restored_arguments(running.start, method, call)
             return method, method.decode(call.arguments, call.is_json)
         except Exception as error:
             running.is_refused = restricted

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from trilogue.actors.protocol.format.handler_sessions import Results
@@ -14,6 +14,7 @@ from trilogue.client.calls.parties import Party, StoredEvent
 from trilogue.client.calls.unfinished import Expression
 from trilogue.client.commits.commits import Parked
 from trilogue.client.values.collections.references import State
+from trilogue.durable.handlers.call_start import CallStart
 from trilogue.durable.handlers.emitting import Emitter
 from trilogue.durable.handlers.event import Event
 from trilogue.durable.handlers.resources import Resources
@@ -41,6 +42,7 @@ class MethodRunner(Protocol):
 
     def prepare(self) -> None: ...
     def may_wait(self, body: bytes) -> bool: ...
+    def with_defaults(self, start: CallStart, body: bytes) -> CallStart: ...
     def schedule_own(self, running: RunningCall, body: bytes) -> None: ...
     def cancels(self, message: StoredEvent, timer: str) -> bool: ...
     def sender_of(self, event: StoredEvent) -> str: ...
@@ -67,7 +69,8 @@ class RunningCall(Protocol):
     is_outdated: bool  # True if the current event names a method or a parameter that this code lacks.
     is_refused: bool  # True if the current event is a restricted caller's, and was refused before its method began.
     chain: Sequence[str]  # The actors that wait for the current event, first caller first.
-    is_over: bool
+    stored_steps: Mapping[str, bytes]  # Not empty if an earlier attempt at the current event has made a request.
+    start: CallStart  # What the current event has seen at its start, as far as that is serialized.
     scope: Scope | None  # None unless the call runs in a task, or has needed its branch.
     expressions: list[Expression]  # The `schedule(…)` and `options(…)` expressions of the current event.
     # What the next commit will contain. These include the current event's changes.
@@ -76,6 +79,10 @@ class RunningCall(Protocol):
     sends: list[tuple[str, Content]]
     results: dict[int, bytes]  # The outcomes of an actor's awaited calls.
     sends_bytes: int  # The size of `sends` and `results`.
+
+    @property
+    def is_over(self) -> bool:
+        """Whether nothing that the handler does counts any more."""
 
     @property
     def committed_state(self) -> State:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import traceback
 from types import FrameType, TracebackType
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import Forbidden, UsageError
+from trilogue.durable.replay.asyncio_internals import frames_of
 
 _WRAPPERS: Final = (
     "trilogue.durable.handlers.method_runner",
@@ -48,13 +50,9 @@ def _without_inner_frames(frames: TracebackType | None) -> TracebackType | None:
     return frames
 
 
-def stack_of(coroutine: Any) -> str:
-    """Format the stack of a suspended coroutine."""
-    frames = []
-    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
-        if not _module_of(frame).startswith(_WORKER):
-            frames.append((frame, frame.f_lineno))
-        coroutine = coroutine.cr_await
+def stack_of(task: asyncio.Task[Any]) -> str:
+    """Format the stack of a suspended task."""
+    frames = [(frame, frame.f_lineno) for frame in frames_of(task) if not _module_of(frame).startswith(_WORKER)]
     return "".join(traceback.StackSummary.extract(frames).format())
 
 

@@ -26,6 +26,7 @@ from trilogue.client.commits.timers import UnreadTimers, without
 from trilogue.client.commits.trails import TIMERS_MAX, Trail, digest_with, trail_of
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.values.collections.references import SplitState, State
+from trilogue.durable.call_machine import CallMachine
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.management.replayed_answers import ReplayedAnswers
 from trilogue.durable.replay import loop_hooks
@@ -140,8 +141,8 @@ class Replay:
         self._needs_steps = False
         key = self._done.cursor, timer, at_us if timer else 0
         commit, journal = await self._with_steps(self._steps.get(key))
-        effect = CallHandlerEffect(self._handled, commit, timer, [run] if run else (), Claiming.NEVER, 0, self._state, True)
-        call = HandlerCall(effect._replace(journal=journal, may_log=True), self)
+        effect = CallHandlerEffect(self._handled, commit, timer, [run] if run else (), CallMachine(), Claiming.NEVER)
+        call = HandlerCall(effect._replace(state=self._state, splits=True, journal=journal, may_log=True), self)
         loop_hooks.install(asyncio.get_running_loop())
         call.scope = loop_hooks.Scope(asyncio.current_task()).enter()
         result = await call.run()

@@ -7,6 +7,8 @@
 3. Whatever a branch has got is committed before further work begins, or else within `UNSAVED_S_MAX`.
 4. A recorded cancellation waits to recur. If a timeout does not recur, the request raises `TimeoutError`. If another
    cancellation does not, its cause was a failure that is now retried, so the work runs.
+5. A step's function may absorb a cancellation. A replay, which skips the function, ignores that cancellation too.
+6. A request is committed with the next outcome. Only after a pause of `UNRECORDED_PAUSE_S_MAX` is it committed before its work.
 """
 
 from __future__ import annotations
@@ -14,11 +16,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextvars import Context
 from typing import Any, Final, Protocol
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
+from trilogue.durable.call_machine import CallMachine, CallPhase
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
 from trilogue.durable.replay.caught import OpenFailure, OpenFailures
 from trilogue.durable.replay.inputs import Input, are_same
@@ -26,8 +29,10 @@ from trilogue.durable.replay.journal import FAILURES, JournalEntry, Kind, Reques
 from trilogue.durable.replay.recorder import Recorder
 from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder
 from trilogue.durable.replay.stalls import PATIENCE_S, Stalls
+from trilogue.durable.replay.step_runs import StepRun
 
 UNSAVED_S_MAX: Final = 1.0
+UNRECORDED_PAUSE_S_MAX: Final = 5.0
 TIMERS_MAX: Final = 100_000
 INLINE_TIMERS_MAX: Final = 256  # Applies while the journal must stay in the commit.
 
@@ -39,19 +44,31 @@ class Superseded(BaseException):
 class AttemptHost(Protocol):
     """The services that a handler call provides to its attempt."""
 
-    is_over: bool
+    machine: CallMachine
+    session: str
+
+    def now_us(self) -> int:
+        """Return the Unix time in microseconds."""
+
+    def warn(self, key: str, text: str) -> None:
+        """Report a probable mistake, once for each key."""
 
     async def check_newest(self) -> None:
-        """Claim the session. Set `is_over` if another worker has written a newer commit."""
+        """Claim the session. End the call if another worker has written a newer commit."""
 
     async def keep(self) -> None:
-        """Commit the journal. Set `is_over` if the commit fails."""
+        """Commit the journal. End the call if the commit fails."""
 
 
 class Attempt:
     """Follows the requests and the branches of one attempt, and records them."""
 
-    def __init__(self, host: AttemptHost, recorder: Recorder, branches: Branches) -> None:
+    def __init__(self, host: AttemptHost, recorder: Recorder, branches: Branches, *, may_lag: bool = False) -> None:
+        """`may_lag` says that an earlier attempt may have begun work that the journal lacks."""
+        self.machine = host.machine
+        self.may_lag = may_lag
+        self.threads: set[StepRun] = set()  # The cancelled steps whose threads may still run.
+        self.before_work: Callable[[Branch], Awaitable[None]] | None = None  # Set once the handler has got its stop.
         self.recorder = recorder
         self.journal = recorder.journal
         self.branches = branches
@@ -59,13 +76,14 @@ class Attempt:
         self.stalls = Stalls(self.journal, branches, self.order)
         self.order.on_stall = self.stalls.look
         self.is_closed = False
-        self._host = host
-        self._failures = OpenFailures(branches)
+        self.host = host
+        self.failures = OpenFailures(branches)
         self._by_subject: dict[Subject, list[OpenFailure]] = {}
         self._timeouts: dict[Branch, tuple[BranchTimer, OpenFailure]] = {}  # Each branch's last.
         self._slept: list[JournalEntry] = []  # The sleeps that have ended since the last request.
         self._replayed = Counter[Subject]()  # How many of each subject's recorded failures this attempt has got.
         self._open_requests = 0
+        self._active_s = branches.root.resumed_s  # When a request last ended.
         self._mistake: UsageError | None = None
         self._committed = 0  # A number of entries.
         self._checks = 0  # How often the commit has proved to be the newest.
@@ -78,7 +96,7 @@ class Attempt:
 
     def check(self) -> None:
         """Raise `Superseded` if the attempt has ended. Raise its mistake again, because the handler may have caught it."""
-        if self.is_closed or self._host.is_over:
+        if self.is_closed or self.machine.is_over:
             raise Superseded
         if self._mistake is not None:
             raise self._mistake
@@ -126,7 +144,7 @@ class Attempt:
             raise
         finally:
             branch.is_inside = was_inside
-            branch.resumed_s = self.branches.now_s()
+            branch.resumed_s = self._active_s = self.branches.now_s()
             self._open_requests -= 1
             self.order.drop(request.entry)
             self._record_timers()
@@ -163,6 +181,8 @@ class Attempt:
     async def defer(self, request: BranchRequest) -> None:
         """Wait until the request's work may begin."""
         await self.order.defer(request)
+        if self.before_work is not None and not request.is_nested:
+            await self.before_work(request.branch)
         self.check()
 
     def begin(self, request: BranchRequest) -> None:
@@ -171,9 +191,17 @@ class Attempt:
         if request.is_inserted:
             self.order.resume_timeouts(request.branch)
         if self.journal.get(Kind.REQUESTED, request.subject) is None:
-            origin = RequestOrigin(request.branch.id, max(0, round(1000 * (request.began_s - request.branch.resumed_s))))
-            self.recorder.add(JournalEntry(Kind.REQUESTED, request.subject, self.order.place_for(request), origin))
+            self.record_request(request, self.order.place_for(request))
+        self.may_lag &= not self.branches.is_sequential
         self._record_timers()
+
+    def record_request(self, request: BranchRequest, place: int) -> None:
+        """Add the request to the journal, unless it is there (rule 6)."""
+        assert request.subject is not None
+        if self.journal.get(Kind.REQUESTED, request.subject) is None:
+            origin = RequestOrigin(request.branch.id, max(0, round(1000 * (request.began_s - request.branch.resumed_s))))
+            has_paused = not request.is_nested and request.began_s - self._active_s >= UNRECORDED_PAUSE_S_MAX
+            self.recorder.add(JournalEntry(Kind.REQUESTED, request.subject, place, origin), is_decisive=has_paused)
 
     def arrive(self, request: BranchRequest, kind: Kind, value: Any) -> JournalEntry:
         """Give a new outcome its place, and record it unless it is a failure or a wait's."""
@@ -185,6 +213,11 @@ class Attempt:
 
     async def deliver(self, request: BranchRequest, entry: JournalEntry) -> None:
         """Wait until the branch may have this outcome."""
+        is_absorbing = entry in self.order.recorded and entry.kind in (Kind.RETURNED, Kind.FAILED)
+        absorbed = self.journal.get(Kind.ABSORBED, entry.subject) if is_absorbing else None
+        for _ in range(0 if absorbed is None else absorbed.value):  # rule 5
+            with contextlib.suppress(asyncio.CancelledError):
+                await self.order.turn(request, entry)
         await self.order.turn(request, entry)
         self.check()
 
@@ -192,13 +225,14 @@ class Attempt:
 
     def failed(self, failure: OpenFailure, branch: Branch) -> None:
         """Note that the branch gets a new failure."""
-        self._failures.add(failure, branch)
+        failure.follows_stop = self.machine.phase is CallPhase.STOPPING
+        self.failures.add(failure, branch)
         self._by_subject.setdefault(failure.subject, []).append(failure)
 
     def succeeded(self, name: str) -> None:
         """Forget the step's open failures (rule 2)."""
         for failure in self._by_subject.pop(name, ()):
-            self._failures.discard(failure)
+            self.failures.discard(failure)
 
     def _cancelled(self, request: BranchRequest, inputs: list[Input] | None) -> None:
         subject = request.subject
@@ -219,7 +253,7 @@ class Attempt:
                 self._by_subject[subject].append(timeout)
 
     def _record_caught(self, branch: Branch, name: str | None, inputs: list[Input] | None) -> None:
-        caught = self._failures.acted_on_by(branch)
+        caught = self.failures.acted_on_by(branch)
         if all(one.subject == name and one.inputs and inputs and are_same(one.inputs, inputs) for one in caught):
             return
         for failure in caught:
@@ -227,7 +261,7 @@ class Attempt:
                 self.recorder.check_room(len(failure.entry.packed()))
             except MessageTooLarge as error:
                 raise self.mistake(f"the failure of {failure.subject!r} cannot be recorded: {error}") from None
-            self._failures.discard(failure)
+            self.failures.discard(failure)
             self.recorder.add(failure.entry)
             failure.error = failure.traceback = failure.task = None
             if failure.entry.kind in FAILURES:
@@ -240,8 +274,8 @@ class Attempt:
         checks = self._checks
         await self.commit()
         async with self._checking:  # Concurrent steps share one check.
-            if checks == self._checks and not self._host.is_over:
-                await self._host.check_newest()
+            if checks == self._checks and not self.machine.is_over:
+                await self.host.check_newest()
                 self._checks += 1
         self.check()
 
@@ -251,9 +285,9 @@ class Attempt:
         if self._committed >= wanted:
             return
         async with self._committing:
-            if self._committed < wanted and not self._host.is_over:
+            if self._committed < wanted and not self.machine.is_over:
                 count = len(self.journal.entries)
-                await self._host.keep()
+                await self.host.keep()
                 self._committed = count
                 self._checks += 1
 
@@ -279,7 +313,7 @@ class Attempt:
         self.order.stir()
 
     def branch_ended(self, branch: Branch) -> None:
-        self._failures.branch_ended(branch)
+        self.failures.branch_ended(branch)
         self._timeouts.pop(branch, None)
         self.order.stir()
 
@@ -304,7 +338,7 @@ class Attempt:
         if timer.is_sleep:
             self._slept.append(entry)
         else:
-            self._failures.add(failure := OpenFailure(entry, entry.subject), timer.branch)
+            self.failures.add(failure := OpenFailure(entry, entry.subject), timer.branch)
             self._timeouts[timer.branch] = timer, failure
 
     def _record_timers(self) -> None:

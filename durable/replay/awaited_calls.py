@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
@@ -24,7 +25,8 @@ from trilogue.client.calls.call_messages import CALL, pack_call, unpack_call
 from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
 from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.calls.outcomes import ERROR
-from trilogue.client.commits.commits import pack
+from trilogue.client.commits.commits import listed_seqs, pack
+from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.journal import JOURNAL_BYTES_MAX, CallRecord, JournalEntry, Kind
@@ -47,9 +49,6 @@ class AwaitingHost(Protocol):
 
     def send_early(self, sends: Sequence[Send], awaited_positions: Sequence[int], record_bytes: int) -> None:
         """Add these sends to the call's next commit. If they do not fit, raise `MessageTooLarge` and change nothing."""
-
-    def call_seqs(self) -> tuple[int, Sequence[Any]]:
-        """Return the index of the first call that the commit's `call_seqs` lists, and the entries from there on."""
 
     async def send_calls(self) -> None:
         """Commit the early sends. If there are none, wait until all earlier ones are stored, and `call_seqs` has them."""
@@ -83,7 +82,7 @@ class AwaitedCalls:
         self._chain = chain
         self._calls = CallMatcher(self._journal)
         self._one_way = SendMatcher[Send](self._journal.left)
-        self.seqs_logged, seqs = host.call_seqs()  # The journal has the seqs of this many calls.
+        self.seqs_logged, seqs = listed_seqs(attempt.machine.call_seqs)  # The journal has the seqs of this many calls.
         self._has_seqs = self.seqs_logged + len(seqs) == len(self._journal.calls)  # An earlier release may have dropped them.
         # These two are indexed by the `id` of a send.
         self._waits: dict[int, _Wait] = {}
@@ -113,7 +112,7 @@ class AwaitedCalls:
 
     @contextlib.contextmanager
     def _stopped_with_caller(self, request: BranchRequest, call: OutgoingCall) -> Iterator[None]:
-        if self._host.stop is None or not self._host.stop.is_delivered:
+        if self._attempt.machine.phase is not CallPhase.STOPPING:
             self._stoppable[request] = call
         try:
             yield
@@ -130,7 +129,7 @@ class AwaitedCalls:
 
     def _pass_on_stop(self, request: BranchRequest) -> None:
         stop, index, call = self._host.stop, request.subject, self._stoppable.pop(request, None)
-        if call is None or stop is None or not stop.is_delivered or self._attempt.is_closed:
+        if call is None or stop is None or self._attempt.machine.phase is not CallPhase.STOPPING or self._attempt.is_closed:
             return
         if isinstance(index, int) and self._journal.get(Kind.RETURNED, index) is None:
             if not self._unwanted:
@@ -153,6 +152,17 @@ class AwaitedCalls:
             if self._journal.get(Kind.CAUGHT, index) is None and index not in self._journal.failures:
                 self._attempt.recorder.add(JournalEntry(Kind.RETRIED, index))
         self._failed.clear()
+
+    def held_back(self) -> list[Send]:
+        """Return the one-way sends that will leave only when the event ends."""
+        sends = [send for send in self._host.sends if id(send) not in self._dropped and id(send) not in self._waits]
+        left = Counter(one.session for one in self._one_way.unmatched)
+        held = []
+        for session, content in sends:
+            left[session] -= 1
+            if left[session] < 0:
+                held.append((session, content))
+        return held
 
     def finish(self) -> None:
         """Remove those of the event's sends that have left in an earlier attempt (rule 2)."""
@@ -191,7 +201,7 @@ class AwaitedCalls:
         self._check_seqs()
         async with self._sending:
             while (stored := self._journal.get(Kind.STORED, index)) is None:
-                first, seqs = self._host.call_seqs()
+                first, seqs = listed_seqs(self._attempt.machine.call_seqs)
                 if index >= first + len(seqs):
                     self._attempt.check()
                     await self._host.send_calls()

@@ -42,8 +42,11 @@ class Branch:
     parent: Branch | None = None
     born: int = 0  # The value of `Branches.ticks` at its creation.
     resumed_s: float = 0  # When it got its last outcome, or its parent did.
+    is_own: bool = False  # True if the handler's own code has created it, and not a library.
     is_inside: bool = False  # True during a request, whose tasks and timers are not the handler's.
     is_held: bool = False  # True while its request waits for other branches.
+    is_joining: bool = False  # True while it waits for other branches to compensate.
+    running: dict[Branch, None] = field(default_factory=dict)  # Its running children, and the orphans of its ended ones.
     timers: list[BranchTimer] = field(default_factory=list)  # The pending ones.
     expired: BranchTimer | None = None  # The timeout that has just fired.
     children: Counter[str] | None = None
@@ -197,6 +200,7 @@ class Branches:
         id = parent.id[: ID_ANCESTORS_MAX * ID_PART_BYTES] + _digest(parent.id, name, parent.children[name])
         branch = self.by_task[task] = self._by_id[id] = Branch(id, task, parent, self.ticks, parent.resumed_s)
         parent.spawned += 1
+        parent.running[branch] = None
         task.add_done_callback(self._ended)
         if self.listener is not None:
             self.listener.branch_began()
@@ -213,6 +217,10 @@ class Branches:
     def _ended(self, task: asyncio.Task[Any]) -> None:
         branch = self.by_task.pop(task)
         del self._by_id[branch.id]
+        guardian = next(one for one in branch.lineage() if one.task in self.by_task)
+        del guardian.running[branch]
+        guardian.running |= branch.running
+        branch.running.clear()
         if branch.parent is not None:
             branch.parent.resumed_s = max(branch.parent.resumed_s, branch.resumed_s)
         if self.listener is not None:

@@ -15,10 +15,10 @@ from itertools import islice, takewhile
 from types import TracebackType
 from typing import Any, Final
 
+from trilogue.durable.replay.asyncio_internals import has_returned, is_unseen, is_unwinding
 from trilogue.durable.replay.branches import Branch, Branches
 from trilogue.durable.replay.inputs import Input
 from trilogue.durable.replay.journal import JournalEntry, Subject
-from trilogue.durable.replay.task_states import has_returned, is_unseen, is_unwinding
 
 INSPECTED_FAILURES_MAX: Final = 64  # Rule 2 inspects the running holders of the newest failures only, which bounds its cost.
 
@@ -35,11 +35,17 @@ class OpenFailure:
     since: int = 0  # The value of `Branches.ticks` when the holder got it.
     task: asyncio.Task[Any] | None = None  # The last task that it has ended, and the error's traceback at that time.
     traceback: TracebackType | None = None
+    follows_stop: bool = False
 
     @property
     def is_seen(self) -> bool:
         """Whether the holder can know of it."""
         return self.task is None or not is_unseen(self.task)
+
+    @property
+    def is_unawaited(self) -> bool:
+        """Whether it has ended a task, and nothing has awaited that task."""
+        return self.task is not None and (self.error is None or self.error.__traceback__ is self.traceback)
 
 
 class OpenFailures:
@@ -62,6 +68,10 @@ class OpenFailures:
         if failure in self._all:
             del self._all[failure]
             del self._by_holder[failure.holder][failure]
+
+    def after_stop(self) -> list[OpenFailure]:
+        """Return the errors of the requests that have failed since the handler got its stop."""
+        return [one for one in self._all if one.follows_stop and one.error is not None]
 
     def branch_ended(self, branch: Branch) -> None:
         """Pass on the failures that the branch holds."""
@@ -93,6 +103,4 @@ class OpenFailures:
 
 def _is_caught(failure: OpenFailure) -> bool:
     assert failure.holder is not None
-    if failure.task is not None and (failure.error is None or failure.error.__traceback__ is failure.traceback):
-        return False  # Nothing has awaited the task.
-    return not is_unwinding(failure.holder)
+    return not failure.is_unawaited and not is_unwinding(failure.holder)

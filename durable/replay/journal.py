@@ -33,7 +33,7 @@ Subject = str | int | bytes
 class Kind(IntEnum):
     """The kinds of entries, and their values."""
 
-    REQUESTED = 1  # An `RequestOrigin`.
+    REQUESTED = 1  # A `RequestOrigin`.
     RETURNED = 2  # A `StepResult`, or a call's outcome. None if only the called actor has that outcome.
     FAILED = 3  # A step's exception (``failures``).
     TIMED_OUT = 4  # The seconds after which a timeout cancelled the request.
@@ -52,6 +52,8 @@ class Kind(IntEnum):
     WOKEN = 17  # A wait's `Woken`.
     STOPPED = 18  # The position in the code at which the handler got its stop.
     MESSAGE = 19  # A `KeptMessage`.
+    STARTED = 20  # A `CallStart`.
+    ABSORBED = 21  # How many cancellations of its branch the step's function has caught without raising them again.
 
 
 FAILURES: Final = (Kind.FAILED, Kind.TIMED_OUT, Kind.CANCELLED)

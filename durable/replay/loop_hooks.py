@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import sys
 from collections.abc import Callable, Iterator
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from types import FrameType
 from typing import Any, Final
 
+from trilogue.durable.replay.asyncio_internals import SLEEP_MODULE, TIMER_MODULES, given_to, intercept_timers, task_creator
 from trilogue.durable.replay.branches import SLEEPS_IN_A_ROW_MAX, Branch, Branches, BranchTimer, current_task
 
-_SLEEP_MODULE: Final = "asyncio.futures"
-_TIMER_MODULES: Final = {_SLEEP_MODULE, "asyncio.tasks", "asyncio.timeouts", "anyio._backends._asyncio", "async_timeout"}
-"""The modules of the callbacks that end sleeps and timeouts."""
 _scope: Final = ContextVar["Scope | None"]("scope", default=None)
 
 
@@ -25,9 +21,9 @@ class Scope:
     __slots__ = ("_began_s", "_ordered", "_ordering", "_task", "branches", "context", "on_task")
 
     def __init__(
-        self, task: asyncio.Task[Any] | None = None, on_task: Callable[[asyncio.Task[Any], str], None] | None = None
+        self, task: asyncio.Task[Any] | None = None, on_task: Callable[[asyncio.Task[Any], str], bool] | None = None
     ) -> None:
-        """`task` runs the handler. `on_task` gets each new task, and the name of the module that has created it."""
+        """`task` runs the handler. `on_task` gets each new task and its creator's module, and returns `Branch.is_own`."""
         self.branches: Branches | None = None
         self.context: Any = None  # The handler's `Context`.
         self.on_task = on_task
@@ -71,7 +67,7 @@ class Scope:
     def in_given_order(self, as_completed: FrameType, work: Any) -> Any:
         """Return the coroutine for the next task of `asyncio.as_completed`, which would take them from a set in any order."""
         if as_completed is not self._ordering:
-            given = as_completed.f_locals.get("fs")
+            given = given_to(as_completed)
             coroutines = dict.fromkeys(given) if isinstance(given, list | tuple | dict) else {}
             self._ordering = as_completed
             self._ordered = iter(coroutines if all(map(asyncio.iscoroutine, coroutines)) else ())
@@ -88,10 +84,7 @@ def install(loop: asyncio.AbstractEventLoop) -> None:
     """Observe the loop's new tasks and timers, unless that is already done."""
     if not isinstance(factory := loop.get_task_factory(), _TaskFactory):
         loop.set_task_factory(_TaskFactory(factory))
-    with contextlib.suppress(TypeError):  # A loop without attributes keeps its timers to itself.
-        if "call_at" not in (methods := vars(loop)):
-            methods["call_at"] = partial(_set_timer, loop.call_at, loop.time)
-            methods["call_later"] = partial(_set_timer, loop.call_later, float)
+    intercept_timers(loop, _set_timer)
 
 
 def _set_timer(
@@ -105,8 +98,8 @@ def _set_timer(
     scope = _scope.get()
     if scope is not None and not options:
         due_s, callback, *values = arguments
-        if (module := getattr(callback, "__module__", "")) in _TIMER_MODULES and (branch := scope.running_branch()):
-            is_sleep = module == _SLEEP_MODULE
+        if (module := getattr(callback, "__module__", "")) in TIMER_MODULES and (branch := scope.running_branch()):
+            is_sleep = module == SLEEP_MODULE
             if not is_sleep or branch.fired < SLEEPS_IN_A_ROW_MAX:
                 branches = scope.own_branches()
                 fire = partial((context or copy_context()).run, callback, *values)
@@ -124,16 +117,15 @@ class _TaskFactory:
     def __call__(self, loop: asyncio.AbstractEventLoop, work: Any, /, **options: Any) -> Any:
         if (scope := _scope.get()) is None:
             return self._create(loop, work, options)
-        module, as_completed = _creator(sys._getframe(1))
+        module, as_completed = task_creator()
         parent = None if module.startswith("trilogue.actors.") else scope.running_branch()  # A client's tasks outlive calls.
         if parent is not None and as_completed is not None:
             work = scope.in_given_order(as_completed, work)
         # An eager factory would run a branch before it is known.
         task = self._create(loop, work, options) if parent is None or not self._is_eager else asyncio.Task(work, **options)
+        is_own = scope.on_task is None or scope.on_task(task, module)
         if parent is not None:
-            scope.own_branches().spawn(parent, task, getattr(work, "__name__", ""))
-        if scope.on_task is not None:
-            scope.on_task(task, module)
+            scope.own_branches().spawn(parent, task, getattr(work, "__name__", "")).is_own = is_own
         return task
 
     @property
@@ -142,13 +134,3 @@ class _TaskFactory:
 
     def _create(self, loop: asyncio.AbstractEventLoop, work: Any, options: dict[str, Any]) -> Any:
         return self._factory(loop, work, **options) if self._factory else asyncio.Task(work, loop=loop, **options)
-
-
-def _creator(frame: FrameType) -> tuple[str, FrameType | None]:
-    """Return the module that is creating a task, and the frame of `as_completed` if it uses that. asyncio tells neither."""
-    as_completed = None
-    while frame.f_back is not None and frame.f_globals.get("__package__") == "asyncio":
-        if frame.f_code is asyncio.as_completed.__code__:
-            as_completed = frame
-        frame = frame.f_back
-    return str(frame.f_globals.get("__name__", "")), as_completed

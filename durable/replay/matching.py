@@ -174,10 +174,16 @@ class SendMatcher(Generic[T]):
 
     def __init__(self, left: Sequence[CallRecord]) -> None:
         self._left = left
+        self._earlier = len(left)
         self._untaken = _Untaken()
         self._withheld: dict[tuple[str, str, bytes], list[T]] = {}  # By the digest of the other send's record.
         for index, one in enumerate(left):
             self._untaken.add(index, one, [("equal", one.digest), ("shape", one.shape), ("any", one.branch)])
+
+    @property
+    def unmatched(self) -> list[CallRecord]:
+        """The sends that have left in earlier attempts, and that no send of this attempt was taken for."""
+        return [one for index, one in enumerate(self._left[: self._earlier]) if index not in self._untaken.taken]
 
     def unsent(self, sends: Sequence[tuple[CallRecord, T]], *, is_last: bool) -> list[T | None]:
         """Return what leaves in place of each send: itself, nothing, or a send that was wrongly taken for it.

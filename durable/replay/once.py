@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import Awaitable, Callable, Container, Mapping
+from collections.abc import Awaitable, Callable, Container, Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache, partial
@@ -22,6 +22,7 @@ import msgpack
 from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.client.commits.commits import unpack
 from trilogue.client.values.value_format import SEALED, BadValue, Memory, join, pack_mark, split, unpack_mark
+from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.inputs import Input, Inputs, are_same
@@ -137,7 +138,8 @@ class Steps:
         attempt.begin(request)
         await attempt.prepare_work()
         try:
-            result = await self._in_step(work, inputs)
+            with self._noting_absorbed(request, name):
+                result = await self._in_step(work, inputs)
         except Exception as error:
             from trilogue.durable.replay.failures import describe
 
@@ -149,6 +151,23 @@ class Steps:
             attempt.failed(OpenFailure(entry, name, inputs, error), request.branch)
             raise
         return attempt.arrive(request, Kind.RETURNED, self._stored(result))
+
+    @contextlib.contextmanager
+    def _noting_absorbed(self, request: BranchRequest, name: str) -> Iterator[None]:
+        """Record the cancellations that the block gets, unless it raises one (``attempt``, rule 5)."""
+        attempt, task = self._attempt, request.branch.task
+        before, was_stopping = 0 if task is None else task.cancelling(), attempt.machine.phase is CallPhase.STOPPING
+        try:
+            yield
+        except asyncio.CancelledError:
+            task = None
+            raise
+        finally:
+            if task is not None and not request.is_nested and not attempt.is_closed:
+                # The function may have called `uncancel`, but the stop is known to have reached the handler's own task.
+                is_stopped = task is attempt.branches.root.task and attempt.machine.phase is CallPhase.STOPPING
+                if (count := max(task.cancelling() - before, int(is_stopped and not was_stopping))) > 0:
+                    attempt.recorder.add(JournalEntry(Kind.ABSORBED, name, 0, count))
 
     async def _in_step(self, work: Callable[[], Any], inputs: list[Input]) -> Any:
         outside = in_step.set(True)
@@ -174,6 +193,8 @@ class Steps:
         finally:
             run.has_ended = True
             self.runs.discard(run)
+            if run.join is not None:
+                self._attempt.threads.add(run)
             with contextlib.suppress(ValueError):  # As in `_in_step`.
                 current_run.reset(outside)
 

@@ -15,6 +15,7 @@ from trilogue.durable.replay.journal import JournalEntry, Kind
 
 INLINE_BYTES_MAX: Final = 32 << 10
 INLINE_ENTRIES_MAX: Final = 256
+_INDECISIVE: Final = Kind.REQUESTED, Kind.SET, Kind.STORED, Kind.RETRIED, Kind.MESSAGE, Kind.STARTED
 _LOGGED: Final = {NOTES: pack(({}, {}))}  # A commit's `steps` must not be empty while its event is unfinished.
 
 
@@ -49,15 +50,15 @@ class Recorder:
             text = f"steps and awaited calls take {self._inline_bytes + size_bytes:,} bytes, which do not fit into a commit"
             raise MessageTooLarge(f"{text}: upgrade all workers and machines")
 
-    def add(self, entry: JournalEntry) -> JournalEntry:
-        """Record the entry, and return it."""
+    def add(self, entry: JournalEntry, *, is_decisive: bool = False) -> JournalEntry:
+        """Record the entry, and return it. Most kinds are `decisive` anyway."""
         size_bytes = len(entry.packed())
         self.journal.add(entry, size_bytes)
         if entry.kind == Kind.RETURNED:
             self._repeated_bytes += 2 * len(pack(entry.subject))
         elif entry.kind in (Kind.FAILED, Kind.CALLED):
             self._repeated_bytes += size_bytes
-        if entry.kind not in (Kind.REQUESTED, Kind.SET, Kind.STORED, Kind.RETRIED, Kind.MESSAGE):
+        if is_decisive or entry.kind not in _INDECISIVE:
             self.decisive = len(self.journal.entries)
         return entry
 

@@ -50,6 +50,7 @@ class Gate(NamedTuple):
 
     may_pass: Callable[[], bool]
     on_pass: Callable[[], None]
+    patience_s: float  # After this time at the front of the line, it passes anyway.
 
 
 class ReplayOrder:
@@ -61,6 +62,7 @@ class ReplayOrder:
         self.deferred: dict[BranchRequest, asyncio.Future[None]] = {}
         self.timers: dict[BranchTimer, JournalEntry | None] = {}  # The held timers, and their entries in the line.
         self.recorded = set(self.line)  # The recorded entries that have not passed.
+        self.replayed_s = branches.root.resumed_s  # When the last of them passed.
         self.on_stall: Callable[[], None] = lambda: None
         self._journal = journal
         self._branches = branches
@@ -93,7 +95,9 @@ class ReplayOrder:
             assert entry is not None
             del self.line[entry]
             self.waiters.pop(entry, None)
-            self.recorded.discard(entry)
+            if entry in self.recorded:
+                self.recorded.remove(entry)
+                self.replayed_s = self._branches.now_s()
         self.stir()
 
     async def turn(self, request: BranchRequest, entry: JournalEntry) -> None:

@@ -16,10 +16,10 @@ from contextvars import Context
 from itertools import takewhile
 from typing import Final
 
+from trilogue.durable.replay.asyncio_internals import Waiting, waiting_of
 from trilogue.durable.replay.branches import Branch, Branches
 from trilogue.durable.replay.journal import CallJournal, JournalEntry, Kind, Subject
-from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder
-from trilogue.durable.replay.task_states import Waiting, waiting_of
+from trilogue.durable.replay.replay_order import BranchRequest, Gate, ReplayOrder
 from trilogue.durable.replay.wait_matching import name_of
 
 PATIENCE_S: Final = 5.0
@@ -52,7 +52,7 @@ class Stalls:
             self._waited_s = self._detours = 0
         if not (order.waiters or order.deferred or order.timers) or entry not in order.recorded:
             return
-        if entry.kind == Kind.STOPPED and self._waited_s >= PATIENCE_S:
+        if isinstance(gate := order.waiters.get(entry), Gate) and self._waited_s >= gate.patience_s:
             order.give(entry)
         elif entry.kind not in (Kind.FIRED, Kind.STOPPED) and self._continue(entry):
             self._waited_s = 0

@@ -3,9 +3,13 @@
 1. The stop has a place in the line, and new work is deferred until it has passed. Each later attempt is cancelled at the same
    place, so it repeats the compensation and not the work that was cancelled.
 2. If the handler's task was busy outside of any request, a replay waits until it is at the same position in the code.
-3. An awaited call that the stop cancels is stopped too. The attempt ends only once those stops are stored.
-4. A handler cannot get its stop if it ends without another wait. It still counts as stopped if it returns although an earlier
-   attempt got the stop, or if it fails right after its journal, as it would in each retry.
+3. A worker may have died in work that the journal lacks. A new stop then waits until no branch is busy, so that each gets it at
+   its first request without a record. `CATCH_UP_S_MAX` bounds that wait, because a longer pause ends with a commit.
+4. An awaited call that the stop cancels is stopped too. The attempt ends only once those stops are stored.
+5. If the handler ends without its new stop, the next attempt gets that earlier: at the latest instead of the last outcome.
+   The event counts as stopped at once if it has made no request, or if it has passed the place of a recorded stop.
+
+``compensation`` orders what follows the stop.
 """
 
 from __future__ import annotations
@@ -13,21 +17,24 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextvars import Context
-from typing import Any
+from typing import Any, Final
 
-from trilogue.durable.replay.attempt import Attempt
+from trilogue.durable.replay.asyncio_internals import Waiting, awaited_by, may_proceed, position_of, waiting_of
+from trilogue.durable.replay.attempt import UNRECORDED_PAUSE_S_MAX, Attempt
 from trilogue.durable.replay.branches import current_task
+from trilogue.durable.replay.compensation import STOP_MESSAGE, Compensation
 from trilogue.durable.replay.journal import JournalEntry, Kind
 from trilogue.durable.replay.replay_order import Gate
-from trilogue.durable.replay.task_states import Waiting, position_of, waiting_of
+from trilogue.durable.replay.stalls import PATIENCE_S
+
+CATCH_UP_S_MAX: Final = 2 * UNRECORDED_PAUSE_S_MAX
 
 
 class Stop:
     """The stop of one attempt. Creating it puts it into the line."""
 
     def __init__(self, attempt: Attempt) -> None:
-        self.is_delivered = False
-        self.is_reported = False  # True once a commit is due to show that.
+        self.compensation: Compensation | None = None  # Set once the handler has got the stop.
         self._attempt = attempt
         self._children: set[asyncio.Task[None]] = set()
         recorded = attempt.journal.get(Kind.STOPPED, "")
@@ -35,30 +42,25 @@ class Stop:
         self._precedes_handler = current_task() is attempt.branches.root.task
         self._watched: asyncio.Future[Any] | None = None
         self._entry = recorded or JournalEntry(Kind.STOPPED, "", attempt.journal.next_place())
-        attempt.order.add_gate(self._entry, Gate(self._may_pass, self._deliver))
+        replayed_s = 0 if attempt.order.recorded else attempt.branches.now_s() - attempt.order.replayed_s
+        self._catch_up_s = CATCH_UP_S_MAX - replayed_s if attempt.may_lag else 0
+        attempt.order.add_gate(self._entry, Gate(self._may_pass, self._deliver, PATIENCE_S if recorded else self._catch_up_s))
 
     @property
-    def is_settled(self) -> bool:
-        """Whether the handler has got the stop, and the stops of its awaited calls are stored."""
-        return self.is_delivered and not self._children
-
-    @property
-    def was_overtaken(self) -> bool:
-        """Whether the handler, which has returned, lacks the stop that an earlier attempt has got (rule 4)."""
-        return self._is_recorded and not self.is_delivered
-
-    @property
-    def is_out_of_reach(self) -> bool:
-        """Whether the handler, which has failed, has replayed all that precedes its new stop (rule 4)."""
-        is_next = next(iter(self._attempt.order.line), None) is self._entry
-        return is_next and self._precedes_handler and not self._is_recorded
+    def has_children(self) -> bool:
+        """Whether the stops of awaited calls have yet to be stored."""
+        return bool(self._children)
 
     def _may_pass(self) -> bool:
         branches, root = self._attempt.branches, self._attempt.branches.root
+        if not self._is_recorded:
+            if self._entry.value is None:
+                self._entry.value = position_of(root)  # For rule 5.
+            return self._catch_up_s <= 0 or not any(may_proceed(one, branches) for one in branches.by_task.values())
         is_busy = not root.is_inside and waiting_of(root, branches) is Waiting.OTHER
-        if not (self._is_recorded and is_busy) or position_of(root) == self._entry.value:
+        if not is_busy or position_of(root) == self._entry.value:
             return True
-        if (future := getattr(root.task, "_fut_waiter", None)) is not None and future is not self._watched:
+        if (future := awaited_by(root)) is not None and future is not self._watched:
             self._watched = future  # The next position may be the right one, and may not last until the next look.
             future.add_done_callback(lambda _: self._attempt.order.stir(), context=Context())
         return False
@@ -66,15 +68,50 @@ class Stop:
     def _deliver(self) -> None:
         attempt, root = self._attempt, self._attempt.branches.root
         assert root.task is not None
+        if attempt.machine.is_over:
+            return
         if not self._is_recorded:
+            for request in attempt.order.deferred:  # A replay must wait until their branches are here again.
+                if isinstance(request.subject, str):
+                    attempt.record_request(request, self._entry.place)
             self._entry.value = position_of(root)
             attempt.recorder.add(self._entry)
             attempt.commit_soon(0)
-        self.is_delivered = True
-        root.task.cancel("the call was stopped")
+        attempt.machine.stop_delivered()
+        self.compensation = Compensation(attempt)
+        root.task.cancel(STOP_MESSAGE)
+
+    # ------------------------------------------------------------------ a handler that has ended without its stop (rule 5)
+
+    @property
+    def is_recorded(self) -> bool:
+        """Whether an earlier attempt has given the stop its place."""
+        return self._is_recorded
+
+    @property
+    def is_out_of_reach(self) -> bool:
+        """Whether a retry of the handler, which has failed, would bring it no nearer to its stop."""
+        is_next = next(iter(self._attempt.order.line), None) is self._entry
+        return not self._is_recorded and (is_next or not self._precedes_handler)
+
+    def move_earlier(self) -> bool:
+        """Prepare the journal for the next attempt, or return False if that could not deliver the stop either."""
+        entries = self._attempt.journal.in_order()
+        if self._is_recorded or not entries:
+            return False
+        if not self._precedes_handler:
+            return True
+        if self._entry.value is None:
+            if not (outcomes := [one for one in entries if one.kind in (Kind.RETURNED, Kind.WOKEN)]):
+                return False
+            self._entry.place = max(1, outcomes[-1].place - 1)
+        self._attempt.recorder.add(self._entry)
+        return True
+
+    # ------------------------------------------------------------------ awaited calls
 
     def pass_on(self, stop_child: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Stop an awaited call (rule 3). The task is no branch, so its time does not change the order of the compensation."""
+        """Stop an awaited call (rule 4). The task is no branch, so its time does not change the order of the compensation."""
         task = Context().run(asyncio.create_task, stop_child())
         self._children.add(task)
         task.add_done_callback(self._child_ended)
@@ -83,10 +120,8 @@ class Stop:
         if task.cancelled() or task.exception() is None:
             self._children.discard(task)
 
-    async def finish(self) -> None:
-        """Wait until the stops of the awaited calls are stored, because the handler has ended. Raises their errors."""
-        if self.is_delivered and (task := self._attempt.branches.root.task) is not None:
-            task.uncancel()
+    async def await_children(self) -> None:
+        """Wait until the stops of the awaited calls are stored. Raises their errors."""
         while self._children:
             await self._children.pop()
 

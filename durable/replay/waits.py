@@ -2,53 +2,36 @@
 
 1. A wait is a request. Loops and branches may repeat its name (``wait_matching``).
 2. Its due time is recorded when it is first made.
-3. Its outcome is recorded once its branch has got it. So a wait that is cancelled first leaves its signal to the next one.
-4. A timeout counts only if its commit is stored before a signal with its name (``dispatcher``, rule 35).
-5. A signal whose value does not fit the wait's type is refused, and the wait continues.
-6. The attempt can be suspended once each branch is in a wait, or waits for other branches. Its waits then raise `Superseded`.
+3. The ``call_machine`` decides its outcome when its turn in the line has come, and that is recorded. So a wait that is
+   cancelled first leaves its signal to the next one.
+4. A signal whose value does not fit the wait's type is refused, and the wait continues. A received value stays as it is.
+5. The attempt can be suspended once each branch is in a wait, or waits for other branches. These then raise `Superseded`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import lru_cache
-from typing import Any, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
-from trilogue.client.commits.signals import LISTED_NAMES_MAX, CallSignal, Suspension
-from trilogue.durable.replay.attempt import Attempt
+from trilogue.durable.call_machine import OpenWait
+from trilogue.durable.replay.asyncio_internals import Waiting, fail_join, waiting_of
+from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.branches import Branch
 from trilogue.durable.replay.journal import JournalEntry, Kind
 from trilogue.durable.replay.replay_order import BranchRequest
-from trilogue.durable.replay.task_states import Waiting, waiting_of
 from trilogue.durable.replay.wait_matching import SIGNAL, SLEEP, WaitMatcher
+
+if TYPE_CHECKING:
+    from trilogue.client.values.parameters import Parameter
 
 REFUSAL_CHARACTERS_MAX: Final = 200
 TAKEN_UNSAVED_S_MAX: Final = 0.01  # A signal's sender may wait for the commit that takes it.
 HINTS_CACHED_MAX: Final = 256
-
-Decoder = Callable[[bytes | str], Any]
-
-
-class WaitsHost(Protocol):
-    """The services that a handler call provides to its waits."""
-
-    session: str
-
-    def now_us(self) -> int:
-        """Return the Unix time in microseconds."""
-
-    def warn(self, key: str, text: str) -> None:
-        """Report a probable mistake, once for each key."""
-
-    def signals(self) -> Sequence[CallSignal]:
-        """Return the signals that the newest known commit has for the current event."""
-
-    def wait(self, woken: asyncio.Future[None], due_us: int) -> Awaitable[None]:
-        """Wait until `woken` is done, or until the time `due_us` unless that is 0. This may end early."""
 
 
 class Woken(NamedTuple):
@@ -56,53 +39,51 @@ class Woken(NamedTuple):
 
     at_us: int
     value: bytes | str | None = None
-
-
-@dataclass(slots=True, eq=False)
-class _Wait:
-    name: str
-    decode: Decoder | None  # None for a sleep.
-    due_us: int = 0
-    woken: asyncio.Future[None] | None = None
-    signal: CallSignal | None = None  # The one that it is about to get.
+    seen: bytes | None = None  # What validators or factories have made of the value (`Parameter.dump_seen`).
 
 
 class WaitRunner:
-    """Runs and replays waits. `taken` and `timed_out` have what the next commit must report."""
+    """Runs and replays waits. `wait` waits until a future is done, or until a time unless that is 0. It may end early."""
 
-    def __init__(self, attempt: Attempt, host: WaitsHost) -> None:
+    def __init__(self, attempt: Attempt, wait: Callable[[asyncio.Future[None], int], Awaitable[None]]) -> None:
         self.woken_us = 0  # When the last wait ended.
-        self.taken: dict[bytes, str] = {}
-        self.timed_out: dict[str, set[bytes]] = {}  # By name: the tokens of the signals that were known at that time.
         self._attempt = attempt
-        self._host = host
+        self._machine = attempt.machine
+        self._wait = wait
         self._matcher = WaitMatcher(attempt.journal)
-        self._pending: dict[Branch, _Wait] = {}
-        self._used: set[bytes] = set()  # The tokens of those of the host's signals that are taken, or about to be.
+        self._pending: set[Branch] = set()
+        self._woken: dict[OpenWait, asyncio.Future[None]] = {}
 
-    async def wait(self, name: str, delay_us: int | None, decode: Decoder | None = None) -> Any:
-        """Sleep, or with `decode` return the next signal's value. Return None once the delay has passed."""
-        attempt, wait = self._attempt, _Wait(name, decode)
-        label = f"the sleep {name!r}" if decode is None else f"the wait for signal {name!r}"
+    async def wait(self, name: str, delay_us: int | None, codec: Parameter | None = None) -> Any:
+        """Sleep, or with a `codec` return the next signal's value. Return None once the delay has passed."""
+        attempt, wait = self._attempt, OpenWait(name, is_sleep=codec is None)
+        label = f"the sleep {name!r}" if codec is None else f"the wait for signal {name!r}"
         with attempt.request() as request:
             subject = await self._identify(request, wait)
             await attempt.replay_failure(request, label)
             if (entry := attempt.journal.get(Kind.WOKEN, subject)) is not None:
                 await attempt.deliver(request, entry)
+                woken = Woken(*entry.value[: len(Woken._fields)])
+                value = None if codec is None else self._loaded(name, woken, codec)
             else:
                 await attempt.defer(request)
                 self._begin(request, subject, wait, delay_us)
-                entry = await self._outcome(request, wait)
-            woken = Woken(*entry.value[: len(Woken._fields)])
+                woken, value = await self._outcome(request, wait, codec)
             self.woken_us = max(self.woken_us, woken.at_us)
-            try:
-                return None if decode is None or woken.value is None else decode(woken.value)
-            except UsageError as error:
-                raise attempt.mistake(f"the stored signal {name!r} cannot be loaded: {error}") from None
+            return value
 
-    async def _identify(self, request: BranchRequest, wait: _Wait) -> bytes:
+    def _loaded(self, name: str, woken: Woken, codec: Parameter) -> Any:
+        if woken.seen is not None:
+            with suppress(UsageError):
+                return codec.load_seen(woken.seen)
+        try:
+            return None if woken.value is None else codec.load_accepted(woken.value)
+        except UsageError as error:
+            raise self._attempt.mistake(f"the stored signal {name!r} cannot be loaded: {error}") from None
+
+    async def _identify(self, request: BranchRequest, wait: OpenWait) -> bytes:
         attempt, order = self._attempt, self._attempt.order
-        name = request.wait = SLEEP if wait.decode is None else SIGNAL, wait.name.encode(errors="surrogatepass")
+        name = request.wait = SLEEP if wait.is_sleep else SIGNAL, wait.name.encode(errors="surrogatepass")
         subject = self._matcher.own_subject(name, request.branch.id)
         if self._matcher.may_be_moved(subject):
             await attempt.defer(request)
@@ -112,120 +93,107 @@ class WaitRunner:
         attempt.identify(request, subject)
         return subject
 
-    def _begin(self, request: BranchRequest, subject: bytes, wait: _Wait, delay_us: int | None) -> None:
+    def _begin(self, request: BranchRequest, subject: bytes, wait: OpenWait, delay_us: int | None) -> None:
         attempt = self._attempt
         if (entry := attempt.journal.get(Kind.WAITING, subject)) is None:
             try:
                 attempt.recorder.check_room(len(subject), requests=1)
             except MessageTooLarge as error:
                 raise attempt.mistake(f"the wait {wait.name!r} cannot begin: {error}") from None
-            due_us = 0 if delay_us is None else self._host.now_us() + delay_us
+            due_us = 0 if delay_us is None else attempt.host.now_us() + delay_us
             entry = attempt.recorder.add(JournalEntry(Kind.WAITING, subject, 0, due_us))
             attempt.commit_soon()
         attempt.begin(request)
         wait.due_us = entry.value
 
-    async def _outcome(self, request: BranchRequest, wait: _Wait) -> JournalEntry:
-        attempt = self._attempt
+    async def _outcome(self, request: BranchRequest, wait: OpenWait, codec: Parameter | None) -> tuple[Woken, Any]:
+        attempt, answer = self._attempt, None
+        self._machine.wait_began(wait)
         try:
-            await self._until_woken(request.branch, wait)
-            known = {one.token for one in self._host.signals()}
-            woken = Woken(self._host.now_us(), None if wait.signal is None else wait.signal.value)
-            await attempt.deliver(request, entry := attempt.arrive(request, Kind.WOKEN, woken))
-        except BaseException:
-            if wait.signal is not None:
-                self._used.discard(wait.signal.token)
-                self.signalled()
-            raise
+            while answer is None:
+                request.entry = None
+                await self._until_ready(request.branch, wait)
+                await attempt.deliver(request, entry := attempt.arrive(request, Kind.WOKEN, None))
+                answer = self._answer(wait, codec)
+                self.wake()
+        finally:
+            self._machine.wait_ended(wait)
+            self.wake()
+        woken, _ = answer
+        entry.value = woken if woken.seen is not None else (woken.at_us, woken.value)
         attempt.recorder.add(entry)
-        if wait.signal is not None:
-            self._take(wait.signal, "")
-        else:
-            attempt.commit_soon()
-            if wait.decode is not None:
-                self.timed_out.setdefault(wait.name, known)
-        return entry
+        return answer
 
-    async def _until_woken(self, branch: Branch, wait: _Wait) -> None:
-        self._pending[branch] = wait
+    async def _until_ready(self, branch: Branch, wait: OpenWait) -> None:
+        self._pending.add(branch)
         try:
+            is_ready = self._is_ready(wait)
             while True:
-                wait.woken = asyncio.get_running_loop().create_future()
-                self._offer(wait)
-                await self._host.wait(wait.woken, wait.due_us)
+                woken = self._woken[wait] = asyncio.get_running_loop().create_future()
+                if is_ready:
+                    woken.set_result(None)
+                await self._wait(woken, 0 if wait.is_due else wait.due_us)
                 self._attempt.check()
-                self._offer(wait)
-                if wait.signal is not None or 0 < wait.due_us <= self._host.now_us():
+                if is_ready := self._is_ready(wait):
                     return
         finally:
-            del self._pending[branch]
+            self._pending.remove(branch)
+            self._woken.pop(wait, None)
 
-    def signalled(self) -> None:
-        """Give the host's new signals to the waits, the earliest wait first."""
-        names = {one.name for one in self._host.signals() if one.token not in self._used}
-        for wait in [*self._pending.values()] if names else ():
-            if wait.name in names:
-                self._offer(wait)
+    def _is_ready(self, wait: OpenWait) -> bool:
+        if wait.is_due or 0 < wait.due_us <= self._attempt.host.now_us():
+            self._machine.timer_due(wait)
+        return self._machine.is_ready(wait)
 
-    def _offer(self, wait: _Wait) -> None:
-        """Reserve the first fitting signal for the wait, and wake it."""
-        if wait.decode is None or wait.signal is not None or self._attempt.is_closed:
-            return
-        signals = self._host.signals()
-        self._used.intersection_update(one.token for one in signals)
-        for signal in signals:
-            if signal.name == wait.name and signal.token not in self._used:
-                self._used.add(signal.token)
-                if not (refusal := self._refusal_of(signal, wait.decode)):
-                    wait.signal = signal
-                    _wake(wait)
-                    return
-                self._take(signal, refusal)
-                self._host.warn("signal", f"{self._host.session!r} has refused the signal {signal.name!r}: {refusal}")
+    def _answer(self, wait: OpenWait, codec: Parameter | None) -> tuple[Woken, Any] | None:
+        """Return the outcome and the value of a wait whose turn has come, or None if it must continue (rules 3 and 4)."""
+        attempt, machine, host = self._attempt, self._machine, self._attempt.host
+        while codec is not None and (signal := machine.offer(wait)) is not None:
+            attempt.commit_soon(TAKEN_UNSAVED_S_MAX)
+            try:
+                value = codec.load_encoded(signal.value)
+                seen = codec.dump_seen(value) if codec.may_vary(is_plain_data=True) else None
+                attempt.recorder.check_room(signal.size_bytes + len(seen or b""))
+            except Exception as error:  # A type's validators may raise anything.
+                refusal = (str(error) or type(error).__name__)[:REFUSAL_CHARACTERS_MAX].encode(errors="replace").decode()
+                machine.signal_taken(wait, refusal)
+                host.warn("signal", f"{host.session!r} has refused the signal {signal.name!r}: {refusal}")
+            else:
+                machine.signal_taken(wait)
+                return Woken(host.now_us(), signal.value, seen), value
+        if not machine.is_ready(wait):
+            return None
+        machine.timed_out(wait)
+        attempt.commit_soon()
+        return Woken(host.now_us()), None
 
-    def _refusal_of(self, signal: CallSignal, decode: Decoder) -> str:
-        try:
-            self._attempt.recorder.check_room(signal.size_bytes)
-            decode(signal.value)
-        except Exception as error:  # A type's validators may raise anything.
-            return (str(error) or type(error).__name__)[:REFUSAL_CHARACTERS_MAX].encode(errors="replace").decode()
-        return ""
-
-    def _take(self, signal: CallSignal, refusal: str) -> None:
-        self.taken[signal.token] = refusal
-        self._attempt.commit_soon(TAKEN_UNSAVED_S_MAX)
+    def wake(self) -> None:
+        """Wake the waits that new signals, or the end of their rivals, have made ready."""
+        for wait in self._machine.waits_to_wake():
+            _wake(self._woken.get(wait))
 
     # ------------------------------------------------------------------ suspension
 
     @property
-    def is_waiting(self) -> bool:
-        """Whether any branch is in a wait that has no outcome yet."""
-        return bool(self._pending)
+    def only_waits(self) -> bool:
+        """Whether each branch is in a wait, or waits for other branches (rule 5)."""
+        order = self._attempt.order
+        return not (order.line or order.deferred) and all(map(self._is_idle, self._attempt.branches.by_task.values()))
 
-    def suspension(self) -> Suspension | None:
-        """Return what the attempt waits for, or None unless it can be suspended (rule 6)."""
-        attempt, waits = self._attempt, self._pending.values()
-        if not waits or attempt.order.line or attempt.order.deferred or any(one.woken and one.woken.done() for one in waits):
-            return None
-        for branch in attempt.branches.by_task.values():
-            is_idle = not branch.timers if branch in self._pending else waiting_of(branch, attempt.branches) is Waiting.BRANCHES
-            if not is_idle or (branch.is_inside and branch not in self._pending):
-                return None
-        return Suspension(
-            self._host.now_us(),
-            min((one.due_us for one in waits if one.due_us), default=0),
-            sum(one.token not in self._used for one in self._host.signals()),
-            [*{one.name: None for one in waits if one.decode is None}][:LISTED_NAMES_MAX],
-            [*{one.name: None for one in waits if one.decode is not None}][:LISTED_NAMES_MAX],
-        )
+    def _is_idle(self, branch: Branch) -> bool:
+        if branch in self._pending or branch.is_joining:
+            return not branch.timers
+        return not branch.is_inside and waiting_of(branch, self._attempt.branches) is Waiting.BRANCHES
 
     def unwind(self) -> None:
-        """Let the waits of a closed attempt raise `Superseded`. A cancellation would look like a stop to the handler."""
+        """Let the branches of a closed attempt raise `Superseded`. A cancellation would look like a stop to the handler."""
+        for woken in self._woken.values():
+            _wake(woken)
         for branch in self._attempt.branches.by_task.values():
             if branch.task is not None:
                 branch.task.add_done_callback(lambda task: task.cancelled() or task.exception())
-        for wait in self._pending.values():
-            _wake(wait)
+            if branch not in self._pending:
+                fail_join(branch, Superseded())
 
 
 def wait_named_by(subject: bytes) -> tuple[bool, str]:
@@ -234,23 +202,22 @@ def wait_named_by(subject: bytes) -> tuple[bool, str]:
     return kind == "sleep", name
 
 
-def _wake(wait: _Wait) -> None:
-    if wait.woken is not None and not wait.woken.done():
-        wait.woken.set_result(None)
+def _wake(woken: asyncio.Future[None] | None) -> None:
+    if woken is not None and not woken.done():
+        woken.set_result(None)
 
 
-def decoder_for(hint: Any, package: str) -> Decoder:
-    """Return a function that validates a signal's value like an argument with this hint, of an actor from this package."""
+def codec_for(hint: Any, package: str) -> Parameter:
+    """Return what validates a signal's value like an argument with this hint, of an actor from this package."""
     try:
         hash(hint)
     except TypeError:
-        return _decoder_for.__wrapped__(hint, package)
-    return _decoder_for(hint, package)
+        return _codec_for.__wrapped__(hint, package)
+    return _codec_for(hint, package)
 
 
 @lru_cache(HINTS_CACHED_MAX)
-def _decoder_for(hint: Any, package: str) -> Decoder:
-    from trilogue.client.values.parameters import Parameter  # pydantic would slow down the command line.
+def _codec_for(hint: Any, package: str) -> Parameter:
+    from trilogue.client.values.parameters import UntypedParameter  # pydantic would slow down the command line.
 
-    codec = Parameter(hint, inspect.Parameter("value", inspect.Parameter.POSITIONAL_ONLY), package)
-    return lambda value: codec.load_json(value) if isinstance(value, str) else codec.load(value)
+    return UntypedParameter(hint, inspect.Parameter("value", inspect.Parameter.POSITIONAL_ONLY), package)

@@ -197,13 +197,13 @@ class RunningCalls:
         one.waits += not is_step
         try:
             await self._adjust(one)
-            if not is_step and one.call.is_waiting:
+            if not is_step and one.call.machine.is_waiting:
                 self._look_soon(one)
             yield
         finally:
             one.steps -= is_step
             one.waits -= not is_step
-            if one.call.is_waiting:
+            if one.call.machine.is_waiting:
                 self._look_soon(one)
             await self._adjust(one)
 
@@ -214,13 +214,13 @@ class RunningCalls:
             delay_s = min(one.call.journal_entries * policy.linger_s_per_entry, policy.linger_s_max)
         if one.look is not None:
             one.look.cancel()
-        if not one.call.is_over:
+        if not one.call.machine.is_over:
             one.look = self._loop.call_later(delay_s, self._look, one, delay_s, context=Context())
 
     def _look(self, one: _Running, delay_s: float) -> None:
         one.look = None
-        if one.call.is_waiting:
-            if (result := one.call.suspend(self._host.now_us() + self._host.suspensions.brief_wait_us)) is None:
+        if one.call.machine.is_waiting:
+            if (result := one.call.suspend(self._host.suspensions.brief_wait_us)) is None:
                 self._look_soon(one, min(max(2 * delay_s, LOOK_AGAIN_S_MIN), LOOK_AGAIN_S_MAX))
             else:
                 self._finish(one, result)
@@ -237,13 +237,13 @@ class RunningCalls:
         one.adjusting = one.adjusting or asyncio.Lock()
         async with one.adjusting:
             if one.steps or not one.waits:
-                if one.permit is not None and not one.has_permit and not one.call.is_over:
+                if one.permit is not None and not one.has_permit and not one.call.machine.is_over:
                     await one.permit.acquire()
                     one.has_permit = True
-                if not one.has_slot and not one.call.is_over:
+                if not one.has_slot and not one.call.machine.is_over:
                     await self._slots.acquire(one.reserve)
                     one.has_slot = True
-            if one.call.is_over or (one.waits and not one.steps):
+            if one.call.machine.is_over or (one.waits and not one.steps):
                 self._release_slot(one)
                 self._release_permit(one)
 
@@ -311,9 +311,9 @@ class RunningCalls:
                 self._watch(one)
                 if effect.claiming is Claiming.FIRST or not self._host.begin_call(effect):
                     await call.claim()
-                    if not call.is_over:
+                    if not call.machine.is_over:
                         self._host.begin_call(effect, has_claimed=True)
-            if one.began_s is None or call.is_over:
+            if one.began_s is None or call.machine.is_over:
                 self._finish(one, None)
                 return
             if handler.retry.timeout_s is not None:
@@ -336,7 +336,7 @@ class RunningCalls:
 
     def _time_out(self, one: _Running) -> None:
         timeout_s = one.call.handled.handler.retry.timeout_s
-        where = stack_of(one.task.get_coro())
+        where = stack_of(one.task)
         text = f"Traceback (most recent call last):\n{where}TimeoutError: the attempt took longer than {timeout_s:g} s"
         self._interrupt(one, one.call.end(text))
 
@@ -355,7 +355,7 @@ class RunningCalls:
     def _forget(self, one: _Running) -> None:
         del self._running[one.call.handled]
         self._swept.pop(one.call.handled, None)
-        one.call.is_over = True
+        one.call.machine.end()
         if one.timeout is not None:
             one.timeout.cancel()
         if one.look is not None:
@@ -399,17 +399,18 @@ class Children:
         self._handled = handled
         self._tasks: set[asyncio.Task[Any]] = set()
 
-    def add(self, task: asyncio.Task[Any], module: str) -> None:
-        """Track a task that was created by code in `module`, unless that is a library."""
+    def add(self, task: asyncio.Task[Any], module: str) -> bool:
+        """Track a task that was created by code in `module`, or return False if that is a library."""
         _sessions_of_children[task] = self._handled.session
         package, handler = module.partition(".")[0], self._handled.handler
         function = handler.function if handler.runner is None else handler.state
         handler_package = str(getattr(getattr(function, "func", function), "__module__", "")).partition(".")[0]
         path = getattr(sys.modules.get(package), "__file__", None) or ""
         is_library = package == "trilogue" or package in sys.stdlib_module_names or "-packages" in path
-        if package == handler_package or not is_library:
+        if is_own := package == handler_package or not is_library:
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
+        return is_own
 
     def check_soon(self) -> None:
         """Warn about the tasks that are still running, now that the handler has returned."""

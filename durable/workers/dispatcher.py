@@ -68,6 +68,7 @@ from trilogue.client.commits.record_logs import LogsWrite, unread_log, without_r
 from trilogue.client.commits.signals import Timeouts, remaining
 from trilogue.client.commits.state_log import INLINE_BYTES_MAX, StoredState
 from trilogue.client.commits.timers import first_due_us
+from trilogue.durable.call_machine import CallMachine
 from trilogue.durable.workers.backlog import Arrival, Backlog
 from trilogue.durable.workers.claims import DEATHS_MAX, deaths_of, guarded, watch_claim
 from trilogue.durable.workers.echoes import count_echo
@@ -102,7 +103,7 @@ from trilogue.durable.workers.effects import (
 from trilogue.durable.workers.failures import Failures
 from trilogue.durable.workers.imports import displaced_writes, pause_before
 from trilogue.durable.workers.log_keeper import parked_without_log, with_cached_timers
-from trilogue.durable.workers.long_calls import first_stopped, is_due, kept_message, precede
+from trilogue.durable.workers.long_calls import first_stopped, is_due, is_late, kept_message, overtakes_stop, precede
 from trilogue.durable.workers.next_commits import commit_after, has_run_cancelled, passing_deleted, starting_after, with_callers
 from trilogue.durable.workers.partition_progress import NEVER, PartitionProgress
 from trilogue.durable.workers.pending_events import (
@@ -298,8 +299,8 @@ class Dispatcher:
         # An operator's wake-up pauses a busy session briefly. Otherwise the worker's commits would always beat the operator's.
         if due_us == AT_ONCE and session in self.busy:
             self.busy[session].delay_ms = self._limits.operator_ms
-        if session in self.busy and (due_us <= SIGNALLED or (self.busy[session].is_called and due_us != NEVER)):
-            self.busy[session].must_check = True
+        if session in self.busy and (machine := self.busy[session].machine) is not None and due_us != NEVER:
+            machine.commit_doubted()
         if (handler := self.busy[session].handler if session in self.busy else self._handler_for(session)) is not None:
             handled = self.busy.get(session) or self._wake(session, handler)
             handled.is_stale, handled.fired_us = True, max(handled.fired_us, due_us)
@@ -337,7 +338,6 @@ class Dispatcher:
         handled.begun_seq = 0
         handled.begun_timer = handled.begins_above = None
         handled.stored = handled.next_stored = None
-        handled.signals = ()
         self.backlog.finish(handled)
         self.progress.has_changed = True
         if not handled.is_new and self.owns(handled.session):
@@ -454,7 +454,7 @@ class Dispatcher:
                 self._pass_cancelled(handled, commit)
                 return
             runs = runs_up_to(runs, seq - 1)
-        if commit.signals and runs and (stopped := first_stopped(commit)) is not None:
+        if commit.signals and runs and (stopped := first_stopped(handled, commit)) is not None:
             if stopped == commit.cursor + 1:
                 self._commit(handled, *self._failures.after_stop(handled, commit, ()))
                 return
@@ -465,7 +465,10 @@ class Dispatcher:
             return
         journal = () if commit.logs is None else commit.logs.entries
         splits, may_log = self.states.splits(state), self._may_log_records()
-        effect = _new(CallHandlerEffect, (handled, commit, timer, runs, _ON_DEMAND, 0, state, splits, journal, may_log))
+        machine = CallMachine()
+        effect = _new(
+            CallHandlerEffect, (handled, commit, timer, runs, machine, _ON_DEMAND, 0, state, splits, journal, may_log)
+        )
         if commit.claim is not None or self._is_careful or commit.cursor < handled.claims.singly_upto:
             effect = guarded(effect, self._is_careful)
             if effect.deaths >= DEATHS_MAX:
@@ -475,16 +478,19 @@ class Dispatcher:
             self.backlog.finish(handled)
         handled.has_had_call = True
         handled.enter(RUNNING)
-        handled.is_called, handled.called_us = True, self.now_us
-        handled.signals = commit.signals
-        if commit.call_seqs or handled.call_seqs:
+        handled.machine, handled.called_us = machine, self.now_us
+        if commit.signals:
+            machine.event_began(0 if timer else commit.cursor + 1)
+            machine.signals_stored(commit.signals)
+        if commit.call_seqs:
             self._note_call_seqs(handled, commit)
         self.effects.append(effect)
 
     def _note_call_seqs(self, handled: HandledSession, commit: HandlerCommit) -> None:
-        handled.call_seqs = commit.call_seqs
-        if commit.call_seqs:
-            self.call_awaits(handled)
+        if handled.machine is not None:
+            handled.machine.call_seqs = commit.call_seqs
+            if commit.call_seqs:
+                self.call_awaits(handled)
 
     def loaded(self, handled: HandledSession, number: int, body: bytes | None, head: int) -> None:
         """Handle a loaded commit.
@@ -593,7 +599,7 @@ class Dispatcher:
         self, handled: HandledSession, lost: HandlerCommit | None = None, waiter: CommitWaiter | None = None
     ) -> None:
         """Drop the cached commit, because another writer may have stored a newer one. `lost` has failed because of that."""
-        has_work = handled.is_called or handled.results or lost is not None
+        has_work = handled.machine is not None or handled.results or lost is not None
         if has_work and handled.commit is not None and handled.handler.runner is not None:
             self._block(handled, Phase.REBASING, RebaseEffect(handled, handled.commit, lost, waiter))
         elif waiter is not None:
@@ -607,12 +613,14 @@ class Dispatcher:
         newest = _NO_COMMIT if body is None else commit_of(body).renamed(self._names)
         progress = superseded if lost is None else lost
         added = newest.signals[len(superseded.signals) :]
-        is_late = any(map(progress.has_begun, newest.cancelled)) or (lost is not None and precede(added, handled.timed_out))
-        if newest.only_amends(superseded) and not is_late:
+        is_too_late = any(map(progress.has_begun, newest.cancelled))
+        if lost is not None:
+            is_too_late |= precede(added, handled.timed_out) or overtakes_stop(added, lost.cursor, lost.parked)
+        if newest.only_amends(superseded) and not is_too_late:
             handled.number = number
             handled.commit = superseded._replace(cancelled=newest.cancelled, signals=newest.signals)
-            if added and handled.is_called:
-                handled.signals = newest.signals
+            if added and handled.machine is not None:
+                handled.machine.signals_stored(added)
                 self.effects.append(SignalCallEffect(handled))
             if lost is not None:
                 signals = [*lost.signals, *remaining(added, lost.cursor, {})]
@@ -666,11 +674,11 @@ class Dispatcher:
 
         No alarms fire there, so this method checks for a newer commit, and renews the call's claim.
         """
-        if not handled.is_called:
+        if handled.machine is None:
             return
         self._waits.add(handled)
         if not self.owns(handled.session):
-            handled.must_check = handled.must_renew = True
+            handled.machine.commit_doubted(must_renew=True)
             self._advance(handled)
 
     def checked(self, effect: CheckCommitEffect, number: int, is_alive: bool) -> None:
@@ -688,14 +696,16 @@ class Dispatcher:
 
         This method is used only while the call has no result that waits to be committed.
         """
-        commit = handled.commit
+        commit, machine = handled.commit, handled.machine
+        assert machine is not None
         if commit is None or commit.needs_operator:
             self.effects.append(CancelCallEffect(handled))
-        elif handled.must_renew and self._holds(commit):
+        elif machine.must_renew and self._holds(commit):
             self._write(handled, commit._replace(sends=()))
-        elif handled.must_check:
+        elif machine.must_check:
             self._block(handled, Phase.CHECKING, CheckCommitEffect(handled, None))
-        handled.must_check = handled.must_renew = False
+        if machine.must_check:
+            machine.commit_watched()
 
     def _holds(self, commit: HandlerCommit) -> bool:
         return commit.claim is not None and commit.claim.token == self._token
@@ -710,7 +720,7 @@ class Dispatcher:
 
     def call_awaits(self, handled: HandledSession) -> None:
         """Note that the session's call awaits an actor. It gives up its turn, because that actor may need one."""
-        if handled.is_called:
+        if handled.machine is not None:
             self._waits.add(handled, awaits_actors=True)
             self.backlog.finish(handled)
 
@@ -727,10 +737,10 @@ class Dispatcher:
 
         `result` is None if the call was cancelled or never started.
         """
-        if not handled.is_called:
+        if handled.machine is None:
             violated("only a handler that was called has a result")
         if result is None or result.waiter is None:
-            handled.is_called = False
+            handled.machine = None
             if handled.phase is RUNNING:
                 handled.enter(READY)
             if handled in self._waits.sessions:
@@ -747,7 +757,7 @@ class Dispatcher:
         if last is not None and last.cancelled and has_run_cancelled(last, result):
             last = handled.commit = None
         handled.timed_out = _NO_TIMEOUTS if result.waits is None else result.waits.timed_out
-        if last is not None and handled.timed_out and precede(last.signals, handled.timed_out):
+        if last is not None and last.signals and is_late(last.signals, result):
             last = handled.commit = None
         if last is None or (last.parked is not None and last.needs_operator):
             if waiter is not None:
@@ -913,7 +923,7 @@ class Dispatcher:
                 self.states.cache.put_timers(handled.session, commit.logs)
             handled.number = number
             handled.commit = commit
-            handled.signals, handled.timed_out = commit.signals, _NO_TIMEOUTS
+            handled.timed_out = _NO_TIMEOUTS
             handled.unsent = commit.writes(self._names, handled.session)
             handled.commit_bytes, handled.is_new = len(body), False
             if waiter is not None:

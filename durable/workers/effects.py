@@ -15,10 +15,11 @@ from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.invariants import violated
 from trilogue.client.commits.commits import Claim, HandlerCommit, Parked, Send
 from trilogue.client.commits.record_logs import LogsWrite
-from trilogue.client.commits.signals import CallSignal, Suspension, Taken, Timeouts
+from trilogue.client.commits.signals import Timeouts
 from trilogue.client.commits.state_log import StateWrite, StoredState
 from trilogue.client.commits.timers import Timers
 from trilogue.client.values.collections.references import State
+from trilogue.durable.call_machine import CallMachine, WaitReport
 from trilogue.durable.workers.phases import BLOCKED, IDLE, READY, RUNNING, TRANSITIONS, Phase
 
 if TYPE_CHECKING:
@@ -54,15 +55,6 @@ class CommitWaiter(Protocol):
         """Let the call continue."""
 
 
-class WaitReport(NamedTuple):
-    """What a call's waits and its stop have done since its previous report (``long_calls``)."""
-
-    taken: Taken = {}  # noqa: RUF012
-    timed_out: Timeouts = {}  # noqa: RUF012
-    suspension: Suspension | None = None
-    is_stopped: bool = False  # True if the event has ended because of its stop.
-
-
 class CallResult(NamedTuple):
     """The progress that a handler call reports to the dispatcher. It covers the work since the call's previous report.
 
@@ -88,6 +80,8 @@ class CallResult(NamedTuple):
     journal: Sequence[bytes] = ()  # New entries for the log of the unfinished event. That log ends when `steps` is empty.
     seqs_logged: int = 0  # That log has the seqs of this many awaited calls, so the commit's `call_seqs` can omit them.
     waits: WaitReport | None = None
+    is_stopped: bool = False  # True if the event has ended because of its stop.
+    is_undoing: bool = False  # True if it has failed because a request has failed after its stop.
 
 
 class Claiming(Enum):
@@ -164,16 +158,12 @@ class HandledSession:
     yields: bool = False  # True if the last call with several messages let the event loop run.
 
     # the call
-    is_called: bool = False  # True until the call's last report. A call continues while its session is blocked.
+    machine: CallMachine | None = None  # Set until the call's last report. A call continues while its session is blocked.
     # The last message and the last timer whose events have begun since the session became busy.
     begun_seq: int = 0
     begun_timer: Begun | None = None
     called_us: int = 0  # When the call began.
     results: list[CallResult] = field(default_factory=list)  # The reports that wait to be committed.
-    must_check: bool = False  # True if the call's commit may be outdated.
-    must_renew: bool = False  # True if the call's claim must be renewed.
-    call_seqs: Sequence[Any] = ()  # The commit's `call_seqs`, when the running call began or last claimed the session.
-    signals: Sequence[CallSignal] = ()  # Those of the last commit that the running call has built on.
     timed_out: Timeouts = field(default_factory=dict)  # That of the report whose commit is being written.
     echoes: int = 0  # Number of consecutive commits whose events were all caused by the handler itself.
 
@@ -207,7 +197,7 @@ class HandledSession:
         """Leave `phase`, whose response has arrived. Raise `InvariantBroken` if the session is in another phase."""
         if self.phase is not phase:
             violated("session {!r} got a response for phase {} in phase {}", self.session, phase.name, self.phase.name)
-        self.enter(RUNNING if self.is_called else READY)
+        self.enter(READY if self.machine is None else RUNNING)
 
 
 class LoadCommitEffect(NamedTuple):
@@ -240,6 +230,7 @@ class CallHandlerEffect(NamedTuple):
     commit: HandlerCommit
     timer: str
     runs: Sequence[PendingRun]
+    machine: CallMachine
     claiming: Claiming = Claiming.ON_DEMAND
     deaths: int = 0  # Number of workers that have died during this event.
     state: State | None = None  # The state, unless the commit itself holds it.
@@ -283,7 +274,7 @@ class CancelCallEffect(NamedTuple):
 
 
 class SignalCallEffect(NamedTuple):
-    """Notify the session's call that `HandledSession.signals` has new ones. There is no response event."""
+    """Notify the session's call that its machine has new signals. There is no response event."""
 
     handled: HandledSession
 

@@ -1,11 +1,12 @@
 """Stores what a partition's calls emit (``commits.event_log``). Each attempt that emits has a writer. Rules:
 
 1. A writer reads its call's stored events, and then writes one record at a time, with all that was emitted meanwhile.
-2. A commit is written only once all that its call has emitted before it is stored.
+2. A commit is written only once all that its call has emitted before it is stored. If that was `CHECK_S` ago, the writer first
+   looks for another worker's records, which count as a conflict.
 3. Before its first record, after a conflict and every `CHECK_S`, a writer makes sure that no other worker has taken over.
 4. If its call has stored events, a writer stores a record even without events, so that a former worker's next one conflicts.
-5. After a conflict, a writer starts again with all its attempt's actions. It forgets them once it has stored a step's event.
-   That step has claimed the session, so by rule 3 no other worker begins to write.
+5. A conflict means that another worker writes too, as after this one was frozen. The writer then has its call commit, so that
+   one of the two attempts is outdated, and starts again with the attempt's actions. It forgets those of committed steps.
 6. An attempt that follows a crash, a failure or a signal has a writer even if it emits nothing, because it may have to discard.
 """
 
@@ -22,19 +23,19 @@ from typing import Final, Protocol, TypeVar
 
 from trilogue.actors.protocol.errors import HistoryTrimmed, Unavailable
 from trilogue.actors.protocol.format.handler_sessions import plain_name
-from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.event_log import EventGroup, EventRecord, events_of, last_before, pages, record_at, record_of
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.durable.handlers.emitting import Emitter, EmitterHost, event_bytes_max
-from trilogue.durable.handlers.event_ledger import Action, EventLedger
+from trilogue.durable.handlers.event_ledger import Action, Ended, EventLedger
 from trilogue.durable.workers.effects import CallHandlerEffect, Claiming, HandledSession
 from trilogue.durable.workers.phases import Phase
 
 T = TypeVar("T")
 CHECK_S: Final = 0.5
+HISTORY_UNPRUNED_MAX: Final = 256
 GROUP_OVERHEAD_BYTES: Final = 96
 ITEM_OVERHEAD_BYTES: Final = 5
 _CLAIMS_FIRST: Final = Claiming.FIRST  # A global is faster to read than an enum's attribute.
@@ -120,14 +121,19 @@ class EventWriter:
         self._head = 0  # The number of the last record.
         self._checked_s: float | None = None
         self._ledger: EventLedger | None = None
-        self._history: list[Action] | None = []  # rule 5
+        self._history: list[Action] = []  # rule 5
+        self._prune_at = HISTORY_UNPRUNED_MAX
+        self._is_claiming = False
 
     def start(self) -> None:
         """Begin to write."""
         self._host.tasks.spawn(self._run(), "trilogue-events")
 
-    def then(self, write_commit: Callable[[], object]) -> None:
+    def then(self, write_commit: Callable[[], object], *, is_claim: bool) -> None:
         """Apply rule 2. If the writer gives up, the commit's number is taken, so writing it only tells the dispatcher."""
+        if is_claim and self._is_claiming:
+            write_commit()
+            return
         self._commits.append(write_commit)
         self._has_work.set()
 
@@ -146,10 +152,15 @@ class EventWriter:
         while not self._is_stopped:
             self._has_work.clear()
             is_last, commits = self.emitter.is_closed, len(self._commits)
+            if (is_last or commits) and await self._has_rival():
+                self._ledger = self._checked_s = None
             await self._store(self.emitter.take())
             if is_last:
                 break
             self._release(commits)
+            if commits and len(self._history) >= self._prune_at:
+                self._history = [one for one in self._history if not self._is_recorded(one)]
+                self._prune_at = 2 * len(self._history) + HISTORY_UNPRUNED_MAX
             await self._has_work.wait()
         self.emitter.close()
         self._writers.remove(self._handled.session, self)
@@ -165,29 +176,42 @@ class EventWriter:
             self._commits.pop(0)()
 
     async def _store(self, actions: list[Action]) -> None:
-        if self._history is not None:
-            self._history += actions
+        self._history += actions
         while not self._is_stopped:
             must_fence = False
             if self._ledger is None:
                 records = await self._host.in_partition_of(self._handled.session, self._read)
                 self._ledger, must_fence = EventLedger(records, self.emitter.has_result), bool(records)
                 self._record = self._record._replace(after=self._ledger.position)
-                actions = self._history or []
+                actions = self._history
             groups = self._ledger.apply(actions)
             self.emitter.note_size(self._ledger.events, self._ledger.size_bytes)
             if not (groups or must_fence) or await self._write(groups):
-                if any(group.steps and group.values for group in groups):
-                    self._history = None
                 return
             self._ledger = self._checked_s = None
-            if self._history is None and await self._may_write():
-                violated("only the worker that has claimed a session writes its events")
+            if not (self._is_stopped or self._commits):  # A commit that waits for this writer has the same effect.
+                self._is_claiming = True
+                await self.call.keep()
+                self._is_claiming = False
+
+    async def _has_rival(self) -> bool:
+        """Apply rule 2."""
+        if self._checked_s is None or self._writers.loop.time() - self._checked_s < CHECK_S:
+            return False
+        return await self._host.in_partition_of(self._handled.session, self._last_number) > self._head
+
+    async def _last_number(self, access: PartitionAccess, names: GroupSessionNames) -> int:
+        name = events_of(names, self._handled.session)
+        return (await access.heads([name]))[name]
+
+    def _is_recorded(self, action: Action) -> bool:
+        run = None if isinstance(action, Ended) else action.run
+        return run is not None and self.emitter.has_result(run.steps[0])
 
     async def _read(self, access: PartitionAccess, names: GroupSessionNames) -> list[EventRecord]:
         """Return the call's stored records."""
         name, seq = events_of(names, self._handled.session), self._record.seq
-        self._head = (await access.heads([name]))[name]
+        self._head = await self._last_number(access, names)
         after, highest = await last_before(access.history, name, seq, self._head)
         self._record = self._record._replace(highest=max(seq, highest))
         async with aclosing(pages(access.history, name, after, self._head)) as stored:
@@ -207,7 +231,7 @@ class EventWriter:
         name = events_of(names, self._handled.session)
         if await access.write_new(name, self._head + 1, record.packed()):
             return True
-        if (await access.heads([name]))[name] <= self._head:
+        if await self._last_number(access, names) <= self._head:
             raise Unavailable(f"the events of {self._handled.session!r} were not stored")
         with suppress(HistoryTrimmed):
             return (await record_at(access.history, name, self._head + 1)).writer == record.writer

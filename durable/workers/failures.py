@@ -30,6 +30,7 @@ from trilogue.durable.workers.effects import (
 )
 from trilogue.durable.workers.pending_events import failed_event, next_message, policy_of
 
+UNDO_ATTEMPTS_MIN: Final = 10
 MEMORY_DELAY_S_MAX: Final = 3  # A longer retry delay is committed instead of kept in memory.
 
 
@@ -56,11 +57,13 @@ class Failures:
         """
         failure, before = result.failure, last.parked if commit.cursor == last.cursor else None
         assert failure is not None
-        if result.waits is not None and result.waits.is_stopped:
+        if result.is_stopped:
             return self.after_stop(handled, commit, result.sends)
         policy = policy_of(handled, commit, failure)
         if result.is_outdated and policy.attempts is not None:  # A deploy needs more time than the policy may allow.
             policy = replace(DEFAULT_RETRY, dead_letter=policy.dead_letter)
+        if result.is_undoing and policy.attempts is not None:  # A compensation must survive a brief outage.
+            policy = replace(policy, attempts=max(policy.attempts, UNDO_ATTEMPTS_MIN))
         if before is not None:
             handled.tries, handled.failed_us = before.attempts, before.since_us
         elif not handled.tries:

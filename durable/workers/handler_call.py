@@ -12,7 +12,8 @@ A *call* runs a handler on one timer, or on the pending messages in order. It do
    that has sends or results. It also ends before a message that was stored after a timer was due, and when the session is
    forgotten.
 6. Before a failed event is retried, its running steps get `LAST_STEPS_S_MAX` to end, so that the retry does not repeat them.
-7. An event is *stopped* if its handler has got a stop, and raises `CancelledError`. It may also return, or fail as usual.
+7. An event is *stopped* if its handler has got a stop, and raises `CancelledError`. It may also return, or fail as usual. It
+   fails too if a branch has ended with the error of a request after the stop, and nothing has awaited that branch.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import nullcontext, suppress
+from functools import partial
 from itertools import islice
 from typing import Any, Final, Protocol
 
@@ -34,9 +36,11 @@ from trilogue.client.calls import tracer
 from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.calls.unfinished import Expression
-from trilogue.client.commits.commits import Parked, listed_seqs
+from trilogue.client.commits.commits import Parked, pack
 from trilogue.client.commits.state_log import commit_bytes_of
 from trilogue.client.values.collections.references import State
+from trilogue.durable.call_machine import RUNNING, CallPhase
+from trilogue.durable.handlers.call_start import NO_START, CallStart
 from trilogue.durable.handlers.context import SEND_OVERHEAD_BYTES, Context
 from trilogue.durable.handlers.emitting import Emitter
 from trilogue.durable.handlers.event import Event, EventWithHeaders
@@ -47,16 +51,16 @@ from trilogue.durable.handlers.tracebacks import traceback_of
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.awaited_calls import AwaitedCalls
 from trilogue.durable.replay.branches import Branch
-from trilogue.durable.replay.journal import Kind
+from trilogue.durable.replay.compensation import STOP_MESSAGE
+from trilogue.durable.replay.journal import JournalEntry, KeptMessage, Kind
 from trilogue.durable.replay.loop_hooks import Scope
 from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.recorder import Recorder
 from trilogue.durable.replay.stopping import Stop
 from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.retries import attempts_allowed_by
-from trilogue.durable.states import StateCodec, largest_fields
-from trilogue.durable.workers.call_waits import CallWaits, WaitingWorker, copy_message, has_stop, suspension_of, take_report
-from trilogue.durable.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession, WaitReport
+from trilogue.durable.states import StateCodec, constant_new_state, dump_new_state, largest_fields
+from trilogue.durable.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
 from trilogue.durable.workers.event_writers import EventWriters, may_have_stale_events
 
 # A call with more messages than this always gets an asyncio task. That is cheaper than checking each for an async method.
@@ -66,11 +70,24 @@ _new = tuple.__new__
 _new_result = CallResult.__new__  # Faster than calling the class.
 
 
-class Host(WaitingWorker, Protocol):
+class _StopMissed(asyncio.CancelledError):
+    """The handler has returned without getting its stop."""
+
+
+class Host(Protocol):
     """The worker services that a handler call uses."""
 
     limits: Limits
     resources: Resources
+
+    def now_us(self) -> int:
+        """Return the Unix time in microseconds."""
+
+    def warn(self, key: str, text: str) -> None:
+        """Report a probable mistake, once for each key."""
+
+    async def wait(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:
+        """Wait until `woken` is done, or until the time `due_us` unless that is 0. Suspend the call if it only waits."""
 
     async def is_newest(self, handled: HandledSession) -> bool:
         """Return whether the commit that this worker has cached is the session's newest."""
@@ -99,7 +116,6 @@ class HandlerCall:
         "_attempt",
         "_awaited",
         "_awaited_positions",
-        "_claimed_at",
         "_done_forgets",
         "_done_sends",
         "_done_state",
@@ -107,7 +123,6 @@ class HandlerCall:
         "_emitter",
         "_may_begin",
         "_steps",
-        "_stored_steps",
         "_waits",
         "_writers",
         "chain",
@@ -120,9 +135,9 @@ class HandlerCall:
         "is_answered",
         "is_async",
         "is_outdated",
-        "is_over",
         "is_refused",
         "limits",
+        "machine",
         "outcome",
         "own_sender",
         "results",
@@ -132,7 +147,9 @@ class HandlerCall:
         "sends",
         "sends_bytes",
         "session",
+        "start",
         "stop",
+        "stored_steps",
         "timers",
     )
 
@@ -169,14 +186,15 @@ class HandlerCall:
         self.is_refused = False
         self.chain: Sequence[str] = ()
         self.expressions: list[Expression] = []
-        self.is_over = False
+        self.machine = effect.machine
+        self.start = NO_START
         self.outcome: CallResult | None = None  # The return value of `run`.
         self._effect = effect
         # What the finished events have produced.
         self._done_state: State = commit.state if effect.state is None else effect.state
         self._done_sends: list[tuple[str, Content]] = []  # Also has the sends that leave with an awaited call.
         self._done_forgets = False
-        self._stored_steps = commit.steps  # Those of the first event, until it has finished.
+        self.stored_steps = commit.steps  # Those of the first event, until it has finished.
         # What the current event has recorded.
         self._awaited_positions: list[int] = []
         self._awaited: AwaitedCalls | None = None
@@ -185,12 +203,11 @@ class HandlerCall:
         self.stop: Stop | None = None
         self._attempt: Attempt | None = None
         self.scope: Scope | None = None
-        self._claimed_at = -1  # The last handled seq when this call last claimed the session.
 
     async def run(self) -> CallResult:
         """Handle the events, capturing any handler exception in the result. Never suspends unless the handler is async."""
         handler = self.handled.handler
-        now_us = self.host.now_us
+        now_us, machine = self.host.now_us, self.machine
         function = handler.function
         context = Context(self)
         codec = StateCodec(handler.state, self.host.warn, self._effect.splits)
@@ -204,13 +221,8 @@ class HandlerCall:
             for event in self._events():
                 self.event = event
                 self.chain = ()
-                if self.scope is not None:
-                    self.scope.branches = None
-                    self.scope.context = context
-                if self._stored_steps:
-                    self._own_attempt()  # A replay must see the handler's first timers.
-                if self._stored_steps or self.handled.signals:
-                    self.signalled()
+                if self.scope is not None or self.stored_steps:
+                    self._prepare_event(context, codec)
                 if may_discard:
                     self.emitter()
                 if spans is not None:
@@ -220,10 +232,9 @@ class HandlerCall:
                     await returned  # type: ignore[misc]  # `is_async` says that it is awaitable
                 elif returned is not None and inspect.isawaitable(returned):
                     raise UsageError("the handler returned an awaitable: write it as `async def`")
+                if machine.phase is not RUNNING:
+                    await self._returned_with_stop()
                 has_recorded = self._attempt is not None
-                if self.stop is not None:
-                    self._check_stop(self.stop)
-                    await self._finish_stop(self.stop)
                 if has_recorded or self.expressions:
                     self._check_event()
                 state, context.state = codec.save(context.state)
@@ -234,25 +245,54 @@ class HandlerCall:
                     break
             if self._emitter is not None:
                 self._emitter.end(has_returned=True)
-            self._stored_steps = {}
+            self.stored_steps = {}
             self._attempt = self._awaited = None
         except InvariantBroken:
             raise
         except BaseException as error:  # Also catches `sys.exit`, `GeneratorExit`, and awaiting a cancelled task.
             if span is not None:
                 span.__exit__(type(error), error, error.__traceback__)
-            if self._steps is not None and self._steps.is_working and isinstance(error, Exception):
+            has_got_stop = machine.phase is CallPhase.STOPPING
+            if self._steps is not None and self._steps.is_working and isinstance(error, Exception) and not has_got_stop:
                 await self._await_last_steps(self._steps, error)
-            if self.stop is not None and not self.is_over and not isinstance(error, GeneratorExit):
-                self.outcome = await self._failed_with_stop(self.stop, error)
+            if machine.phase is CallPhase.STOP_DUE:
+                self.outcome = self._ended_without_stop(error)
+            elif has_got_stop and not isinstance(error, GeneratorExit):
+                self.outcome = await self._failed_with_stop(error)
             else:
                 self.outcome = self._failed(error)
         else:
-            self.is_over = True
+            machine.end()
             self.outcome = self._result()
         if self.scope is not None:
             self.scope.leave()
         return self.outcome
+
+    def _prepare_event(self, context: Context, codec: StateCodec) -> None:
+        """Prepare an event that may make requests, so that all its attempts start from the same state (``call_start``)."""
+        kind = self.handled.handler.state
+        if self.scope is not None:
+            self.scope.branches = None
+            self.scope.context = context
+        self.machine.event_began(self.event.seq)
+        self.start = NO_START
+        if self.stored_steps:
+            journal = self._own_attempt().journal  # A replay must see the handler's first timers.
+            self.start = self._recorded_start
+            if journal.get(Kind.STOPPED, "") is not None:
+                self.machine.stop_stored()
+        if self.machine.phase is not RUNNING:
+            self.signalled()
+        if self._done_state:
+            if codec.has_drawn and self.cursor == self._effect.commit.cursor:  # The next commit stores the new fields.
+                self._done_state, context.state = codec.save(context.state)
+        elif self.start.state:
+            with suppress(UsageError):  # A deploy may have changed the class, which a new actor need not survive.
+                context.state = codec.load(self.start.state)
+            if codec.has_drawn:
+                self.start = self.start._replace(state=dump_new_state(kind, context.state))
+        elif constant_new_state(kind) is None:
+            self.start = self.start._replace(state=dump_new_state(kind, context.state))
 
     async def _await_last_steps(self, steps: Steps, error: Exception) -> None:
         """Apply rule 6."""
@@ -268,28 +308,70 @@ class HandlerCall:
                 async with asyncio.timeout(LAST_STEPS_S_MAX):
                     await steps.idle()
 
-    def _check_stop(self, stop: Stop) -> None:
-        if stop.was_overtaken:
-            text = f"a stopped call to {self.session!r} has returned before the place of its stop, so it did not compensate"
-            self.warn("overtaken stop", f"{text}: do all I/O in steps")
-            raise asyncio.CancelledError
+    async def _returned_with_stop(self) -> None:
+        if self.machine.phase is CallPhase.STOP_DUE:
+            raise _StopMissed
+        if self.machine.phase is CallPhase.STOPPING:
+            await self._finish_stop(has_sends=bool(self.sends))
 
-    async def _finish_stop(self, stop: Stop) -> None:
+    async def _finish_stop(self, *, has_sends: bool = False) -> None:
+        """Wait for what the stop has begun, because the handler has ended."""
+        assert self.stop is not None
+        assert self.stop.compensation is not None
+        await self.stop.compensation.await_branches()
+        if has_sends:
+            await self.stop.compensation.join_threads()
         if self._awaited is not None:
             self._awaited.pass_on_stop()
-        await stop.finish()
+        await self.stop.await_children()
 
-    async def _failed_with_stop(self, stop: Stop, error: BaseException) -> CallResult:
+    def _ended_without_stop(self, error: BaseException) -> CallResult:
+        """Apply rule 5 of ``stopping``."""
+        stop, has_returned = self.stop, isinstance(error, _StopMissed)
+        if stop is None and self._attempt is not None and self.scope is not None and self.scope.has_task:
+            return self.end()  # The stop has only just arrived, so the next attempt begins with it.
+        must_restart = self._awaited is not None and self._awaited.must_restart
+        is_out_of_reach = not self.stored_steps if stop is None else stop.is_out_of_reach
+        if must_restart or not (has_returned or is_out_of_reach):
+            return self._failed(error)
+        if stop is not None and stop.move_earlier():
+            return self.end()
+        if stop is not None and stop.is_recorded:
+            text = f"a stopped call to {self.session!r} has returned before the place of its stop, so it did not compensate"
+            self.warn("overtaken stop", f"{text}: do all I/O in steps")
+        return self._stopped()
+
+    async def _failed_with_stop(self, error: BaseException) -> CallResult:
         """Apply rule 7."""
+        attempt = self._own_attempt()
         try:
-            await self._finish_stop(stop)
+            await self._finish_stop()
         except (Exception, Superseded) as unstopped:
             return self._failed(error if isinstance(unstopped, Superseded) and isinstance(error, Exception) else unstopped)
-        is_stopped = isinstance(error, asyncio.CancelledError) and (stop.is_delivered or stop.was_overtaken)
-        if not is_stopped and (not stop.is_out_of_reach or (self._awaited is not None and self._awaited.must_restart)):
-            return self._failed(error)
-        result = self.end("the call was stopped")
-        return result._replace(waits=(result.waits or WaitReport())._replace(is_stopped=True))
+        failures = attempt.failures.after_stop()
+        if isinstance(error, asyncio.CancelledError):
+            if (dropped := next((one.error for one in failures if one.is_unawaited), None)) is None:
+                self._warn_of_unreached_steps(attempt)
+                return self._stopped()
+            error = dropped
+        return self._failed(error)._replace(is_undoing=bool(failures))
+
+    def _warn_of_unreached_steps(self, attempt: Attempt) -> None:
+        requested = () if self._steps is None else self._steps.requested
+        for entry in attempt.journal.entries:
+            if (
+                entry.kind == Kind.RETURNED
+                and entry.place
+                and isinstance(entry.subject, str)
+                and entry.subject not in requested
+            ):
+                text = f"a call to {self.session!r} was stopped before it got to its finished step {entry.subject!r} again"
+                advice = "undo it by hand, and let a deploy add waits only after the steps that running calls have made"
+                self.warn(f"unreached step {self.session}", f"{text}, so that was not compensated: {advice}")
+                return
+
+    def _stopped(self) -> CallResult:
+        return self.end(STOP_MESSAGE)._replace(is_stopped=True)
 
     def _failed(self, error: BaseException) -> CallResult:
         if self._awaited is not None and self._awaited.must_restart and self._effect.claiming is not Claiming.NEVER:
@@ -346,7 +428,7 @@ class HandlerCall:
 
     def end(self, reason: str | None = None, attempts_max: int | None = None) -> CallResult:
         """Abort the current event and return the results to commit. With a `reason`, the event counts as failed."""
-        self.is_over = True
+        self.machine.end()
         if self._emitter is not None:
             self._emitter.end(has_returned=False)
         if self._attempt is not None:
@@ -360,6 +442,11 @@ class HandlerCall:
         timer, text = self._effect.timer, reason[-self.host.limits.parked_text_max :]
         failure = Parked(text, self.host.now_us(), self.cursor + (not timer), timer)
         return self._result(failure)._replace(attempts_max=attempts_max)
+
+    @property
+    def is_over(self) -> bool:
+        """See `RunningCall`."""
+        return self.machine.is_over
 
     @property
     def committed_state(self) -> State:
@@ -401,17 +488,15 @@ class HandlerCall:
     @property
     def can_claim(self) -> bool:
         """Whether the call is running, is allowed to claim the session, and has not yet claimed it for this event."""
-        return not self.is_over and self._claimed_at != self.cursor and self._effect.claiming is not Claiming.NEVER
+        return self.machine.needs_claim(self.cursor) and self._effect.claiming is not Claiming.NEVER
 
     async def claim(self) -> None:
         """Commit the finished events with a claim on the session. If that commit fails, the call is over."""
-        if not self.can_claim:
-            return
-        result = self._result()._replace(is_claim=True)
-        if await self.host.keep(self.handled, result):
-            self._claimed_at = result.cursor
-        else:
-            self.is_over = True
+        if self.can_claim:
+            await self.send_calls()
+
+    async def _commit(self, result: CallResult) -> None:
+        self.machine.commit_written(result.cursor, is_stored=await self.host.keep(self.handled, result))
 
     def _own_scope(self) -> Scope:
         if self.scope is None:
@@ -421,9 +506,32 @@ class HandlerCall:
     def _own_attempt(self) -> Attempt:
         """Return the attempt at the current event. A call has only one, because it ends after an event that makes requests."""
         if self._attempt is None:
-            recorder = Recorder(self._stored_steps, self._effect.journal, self._effect.may_log, self._room_bytes)
-            self._attempt = Attempt(self, recorder, self._own_scope().own_branches())
+            recorder = Recorder(self.stored_steps, self._effect.journal, self._effect.may_log, self._room_bytes)
+            commit = self._effect.commit
+            has_begun = self.stored_steps or (commit.claim is not None and self.cursor == commit.cursor)
+            may_lag = bool(has_begun) and commit.suspension is None
+            self._attempt = Attempt(self, recorder, self._own_scope().own_branches(), may_lag=may_lag)
         return self._attempt
+
+    @property
+    def _recorded_start(self) -> CallStart:
+        entry = self._own_attempt().journal.get(Kind.STARTED, "")
+        return NO_START if entry is None else CallStart(*entry.value[: len(CallStart._fields)])
+
+    def _requesting_attempt(self) -> Attempt:
+        """Return the attempt, whose journal now has what the event has seen at its start."""
+        attempt, recorded, start = self._own_attempt(), self._recorded_start, self.start
+        may_vary = start != recorded
+        if not (self._done_state or start.state):
+            start = start._replace(state=constant_new_state(self.handled.handler.state) or b"")
+        if self.runner is not None:
+            start = self.runner.with_defaults(start, self.event.body)
+        if start != recorded:
+            with suppress(MessageTooLarge):
+                attempt.recorder.check_room(len(pack(start)))
+                attempt.recorder.add(JournalEntry(Kind.STARTED, "", 0, start), is_decisive=may_vary)
+                self.start = start
+        return attempt
 
     def drawing_branch(self) -> Branch:
         """See `RunningCall`."""
@@ -434,7 +542,7 @@ class HandlerCall:
     def steps(self) -> Steps:
         """See `RunningCall`."""
         if self._steps is None:
-            self._steps = Steps(self._own_attempt(), self._work)
+            self._steps = Steps(self._requesting_attempt(), self._work)
             if self._emitter is not None:
                 self._emitter.follow(self._steps)
         return self._steps
@@ -456,7 +564,7 @@ class HandlerCall:
         """See `RunningCall`."""
         if self._awaited is None:
             chain = self.chain if self.runner is None else [*self.chain, self.session]
-            self._awaited = AwaitedCalls(self._own_attempt(), self, chain)
+            self._awaited = AwaitedCalls(self._requesting_attempt(), self, chain)
         return self._awaited
 
     # ------------------------------------------------------------------ waits and stops
@@ -464,7 +572,7 @@ class HandlerCall:
     def waits(self) -> WaitRunner:
         """See `RunningCall`."""
         if self._waits is None:
-            self._waits = CallWaits(self._own_attempt(), self.host, self.handled, self.event.seq).waits
+            self._waits = WaitRunner(self._requesting_attempt(), partial(self.host.wait, self.handled))
             self.copy_message()
         return self._waits
 
@@ -474,39 +582,55 @@ class HandlerCall:
         return self.event.at_us if self._waits is None else max(self.event.at_us, self._waits.woken_us)
 
     def signalled(self) -> None:
-        """Give the current event its new signals, and its stop."""
+        """Act on the machine's new signals, and on its stop."""
         if self.is_over or self.scope is None or not self.scope.has_task:
             return
-        if self.stop is None and has_stop(self._attempt, self.handled, self.event.seq):
+        if self.stop is None and self.machine.phase is CallPhase.STOP_DUE and self.scope.context is not None:
             self.stop = Stop(self._own_attempt())
         if self._waits is not None:
-            self._waits.signalled()
+            self._waits.wake()
 
     def stop_call(self, call: OutgoingCall, seq: int) -> Awaitable[None]:
         """See `AwaitingHost`."""
         return self.host.stop_call(call, seq)
 
     def copy_message(self) -> bool:
-        """Add the event's message to the journal, and return whether it was added."""
-        return copy_message(self._own_attempt(), self.event, self.sender_id)
-
-    @property
-    def is_waiting(self) -> bool:
-        """Whether any branch is in a sleep, or waits for a signal."""
-        return self._waits is not None and self._waits.is_waiting
+        """Add the event's message to the journal (``long_calls``, rule 37). Return whether it was added."""
+        event, recorder = self.event, self._own_attempt().recorder
+        if event.timer or recorder.journal.get(Kind.MESSAGE, "") is not None:
+            return False
+        headers = event.packed_headers if type(event) is EventWithHeaders else b""
+        with suppress(MessageTooLarge):
+            recorder.check_room(len(event.body) + len(headers))
+            recorder.add(JournalEntry(Kind.MESSAGE, "", 0, KeptMessage(self.sender_id, event.at_us, event.body, headers)))
+            return True
+        return False
 
     @property
     def journal_entries(self) -> int:
         """The length of the current event's journal."""
         return 0 if self._attempt is None else len(self._attempt.journal.entries)
 
-    def suspend(self, after_us: int) -> CallResult | None:
-        """End the call and return what to commit, if its event only waits, and is not due until the time `after_us`."""
-        if self._waits is None or self.is_over or (suspension := suspension_of(self._waits, self.stop, after_us)) is None:
+    def suspend(self, brief_us: int) -> CallResult | None:
+        """End the call and return what to commit, if its event only waits, and is not due within `brief_us`."""
+        if self._waits is None or self.is_over:
+            return None
+        now_us = self.now_us()
+        if self.sends and not self._own_attempt().order.recorded and self.machine.waits_beyond(now_us + brief_us):
+            self._warn_of_held_sends()
+        is_idle = self._waits.only_waits and (self.stop is None or not self.stop.has_children)
+        if not is_idle or not self.machine.suspend(now_us, brief_us):
             return None
         result = self.end()
         self._waits.unwind()
-        return result._replace(waits=(result.waits or WaitReport())._replace(suspension=suspension))
+        return result
+
+    def _warn_of_held_sends(self) -> None:
+        has_left = self._awaited is not None or self._own_attempt().journal.left
+        for session, _ in (self.awaited_calls().held_back() if has_left else self.sends)[:1]:
+            text = f"a call to {self.session!r} waits, but what it has sent to {session!r} leaves only when the call ends"
+            advice = "await the call to that actor, or send the message in a step, or else send it after the wait"
+            self.warn(f"held send {self.handled.handler.pattern}", f"{text}: {advice}")
 
     # ------------------------------------------------------------------ commits
 
@@ -528,16 +652,9 @@ class HandlerCall:
         self._awaited_positions += [len(self._done_sends) + position for position in awaited_positions]
         self._done_sends += sends
 
-    def call_seqs(self) -> tuple[int, Sequence[Any]]:
-        """See `AwaitingHost`."""
-        return listed_seqs(self.handled.call_seqs)
-
     async def send_calls(self) -> None:
         """See `AwaitingHost`. A commit that only repeats the claim is not written."""
-        if await self.host.keep(self.handled, self._result()._replace(is_claim=True)):
-            self._claimed_at = self.cursor
-        else:
-            self.is_over = True
+        await self._commit(self._result()._replace(is_claim=True))
 
     async def outcome_of(self, call: OutgoingCall, seq: int) -> bytes:
         """See `AwaitingHost`."""
@@ -559,22 +676,23 @@ class HandlerCall:
 
     async def keep(self) -> None:
         """See `AttemptHost`."""
-        if not self.is_over and not await self.host.keep(self.handled, self._result()):
-            self.is_over = True
+        if not self.is_over:
+            await self._commit(self._result())
 
     def _result(self, failure: Parked | None = None) -> CallResult:
         sends, self._done_sends = self._done_sends, []
         results, self.results = self.results, {}
-        results.pop(self.cursor + 1, None)  # The event may have failed after its method returned.
+        if self.cursor + 1 in results:  # The method has returned, but its event may yet fail.
+            self.results[self.cursor + 1] = results.pop(self.cursor + 1)
         timers = self.timers.finished() if self.timers.is_used else self._effect.commit.timers
         result = _new_result(
-            CallResult, self.cursor, self._done_state, timers, self._stored_steps, self._effect.timer, sends, results, failure
+            CallResult, self.cursor, self._done_state, timers, self.stored_steps, self._effect.timer, sends, results, failure
         )
         if self._attempt is not None:
             steps, entries = self._attempt.recorder.report()
             result = result._replace(steps=steps, journal=entries)
-        if self._waits is not None or self.stop is not None:
-            result = result._replace(waits=take_report(self._waits, self.stop, self.event.seq))
+        if self.machine.waits is not None:
+            result = result._replace(waits=self.machine.report())
         if self._awaited is not None:
             positions, self._awaited_positions = self._awaited_positions, []
             self._recount_sends()

@@ -5,7 +5,8 @@
     the event's due time, and its later messages and timers wait. If the commit is due, the event runs again.
 35. A call continues or commits on top of a commit that only adds signals, as in rule 22. But if the call has not yet committed
     the timeout of a wait for such a signal, the signal came first, and the event starts again.
-36. A stopped event ends without a retry or a dead letter. If it has no journal, it does not run again.
+36. A stop that is stored before its event's end always takes effect: a call that has not known of it is discarded. A stopped
+    event ends without a retry or a dead letter. It runs again only if a journal or a claim shows that it may have begun a step.
 37. The journal of a long event has a copy of its message. That is used once retention has removed the original.
 """
 
@@ -13,11 +14,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from trilogue.client.commits.commits import NO_LOGS, HandlerCommit
+from trilogue.client.commits.commits import NO_LOGS, HandlerCommit, Parked
 from trilogue.client.commits.signals import STOP, CallSignal, Timeouts, remaining, with_taken
+from trilogue.durable.call_machine import WaitReport
 from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.replay.journal import KeptMessage, Kind
-from trilogue.durable.workers.effects import WaitReport
+from trilogue.durable.workers.effects import CallResult, HandledSession
+from trilogue.durable.workers.pending_events import next_message
 
 
 def is_due(commit: HandlerCommit, now_us: int) -> bool:
@@ -44,9 +47,24 @@ def precede(signals: Sequence[CallSignal], timed_out: Timeouts) -> bool:
     return any(one.token not in timed_out.get((one.seq, one.name), (one.token,)) for one in signals)
 
 
-def first_stopped(commit: HandlerCommit) -> int | None:
-    """Return the seq of the first message that has a stop, and no journal (rule 36)."""
-    begun = commit.cursor + bool(commit.steps and not commit.steps_timer)
+def overtakes_stop(signals: Sequence[CallSignal], cursor: int, failure: Parked | None, known_seq: int = 0) -> bool:
+    """Return whether progress up to `cursor`, or this failure, concerns a stopped event other than `known_seq` (rule 36)."""
+    upto = cursor if failure is None else max(cursor, failure.seq)
+    return any(one.name == STOP and one.seq <= upto and one.seq != known_seq for one in signals)
+
+
+def is_late(signals: Sequence[CallSignal], result: CallResult) -> bool:
+    """Return whether the result must be discarded, because one of these signals was stored first (rules 35 and 36)."""
+    report = result.waits or WaitReport()
+    return precede(signals, report.timed_out) or overtakes_stop(signals, result.cursor, result.failure, report.stop_seq)
+
+
+def first_stopped(handled: HandledSession, commit: HandlerCommit) -> int | None:
+    """Return the seq of the first message that has a stop, and need not run again (rule 36). The next one must be buffered."""
+    handler, has_begun = handled.handler, bool(commit.steps)
+    if not has_begun and commit.claim is not None and handler.is_async:
+        has_begun = handler.runner is None or handler.runner.may_wait(next_message(handled, commit.cursor).body)
+    begun = commit.cursor + (has_begun and not commit.steps_timer)
     return min((one.seq for one in commit.signals if one.name == STOP and one.seq > begun), default=None)
 
 

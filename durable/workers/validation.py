@@ -16,6 +16,8 @@ def validate_sessions(sessions: Sessions, idle: Mapping[str, HandledSession], id
     """Raise `InvariantBroken` unless each session fits its phase, and the dispatcher's collections agree with the sessions."""
     busy = sessions.busy.values()
     for handled in (*busy, *idle.values()):
+        if handled.machine is not None:
+            handled.machine.validate()
         for holds, rule in _rules_of(handled):
             if not holds:
                 violated("session {!r} in phase {} breaks the rule: {}", handled.session, handled.phase.name, rule)
@@ -37,7 +39,7 @@ def _rules_of(handled: HandledSession) -> Iterator[tuple[bool, str]]:
     yield (phase is Phase.SENDING) == (handled.sends_in_flight > 0), "sends are in flight exactly while it is sending"
     if handled.unsent:
         yield handled.refused and phase in (Phase.SENDING, Phase.DELAYED), "only refused sends wait"
-    if handled.is_called or handled.results:
+    if handled.machine is not None or handled.results:
         yield phase is RUNNING or RUNNING in TRANSITIONS[phase], "it has no call in a phase between calls"
     if runs or handled.waiting_bytes:
         yield handled.waiting_bytes == sum(run.size_bytes for run in runs), "the buffer's size is that of its runs"
@@ -49,7 +51,7 @@ def _rules_of(handled: HandledSession) -> Iterator[tuple[bool, str]]:
         yield not runs and handled.party is None and handled.stored is None, "it holds no messages, turn or state"
         yield commit is not None and not handled.is_new and not handled.is_stale, "it has a stored commit"
     elif phase is RUNNING:
-        yield handled.is_called and not handled.results, "it has a call, whose results have all been taken"
+        yield handled.machine is not None and not handled.results, "it has a call, whose results have all been taken"
     elif phase is Phase.REBASING:
         yield commit is None, "it has dropped its commit"
     elif phase in BLOCKED and phase not in (Phase.LOADING, Phase.DELAYED):

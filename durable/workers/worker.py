@@ -67,6 +67,7 @@ from trilogue.durable.catalogue.publishing import check_class_names, publish_cla
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.resources import Resources, opened
 from trilogue.durable.replay import loop_hooks
+from trilogue.durable.replay.step_runs import current_run
 from trilogue.durable.retries import is_expected, needs_newer_code
 from trilogue.durable.workers.call_outcomes import CallOutcomes
 from trilogue.durable.workers.call_tasks import Children, Isolation, RunningCalls, SuspensionPolicy
@@ -591,7 +592,7 @@ class _PartitionWorker:
             if (writer := self._events.by_session.get(effect.handled.session)) is None:
                 self._write_commit(effect)
             else:
-                writer.then(partial(self._write_commit, effect))
+                writer.then(partial(self._write_commit, effect), is_claim=effect.commit.claim is not None)
         elif isinstance(effect, CallHandlerEffect):
             needs_task = (effect.handled.handler.is_async and may_wait(effect)) or effect.claiming is _CLAIMS_FIRST
             if needs_task or not self._dispatcher.begin_call(effect):
@@ -821,17 +822,17 @@ class _PartitionWorker:
             text = f"the handler of session {effect.handled.session!r} has blocked its worker for {took_s:.1f} s"
             self.warn("slow", f"{text}: make the handler async, and do slow work in ctx.once")
 
-    def _plain_call_spawned(self, task: asyncio.Task[Any], module: str) -> None:
+    def _plain_call_spawned(self, task: asyncio.Task[Any], module: str) -> bool:
         if self._plain_handled is not None:
             children = Children(self, self._plain_handled)
             children.add(task, module)
             children.check_soon()
+        return False
 
     def _report(self, dispatcher: Dispatcher, handled: HandledSession, result: CallResult | None) -> None:
         if result is not None and (failure := result.failure) is not None and handled.commit is not None:
-            is_stopped = result.waits is not None and result.waits.is_stopped
             what = f"timer {failure.timer!r}" if failure.timer else f"message {failure.seq}"
-            if result.error is None and not is_stopped:
+            if result.error is None and not result.is_stopped:
                 logger.warning("%s has failed at %s (see `trilogue handlers status`): %s", handled.sender, what, failure.reason)
             elif result.error is not None and not is_expected(result.error):
                 logger.warning("%s has failed at %s, whose caller gets the error: %s", handled.sender, what, failure.reason)
@@ -897,9 +898,15 @@ class _PartitionWorker:
             result, error = await asyncio.wrap_future(outcome)
         finally:
             self._threads.release(reserve)
+            if outcome.running() and (step := current_run.get()) is not None:
+                step.join = partial(self._join, outcome)
         if error is not None:
             raise error
         return result
+
+    async def _join(self, outcome: Future[Any], timeout_s: float) -> bool:
+        await asyncio.wait([asyncio.wrap_future(outcome)], timeout=timeout_s)
+        return outcome.done()
 
     async def keep(self, handled: HandledSession, result: CallResult) -> bool:
         stored: asyncio.Future[bool] = self._loop.create_future()

@@ -105,7 +105,7 @@ export interface CallHandle {
    * when `signal` aborts. It resumes by itself after a lost connection or an expired token.
    */
   events(options?: { after?: number; signal?: AbortSignal }): AsyncGenerator<CallEvent, void, undefined>
-  /** Cancels or stops the call, and resolves to false if it has ended first. With `running: false`, a begun call runs on. */
+  /** Cancels or stops the call, or resolves to false if it has ended or got a stop. `running: false` spares a begun call. */
   cancel(options?: { running?: boolean }): Promise<boolean>
   /**
    * Stores a JSON value, by default true, for the call's `ctx.receive`: once, and after this handle's earlier signals.

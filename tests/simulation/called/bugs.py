@@ -29,8 +29,8 @@ BUGS = {
         16,
         HandlerCall,
         "_result",
-        "results.pop(self.cursor + 1, None)",
-        "pass",
+        "self.cursor + 1 in results",
+        "False",
     ),
     "a failed call keeps its state": Bug(
         1,

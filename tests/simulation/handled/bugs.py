@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import inspect
-import textwrap
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
 from handled.seeded_run import play
+from source_patches import patched
 from trilogue.actors.protocol.delivery import feeds
 from trilogue.actors.protocol.delivery.feeds import Feeds
 from trilogue.client.commits import commit_codec
@@ -106,7 +105,7 @@ BUGS = {
         "return commit.steps_timer, runs[:1]",
         "return commit.steps_timer or min(commit.timers, default=''), runs[:1]",
     ),
-    "a step is not stored": Bug(2, HandlerCall, "keep", "not await self.host.keep(self.handled, self._result())", "False"),
+    "a step is not stored": Bug(2, HandlerCall, "keep", "await self._commit(self._result())", "pass"),
     "sends of a failed event leave": Bug(
         1, HandlerCall, "_result", "= self._done_sends, []", "= self._done_sends + self.sends, []"
     ),
@@ -124,7 +123,7 @@ BUGS = {
     "a hung call is not cancelled": Bug(
         10, Dispatcher, "_watch_call", "self.effects.append(CancelCallEffect(handled))", "pass"
     ),
-    "an operator's alarm checks no call": Bug(10, Dispatcher, "fire_alarm", "must_check = True", "must_check = False"),
+    "an operator's alarm checks no call": Bug(10, Dispatcher, "fire_alarm", "machine.commit_doubted()", "pass"),
     "a slow call holds up the alarms": Bug(61, Dispatcher, "still_running", "self._waits.add(handled)", "pass"),
     "a retry never becomes due": Bug(1, Dispatcher, "_begin_next", "not 0 < parked.retry_us <= self.now_us", "True"),
     "stored attempts are forgotten": Bug(1, Failures, "after_failure", "before.attempts,", "0,"),
@@ -165,22 +164,9 @@ LOG_BUGS = {
 }
 
 
-@contextmanager
-def planted(bug: Bug) -> Iterator[None]:
+def planted(bug: Bug) -> AbstractContextManager[None]:
     """Plant the bug in the product for the duration of the block."""
-    right = getattr(bug.owner, bug.function)
-    text = textwrap.dedent(inspect.getsource(right))
-    for before, after in ((bug.right, bug.wrong), *bug.also):
-        assert text.count(before) == 1, f"{bug.function} has changed: update the bug's patch"
-        text = text.replace(before, after)
-    made: dict[str, Any] = {}
-    code = compile(text, "<planted>", "exec")
-    exec(code, right.__globals__, made)
-    setattr(bug.owner, bug.function, made[bug.function])
-    try:
-        yield
-    finally:
-        setattr(bug.owner, bug.function, right)
+    return patched(bug.owner, bug.function, [(bug.right, bug.wrong), *bug.also])
 
 
 def first_anomaly(bug: Bug, seeds: int = SEEDS, play: Callable[[int], Any] = play) -> tuple[int, str] | None:

@@ -314,7 +314,7 @@ class Shell:
     def _end(self, call: HandlerCall | None, result: rules.CallResult | None) -> None:
         if call is not None and self.calls.get(call.handled) is call:
             del self.calls[call.handled]
-            call.is_over = True
+            call.machine.end()
             self.happen(self.dispatcher.call_reported, call.handled, result)
 
     def sweep(self) -> None:

@@ -210,6 +210,17 @@ async def test_members_cannot_use_up_the_room_for_signals(system):
         assert (await ann("GET", call)).json == ["y" * 20_000]
 
 
+@in_system
+async def test_a_customer_cannot_use_up_the_room_of_a_manager(system):
+    async with shop(system) as (ann, _, boss):
+        call = await start(ann, "Order/a/ask", names=["first", "approval"])
+        statuses = [(await ann("POST", f"{call}/signals/tool%2F{number}", "x" * 30_000)).status for number in range(5)]
+        assert statuses == [200, 200, 200, 200, 429]
+        for name in ("approval", "first"):
+            assert (await boss("POST", f"{call}/signals/{name}", "y" * 30_000)).status == 200
+        assert (await ann("GET", call)).json == ["y" * 30_000] * 2
+
+
 @pytest.mark.parametrize(
     ("decorate", "cause"),
     [

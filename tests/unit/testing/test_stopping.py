@@ -171,7 +171,7 @@ def test_a_method_may_catch_its_stop_and_return(system):
     handle = trip.draft.start()
     system.settle()
     assert handle.cancel(running=True)
-    assert handle.cancel(running=True)
+    assert not handle.cancel(running=True)
     system.advance(minutes=1)
     assert handle.result() == "partial"
     assert trip.entries() == ["kept"]

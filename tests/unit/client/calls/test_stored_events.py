@@ -12,6 +12,7 @@ import pytest
 
 from history_checker import History, Kind, check_history, read_store
 from in_process_system import TOKEN, in_system
+from source_patches import fails_without
 from trilogue.actors.protocol.retention_policy import RetentionRule
 from trilogue.client import Client, Forbidden, Rights, new_token
 from trilogue.client.client import parts_of
@@ -20,7 +21,9 @@ from trilogue.client.connection import queries
 from trilogue.cluster import App, Context
 from trilogue.durable.bookkeeping.event_expiry import expire_events
 from trilogue.durable.management import operator_commands
-from trilogue.durable.workers import worker
+from trilogue.durable.workers import dispatcher, worker
+from trilogue.durable.workers.effects import ForeignClaims
+from trilogue.durable.workers.event_writers import EventWriter
 
 app = App("talks")
 runs = itertools.count()
@@ -92,6 +95,23 @@ async def test_a_former_worker_that_still_emits_adds_nothing_that_counts(system,
                 text = await handle.result()
                 await asyncio.sleep(4)
     assert first_word not in text
+    assert await values_of(events, shown) == await values_of(handle.events()) == text
+
+
+@fails_without(EventWriter, "_store", "actions = self._history", "actions = actions if records else self._history")
+@pytest.mark.parametrize(("words", "pause_s"), [(1, 30), (2, 20)], ids=["after its last event", "between its events"])
+@in_system
+async def test_a_worker_that_finds_a_rival_s_events_beside_its_own_claim_keeps_serving(system, words, pause_s):
+    """The rival does not claim the session, as if the first worker were frozen and its claim had expired."""
+    async with system.working(app):
+        handle = await system.client.actor(Talk, "t").stream.start(words, pause_s)
+        events = handle.events()
+        shown = await first_values(events, 2)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(dispatcher, "watch_claim", lambda one, *_: setattr(one, "claims", ForeignClaims(expired=one.number)))
+            patch.setattr(worker._PartitionWorker, "still_running", lambda *_: None)
+            async with system.working(app, 1, 2, is_rival=True):
+                text = await handle.result()
     assert await values_of(events, shown) == await values_of(handle.events()) == text
 
 

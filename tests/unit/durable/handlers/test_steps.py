@@ -14,6 +14,7 @@ import msgpack
 import pytest
 
 from trilogue.client import UsageError
+from trilogue.durable.call_machine import CallMachine
 from trilogue.durable.replay import loop_hooks
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.once import Steps
@@ -33,7 +34,7 @@ class Crash(BaseException):
 class Disk:
     """The committed records of one event. Each commit has two crash points, and `crashes` selects among them."""
 
-    is_over = False
+    machine = CallMachine()
 
     def __init__(self, *crashes):
         self.committed, self._crashes, self._point = {}, crashes, 0

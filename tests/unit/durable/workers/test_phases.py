@@ -219,7 +219,7 @@ def test_each_phase_can_be_reached_from_every_other() -> None:
     [
         ("phase", Phase.READY, "next step"),
         ("phase", Phase.READING, "between calls"),
-        ("is_called", False, "it has a call"),
+        ("machine", None, "it has a call"),
         ("sends_in_flight", 1, "in flight"),
         ("waiting_bytes", 1, "buffer's size"),
         ("party", None, "is active"),

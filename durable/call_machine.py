@@ -1,0 +1,296 @@
+"""The state machine that owns a running call. Pure.
+
+The dispatcher creates one for each call, and gives it the signals and stops that are stored. The call's task gives it all other
+inputs. Nothing else records whether the call is claimed, waiting, stopping, suspended or over. Rules:
+
+1. A signal goes to the earliest open wait with its name, at the moment at which that wait's branch gets its outcome. Nothing is
+   reserved, so signals keep their order whichever wait is cancelled.
+2. A wait times out only while no signal with its name is left. The timeout still loses to a signal that is stored before its
+   commit (``long_calls``, rule 35).
+3. A call is suspended only while none of its waits is *ready* to end, and no stop is due. The suspension counts the signals
+   that this machine has left, so any other signal makes the commit due.
+4. A call gets its stop once. A call that ends without knowing of its stop runs again (``long_calls``, rule 36).
+5. A claim lasts for one event. A call whose commit was not stored is over.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import IntEnum, auto
+from typing import Any, Final, NamedTuple
+
+from trilogue.actors.protocol.invariants import require, violated
+from trilogue.client.commits.signals import LISTED_NAMES_MAX, STOP, CallSignal, Suspension, Taken, Timeouts, stop_of
+
+
+class CallPhase(IntEnum):
+    """Where a call is between its beginning and its last report."""
+
+    RUNNING = auto()
+    STOP_DUE = auto()  # The current event has a stop, which its handler has not got yet.
+    STOPPING = auto()  # The handler has got the stop.
+    SUSPENDED = auto()
+    ENDED = auto()
+
+
+class CallInput(IntEnum):
+    """The kinds of inputs. Each has a method of `CallMachine`."""
+
+    EVENT_BEGAN = auto()
+    SIGNAL_STORED = auto()
+    STOP_STORED = auto()
+    STOP_DELIVERED = auto()
+    WAIT_BEGAN = auto()
+    TIMER_DUE = auto()
+    WAIT_ANSWERED = auto()  # It has taken a signal, or has timed out.
+    WAIT_ENDED = auto()
+    COMMIT_STORED = auto()
+    SUSPEND = auto()
+    END = auto()
+
+
+# Every call reads these, and a global is several times faster to read than an enum's attribute.
+RUNNING: Final = CallPhase.RUNNING
+_SUSPENDED: Final = CallPhase.SUSPENDED
+_END: Final = CallInput.END
+
+_ANY_TIME: Final = CallInput.SIGNAL_STORED, CallInput.STOP_STORED, CallInput.WAIT_ENDED, CallInput.COMMIT_STORED
+_UNTIL_OVER: Final = *_ANY_TIME, CallInput.WAIT_BEGAN, CallInput.TIMER_DUE, CallInput.WAIT_ANSWERED
+
+CALL_TRANSITIONS: Final[Mapping[CallPhase, Mapping[CallInput, CallPhase]]] = {
+    CallPhase.RUNNING: {
+        **dict.fromkeys((*_UNTIL_OVER, CallInput.EVENT_BEGAN), CallPhase.RUNNING),
+        CallInput.STOP_STORED: CallPhase.STOP_DUE,
+        CallInput.SUSPEND: CallPhase.SUSPENDED,
+        CallInput.END: CallPhase.ENDED,
+    },
+    CallPhase.STOP_DUE: {
+        **dict.fromkeys(_UNTIL_OVER, CallPhase.STOP_DUE),
+        CallInput.STOP_DELIVERED: CallPhase.STOPPING,
+        CallInput.END: CallPhase.ENDED,
+    },
+    CallPhase.STOPPING: {
+        **dict.fromkeys(_UNTIL_OVER, CallPhase.STOPPING),
+        CallInput.SUSPEND: CallPhase.SUSPENDED,
+        CallInput.END: CallPhase.ENDED,
+    },
+    CallPhase.SUSPENDED: dict.fromkeys((*_ANY_TIME, CallInput.END), CallPhase.SUSPENDED),
+    # A handler that ignores its cancellation goes on to its next event.
+    CallPhase.ENDED: dict.fromkeys((*_ANY_TIME, CallInput.EVENT_BEGAN, CallInput.END), CallPhase.ENDED),
+}
+"""The phase that follows each input. An input that a phase lacks breaks an invariant."""
+
+
+class WaitReport(NamedTuple):
+    """What a call's waits and its stop have done since its previous report (``long_calls``)."""
+
+    taken: Taken = {}  # noqa: RUF012
+    timed_out: Timeouts = {}  # noqa: RUF012
+    suspension: Suspension | None = None
+    stop_seq: int = 0  # In the last report: the event whose stop the call has known of.
+
+
+@dataclass(slots=True, eq=False)
+class OpenWait:
+    """A sleep, or a wait for a signal. `due_us` is 0 if it has no timeout."""
+
+    name: str
+    is_sleep: bool
+    due_us: int = 0
+    is_due: bool = False
+
+
+@dataclass(slots=True)
+class _Waits:
+    """What only long calls have."""
+
+    signals: list[CallSignal] = field(default_factory=list)  # The stored ones that no wait has taken, and the stops.
+    open: dict[OpenWait, None] = field(default_factory=dict)
+    by_name: dict[str, dict[OpenWait, None]] = field(default_factory=dict)  # Without the sleeps.
+    overdue: dict[OpenWait, None] = field(default_factory=dict)  # Those that rule 2 has kept from timing out.
+    taken: dict[bytes, str] = field(default_factory=dict)
+    timed_out: dict[tuple[int, str], set[bytes]] = field(default_factory=dict)
+    suspension: Suspension | None = None
+    stop_seq: int = 0
+
+
+class CallMachine:
+    """One call of a handler. Its attributes have defaults instead of a constructor, because most calls change few of them."""
+
+    phase = RUNNING
+    is_over = False
+    seq = 0  # Of the current event, or 0 for a timer. It is kept only for calls that can get signals.
+    call_seqs: Sequence[Any] = ()  # The commit's `call_seqs`, when the call began or last claimed its session.
+    must_check = False  # True if the call's commit may be outdated.
+    must_renew = False  # True if its claim must be renewed.
+    waits: _Waits | None = None
+    _claimed_at = -1  # The last handled seq when the call last claimed its session.
+
+    def _enter(self, kind: CallInput) -> None:
+        if (phase := CALL_TRANSITIONS[self.phase].get(kind)) is None:
+            violated("a call in phase {} got the input {}", self.phase.name, kind.name)
+        self.phase = phase
+        self.is_over = phase >= _SUSPENDED
+
+    @property
+    def _own_waits(self) -> _Waits:
+        if self.waits is None:
+            self.waits = _Waits()
+        return self.waits
+
+    # ------------------------------------------------------------------ events, commits and claims
+
+    def event_began(self, seq: int) -> None:
+        """Note that the handler is called for this message."""
+        if seq != self.seq:
+            self._enter(CallInput.EVENT_BEGAN)
+            self.seq = seq
+            if self.waits is not None and stop_of(seq) in self.waits.signals:
+                self.stop_stored()
+
+    def commit_written(self, cursor: int, *, is_stored: bool) -> None:
+        """Note the outcome of a commit that the call has waited for. Such a commit has a claim (rule 5)."""
+        self._enter(CallInput.COMMIT_STORED if is_stored else _END)
+        if is_stored:
+            self._claimed_at = cursor
+
+    def needs_claim(self, cursor: int) -> bool:
+        """Return whether the call is running, and has not claimed its session for the event after this seq."""
+        return not self.is_over and self._claimed_at != cursor
+
+    def commit_doubted(self, *, must_renew: bool = False) -> None:
+        """Note that another writer may have stored a commit, and whether other workers may find the claim too old."""
+        self.must_check = True
+        self.must_renew |= must_renew
+
+    def commit_watched(self) -> None:
+        """Note that the dispatcher has acted on `commit_doubted`."""
+        self.must_check = self.must_renew = False
+
+    def end(self) -> None:
+        """End the call. Nothing that it does afterwards counts."""
+        self._enter(_END)
+
+    def report(self) -> WaitReport | None:
+        """Remove and return what the call's next commit must show, if anything."""
+        if (waits := self.waits) is None:
+            return None
+        report = WaitReport(waits.taken, waits.timed_out, waits.suspension, waits.stop_seq if self.is_over else 0)
+        waits.taken, waits.timed_out = {}, {}
+        return report if any(report) else None
+
+    # ------------------------------------------------------------------ signals and stops
+
+    def signals_stored(self, added: Sequence[CallSignal]) -> None:
+        """Note signals and stops for any of the session's calls. Give each only once."""
+        self._enter(CallInput.SIGNAL_STORED)
+        self._own_waits.signals += added
+        if any(one.seq == self.seq and one.name == STOP for one in added):
+            self.stop_stored()
+
+    def stop_stored(self) -> None:
+        """Note that the current event has a stop. A rebuild finds that only in the journal."""
+        self._enter(CallInput.STOP_STORED)
+        if not self.is_over:
+            self._own_waits.stop_seq = self.seq
+
+    def stop_delivered(self) -> None:
+        """Note that the handler gets its stop."""
+        self._enter(CallInput.STOP_DELIVERED)
+        self._own_waits.taken[stop_of(self.seq).token] = ""
+
+    # ------------------------------------------------------------------ waits
+
+    def wait_began(self, wait: OpenWait) -> None:
+        """Open a wait."""
+        self._enter(CallInput.WAIT_BEGAN)
+        self._own_waits.open[wait] = None
+        if not wait.is_sleep:
+            self._own_waits.by_name.setdefault(wait.name, {})[wait] = None
+
+    def timer_due(self, wait: OpenWait) -> None:
+        """Note that the wait's time has come. Repeat this if the wait continues."""
+        self._enter(CallInput.TIMER_DUE)
+        wait.is_due = True
+        if not self.is_ready(wait):
+            self._own_waits.overdue[wait] = None
+
+    def signal_taken(self, wait: OpenWait, refusal: str = "") -> None:
+        """Note that the wait has taken its `offer`, or has refused it for this reason."""
+        self._enter(CallInput.WAIT_ANSWERED)
+        if (signal := self.offer(wait)) is None:
+            violated("a wait has taken a signal that was not offered to it")
+        self._own_waits.signals.remove(signal)
+        self._own_waits.taken[signal.token] = refusal
+
+    def timed_out(self, wait: OpenWait) -> None:
+        """Note that a ready wait ends without a signal."""
+        self._enter(CallInput.WAIT_ANSWERED)
+        require(wait.is_due and self._next_signal(wait) is None, "a wait times out only if it is due and has no signal")
+        if not wait.is_sleep:  # The last commit still has the signals that were taken since.
+            self._own_waits.timed_out.setdefault((self.seq, wait.name), {*self._own_waits.taken})
+
+    def wait_ended(self, wait: OpenWait) -> None:
+        """Close a wait that has its outcome, or was cancelled."""
+        self._enter(CallInput.WAIT_ENDED)
+        waits = self._own_waits
+        del waits.open[wait]
+        waits.overdue.pop(wait, None)
+        if not wait.is_sleep:
+            del waits.by_name[wait.name][wait]
+            if not waits.by_name[wait.name]:
+                del waits.by_name[wait.name]
+
+    def _next_signal(self, wait: OpenWait) -> CallSignal | None:
+        signals = () if wait.is_sleep else self._own_waits.signals
+        return next((one for one in signals if one.name == wait.name and one.seq == self.seq), None)
+
+    def offer(self, wait: OpenWait) -> CallSignal | None:
+        """Return the signal that the wait may take now (rule 1)."""
+        is_earliest = not wait.is_sleep and next(iter(self._own_waits.by_name[wait.name])) is wait
+        return self._next_signal(wait) if is_earliest else None
+
+    def is_ready(self, wait: OpenWait) -> bool:
+        """Return whether the wait may take a signal or time out."""
+        return wait.is_due if self._next_signal(wait) is None else self.offer(wait) is not None
+
+    def waits_to_wake(self) -> list[OpenWait]:
+        """Return the waits that are ready for another reason than their own timer."""
+        waits = self._own_waits
+        names = dict.fromkeys(one.name for one in waits.signals if one.seq == self.seq and one.name in waits.by_name)
+        return [*(next(iter(waits.by_name[name])) for name in names), *filter(self.is_ready, waits.overdue)]
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether any wait is open."""
+        return self.waits is not None and bool(self.waits.open)
+
+    def waits_beyond(self, at_us: int) -> bool:
+        """Return whether a wait is open that is not ready, and is not due by this time."""
+        return any(not (0 < one.due_us <= at_us or self.is_ready(one)) for one in self._own_waits.open)
+
+    def suspend(self, now_us: int, brief_us: int) -> bool:
+        """Suspend a call whose branches all wait, unless rule 3 forbids it or a wait is due within `brief_us`."""
+        waits = self._own_waits
+        due_us = min((one.due_us for one in waits.open if one.due_us), default=0)
+        is_idle = waits.open and not 0 < due_us <= now_us + brief_us and not any(map(self.is_ready, waits.open))
+        if not is_idle or CallInput.SUSPEND not in CALL_TRANSITIONS[self.phase]:
+            return False
+        self._enter(CallInput.SUSPEND)
+        sleeps = [*{one.name: None for one in waits.open if one.is_sleep}]
+        seen = sum(one.seq == self.seq for one in waits.signals)
+        waits.suspension = Suspension(now_us, due_us, seen, sleeps[:LISTED_NAMES_MAX], [*waits.by_name][:LISTED_NAMES_MAX])
+        return True
+
+    def validate(self) -> None:
+        """Raise `InvariantBroken` if the state is inconsistent. This visits every wait, so only tests call it."""
+        waits = self.waits or _Waits()
+        named = [one for rivals in waits.by_name.values() for one in rivals]
+        require({*named} == {one for one in waits.open if not one.is_sleep}, "each open wait for a signal is under its name")
+        require(all(one.is_due and one in waits.open for one in waits.overdue), "an overdue wait is open and due")
+        require(len({one.token for one in waits.signals}) == len(waits.signals), "no signal is there twice")
+        require(all(one.name == STOP or one.token not in waits.taken for one in waits.signals), "a taken signal is gone")
+        require((waits.suspension is not None) == (self.phase is _SUSPENDED), "exactly a suspended call has a suspension")
+        require(self.phase is not RUNNING or stop_of(self.seq) not in waits.signals, "a stored stop is due or delivered")
+        require(self.phase is not RUNNING or not waits.stop_seq, "a call that knows of its stop begins no other event")

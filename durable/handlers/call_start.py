@@ -1,0 +1,74 @@
+"""Keeps what a call has seen at its start equal in all its attempts: a new actor's defaults, and the arguments.
+
+The journal gets a `CallStart` with the call's first request. What may differ in each attempt is serialized before the method
+runs, because the method may change it. Everything else is added only with that request, so other calls pay nothing for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
+
+from trilogue.actors.protocol.errors import InvalidArguments, UsageError
+from trilogue.client.calls.call_messages import CallMessage
+from trilogue.client.calls.interface import MethodInterface
+
+METHODS_CACHED_MAX: Final = 4_096
+
+
+class CallStart(NamedTuple):
+    """The order of the fields is the stored format."""
+
+    state: bytes = b""  # Set only if no commit had a state.
+    arguments: Mapping[str, bytes] = {}  # Those that the message alone does not determine (`Parameter.dump_seen`).
+
+
+NO_START: Final = CallStart()
+
+
+def with_varying_arguments(
+    start: CallStart, method: MethodInterface, call: CallMessage, values: Mapping[str, Any]
+) -> CallStart:
+    """Add the decoded `values` that have come from a validator or a factory."""
+    for name, only_as_default in _varying(method, call.is_json):
+        if name in values and name not in start.arguments and not (only_as_default and name in call.arguments):
+            start = _with_argument(start, name, method.values[name].dump_seen(values[name]))
+    return start
+
+
+def with_defaults(start: CallStart, method: MethodInterface, call: CallMessage) -> CallStart:
+    """Add the constant defaults of the omitted arguments, which a deploy or another process may compute differently."""
+    for name, parameter in method.values.items():
+        if name not in call.arguments and name not in start.arguments:
+            start = _with_argument(start, name, parameter.dump_constant_default())
+    return start
+
+
+def restored_arguments(start: CallStart, method: MethodInterface, call: CallMessage) -> dict[str, Any]:
+    """Return the arguments of a call that has begun before. Raises `InvalidArguments` only if their types no longer fit."""
+    known, others = {}, {}
+    for name in start.arguments.keys() & method.values.keys():
+        with suppress(UsageError):
+            known[name] = method.values[name].load_seen(start.arguments[name])
+    for name, encoded in call.arguments.items():
+        if name not in method.values:
+            others[name] = encoded
+        elif name not in known:
+            try:
+                known[name] = method.values[name].load_accepted(encoded)
+            except UsageError as error:
+                raise InvalidArguments(f"{method.label}: {error}") from None
+    return method.decode(others, call.is_json, known)
+
+
+def _with_argument(start: CallStart, name: str, seen: bytes | None) -> CallStart:
+    return start if seen is None else start._replace(arguments={**start.arguments, name: seen})
+
+
+@lru_cache(METHODS_CACHED_MAX)
+def _varying(method: MethodInterface, is_json: bool) -> list[tuple[str, bool]]:
+    """Return the parameters whose values may vary, each with whether only its default does."""
+    found = [(name, one.may_vary(is_plain_data=is_json), one.has_computed_default) for name, one in method.values.items()]
+    return [(name, not may_vary) for name, may_vary, has_computed_default in found if may_vary or has_computed_default]

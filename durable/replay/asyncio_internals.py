@@ -1,0 +1,190 @@
+"""Everything that the replay reads or replaces in asyncio without a public API. No other module may do so.
+
+Whatever a branch waits for that is not recognized here counts as busy. These inferences are released behaviour, and are frozen:
+a case that they cannot decide gets an error that asks for a name, and not another inference.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from enum import Enum, auto
+from functools import partial
+from types import AsyncGeneratorType, FrameType
+from typing import Any, Final
+from zlib import crc32
+
+from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
+
+
+class Waiting(Enum):
+    """What a branch waits for."""
+
+    JOURNAL = auto()
+    BRANCHES = auto()
+    LOCK = auto()  # Or a semaphore. Like a queue, it may be shared with other calls.
+    QUEUE = auto()
+    OTHER = auto()  # The branch is *busy*: it will proceed without the journal.
+
+
+_WAITS: Final = {
+    "TaskGroup.__aexit__": Waiting.BRANCHES,
+    "TaskGroup._aexit": Waiting.BRANCHES,
+    "Lock.acquire": Waiting.LOCK,
+    "Semaphore.acquire": Waiting.LOCK,
+    "Queue.get": Waiting.QUEUE,
+    "Queue.put": Waiting.QUEUE,
+    "Queue.join": Waiting.QUEUE,
+}
+
+
+def awaited_by(branch: Branch) -> asyncio.Future[Any] | None:
+    """Return the future at which the branch is suspended."""
+    return getattr(branch.task, "_fut_waiter", None)
+
+
+def waiting_of(branch: Branch, branches: Branches) -> Waiting:
+    """Return what the branch waits for."""
+    return _waiting(branch, branches, branch.timers, (one.cr_frame for one in _coroutines_of(branch.task)))
+
+
+def may_proceed(branch: Branch, branches: Branches) -> bool:
+    """Return whether the branch may come to a new request by itself. A timeout that leads to one is recorded first."""
+    sleeps = [timer for timer in branch.timers if timer.is_sleep]
+    return not branch.is_inside and _waiting(branch, branches, sleeps, _frames_with_generators(branch.task)) is Waiting.OTHER
+
+
+def _waiting(branch: Branch, branches: Branches, timers: Sequence[BranchTimer], frames: Iterable[FrameType]) -> Waiting:
+    if branch.is_held or any(timer.is_sleep and timer.is_held for timer in timers):
+        return Waiting.JOURNAL
+    future = awaited_by(branch)
+    if future is None or future.done() or not all(timer.is_held for timer in timers):
+        return Waiting.OTHER
+    awaited = [future]
+    for frame in filter(_is_in_asyncio, frames):
+        if (name := frame.f_code.co_qualname) in _WAITS and not branch.is_inside:
+            return _WAITS[name]
+        if name == "wait":
+            awaited = frame.f_locals.get("fs", awaited)
+        elif name == "wait_for" and asyncio.isfuture(inner := frame.f_locals.get("fut")):
+            awaited = [inner]
+    return Waiting.BRANCHES if all(_ends_with_branches(one, branches) for one in awaited) else Waiting.OTHER
+
+
+def _ends_with_branches(future: Any, branches: Branches) -> bool:
+    if future in branches.by_task or future.done():
+        return True
+    inner = getattr(future, "_children", ()) or _behind_shield(future)
+    return bool(inner) and all(_ends_with_branches(one, branches) for one in inner)
+
+
+def _behind_shield(future: Any) -> list[Any]:
+    """Return what a future from `asyncio.shield` stands for. Only the closure of one of its callbacks has that."""
+    for callback, _ in getattr(future, "_callbacks", None) or ():
+        if getattr(callback, "__qualname__", "").startswith("shield.") and callback.__module__ == "asyncio.tasks":
+            cells = zip(callback.__code__.co_freevars, callback.__closure__ or (), strict=True)
+            return [cell.cell_contents for name, cell in cells if name == "inner"]
+    return []
+
+
+def shielded_by(future: Any) -> list[Any]:
+    """Return the tasks that `asyncio.shield` protects from the cancellation of this future, also within `gather`."""
+    return _behind_shield(future) or [task for child in getattr(future, "_children", ()) for task in shielded_by(child)]
+
+
+def fail_join(branch: Branch, error: BaseException) -> None:
+    """Raise the error in a branch that is in `gather` or `wait`. Those could return the errors of other branches as results."""
+    if (future := awaited_by(branch)) is not None and not future.done():
+        is_in_wait = any(one.f_code.co_name == "_wait" and _is_in_asyncio(one) for one in frames_of(branch.task))
+        if is_in_wait or hasattr(future, "_children"):
+            future.set_exception(error)
+
+
+def is_unwinding(branch: Branch) -> bool:
+    """Return whether an exception may still end the branch, as while it waits in a `finally` block or in `__aexit__`."""
+    if branch.task is None or branch.task.done() or branch.task.cancelling():
+        return True
+    coroutines = [*_coroutines_of(branch.task)]
+    if any(one.__qualname__ == "_cancel_and_wait" for one in coroutines):  # `wait_for` has timed out.
+        return True
+    return any(isinstance(held, BaseException) for held in gc.get_referents(*coroutines))
+
+
+def position_of(branch: Branch) -> int:
+    """Return a digest of the places in the handler's own code at which the branch is suspended."""
+    own = (
+        one
+        for one in frames_of(branch.task)
+        if str(one.f_globals.get("__name__")).partition(".")[0] not in ("asyncio", "trilogue")
+    )
+    return crc32(repr([(one.f_code.co_qualname, one.f_lineno - one.f_code.co_firstlineno) for one in own]).encode())
+
+
+def has_returned(task: asyncio.Task[Any]) -> bool:
+    """Return whether a finished task has a result. Unlike `Task.exception`, this does not count as seeing its exception."""
+    return not task.cancelled() and getattr(task, "_exception", None) is None
+
+
+def is_unseen(task: asyncio.Task[Any]) -> bool:
+    """Return whether the task has ended with an exception that nothing has retrieved."""
+    return bool(getattr(task, "_log_traceback", False))
+
+
+def frames_of(task: asyncio.Task[Any] | None) -> list[FrameType]:
+    """Return the frames of a suspended task, outermost first."""
+    return [one.cr_frame for one in _coroutines_of(task)]
+
+
+def _coroutines_of(task: asyncio.Task[Any] | None) -> Iterator[Any]:
+    coroutine: Any = None if task is None else task.get_coro()
+    while getattr(coroutine, "cr_frame", None) is not None:
+        yield coroutine
+        coroutine = coroutine.cr_await
+
+
+def _frames_with_generators(task: asyncio.Task[Any] | None) -> Iterator[FrameType]:
+    """Unlike `frames_of`, look into async generators. Only the referents of their awaitables lead to them."""
+    awaited: Any = None if task is None else task.get_coro()
+    while awaited is not None:
+        if (frame := getattr(awaited, "cr_frame", None) or getattr(awaited, "ag_frame", None)) is not None:
+            yield frame
+            awaited = awaited.ag_await if isinstance(awaited, AsyncGeneratorType) else awaited.cr_await
+        else:
+            awaited = next((one for one in gc.get_referents(awaited) if isinstance(one, AsyncGeneratorType)), None)
+
+
+def _is_in_asyncio(frame: FrameType) -> bool:
+    return frame.f_globals.get("__package__") == "asyncio"
+
+
+# ---------------------------------------------------------------------- new tasks and timers
+
+SLEEP_MODULE: Final = "asyncio.futures"
+TIMER_MODULES: Final = {SLEEP_MODULE, "asyncio.tasks", "asyncio.timeouts", "anyio._backends._asyncio", "async_timeout"}
+"""The modules of the callbacks that end sleeps and timeouts."""
+
+
+def intercept_timers(loop: asyncio.AbstractEventLoop, set_timer: Callable[..., Any]) -> None:
+    """Route the loop's new timers through `set_timer`. It first gets the loop's own method, and the zero of its times."""
+    with contextlib.suppress(TypeError):  # A loop without attributes keeps its timers to itself.
+        if "call_at" not in (methods := vars(loop)):
+            methods["call_at"] = partial(set_timer, loop.call_at, loop.time)
+            methods["call_later"] = partial(set_timer, loop.call_later, float)
+
+
+def task_creator() -> tuple[str, FrameType | None]:
+    """In a task factory, return the module that is creating the task, and the frame of `as_completed` if it uses that."""
+    frame, as_completed = sys._getframe(2), None
+    while frame.f_back is not None and frame.f_globals.get("__package__") == "asyncio":
+        if frame.f_code is asyncio.as_completed.__code__:
+            as_completed = frame
+        frame = frame.f_back
+    return str(frame.f_globals.get("__name__", "")), as_completed
+
+
+def given_to(as_completed: FrameType) -> object:
+    """Return the argument of a running `asyncio.as_completed`."""
+    return as_completed.f_locals.get("fs")

@@ -1,0 +1,355 @@
+"""A stop lets a method undo whatever may have begun. Each test also runs without its fix, and must then fail."""
+
+import asyncio
+import contextlib
+import threading
+from dataclasses import dataclass, field
+
+import pytest
+
+from source_patches import fails_without
+from trilogue.client import CallFailed, TerminalError
+from trilogue.client.commits import cancelling
+from trilogue.cluster import App, Context, read_only
+from trilogue.durable.replay import attempt, compensation
+from trilogue.durable.replay.attempt import Attempt
+from trilogue.durable.replay.compensation import Compensation
+from trilogue.durable.replay.stopping import Stop
+from trilogue.durable.replay.waits import WaitRunner
+from trilogue.durable.workers import call_tasks, dispatcher
+from trilogue.durable.workers.failures import Failures
+from trilogue.durable.workers.handler_call import HandlerCall
+from trilogue.testing import TestSystem
+
+app = App("compensation")
+ran = []
+failures = []
+has_begun, may_continue, may_start = threading.Event(), threading.Event(), threading.Event()
+pytestmark = pytest.mark.filterwarnings("ignore:.*has blocked its worker")
+
+
+@app.resource
+async def start_up():
+    await asyncio.to_thread(may_start.wait, 60)
+
+
+async def note(text):
+    if failures and text.startswith("release"):
+        raise failures.pop()
+    ran.append(text)
+
+
+async def hang(text):
+    ran.append(text)
+    has_begun.set()
+    await asyncio.Event().wait()
+
+
+async def hold(ctx, what, pause_s=0):
+    try:
+        await ctx.once(f"reserve {what}", note, f"reserve {what}")
+        await ctx.receive(what)
+    except asyncio.CancelledError:
+        if pause_s:
+            await ctx.sleep("notice", pause_s)
+        await ctx.once(f"release {what}", note, f"release {what}")
+        raise
+
+
+async def charge(ctx, pause_s=0.2):
+    await asyncio.sleep(pause_s)
+    try:
+        await ctx.once("charge", hang, "charge")
+    except asyncio.CancelledError:
+        await ctx.once("look up", note, "look up")
+        await ctx.once("refund", note, "refund")
+        raise
+
+
+@app.actor
+@dataclass
+class Trip:
+    log: list[str] = field(default_factory=list)
+
+    async def book(self, ctx: Context, how: str) -> None:
+        branches = hold(ctx, "hotel"), hold(ctx, "flight", 60)
+        if how == "wait":
+            await asyncio.wait([*map(asyncio.create_task, branches)])
+        elif how == "nested":
+            await asyncio.gather(asyncio.wait([*map(asyncio.create_task, branches)]), ctx.receive("never"))
+        else:
+            await asyncio.gather(*branches, return_exceptions=how == "gather all")
+        ran.append("went on")
+
+    async def book_and_tell(self, ctx: Context, tells: bool) -> str:
+        try:
+            await asyncio.gather(hold(ctx, "hotel"), hold(ctx, "flight", 60))
+        except asyncio.CancelledError:
+            if tells:
+                await ctx.once("tell", note, "tell")
+        return "given up"
+
+    async def book_one(self, ctx: Context) -> None:
+        await hold(ctx, "hotel")
+
+    async def pay(self, ctx: Context, how: str) -> None:
+        if how != "first":
+            await ctx.once("check", note, "check")
+        await (asyncio.gather(charge(ctx), asyncio.Queue().get()) if how == "branch" else charge(ctx))
+
+    async def pay_late(self, ctx: Context) -> None:
+        await ctx.once("check", note, "check")
+        await charge(ctx, 30 if ran.count("charge") else 0.2)
+
+    async def answer(self, ctx: Context, how: str) -> list[str]:
+        async def stream():
+            try:
+                await hang("stream")
+            except asyncio.CancelledError:
+                if how == "uncancels":
+                    asyncio.current_task().uncancel()
+                elif how == "raises":
+                    raise ValueError("partial") from None
+            return "partial"
+
+        try:
+            text = await (asyncio.create_task(ctx.once("model", stream)) if how == "task" else ctx.once("model", stream))
+        except ValueError as error:
+            text = str(error)
+        return [text, await ctx.receive("rating", str)]
+
+    async def reserve_in_thread(self, ctx: Context) -> None:
+        def reserve():
+            has_begun.set()
+            may_continue.wait(60)
+            ran.append("reserve")
+
+        try:
+            await ctx.once("reserve", reserve)
+        except asyncio.CancelledError:
+            threading.Timer(1, may_continue.set).start()
+            await ctx.once("release", note, "release")
+            raise
+
+    async def finish(self, ctx: Context, has_step: bool) -> None:
+        try:
+            await (ctx.once("reserve", note, "reserve") if has_step else asyncio.sleep(0.2))
+            self.log.append("finished")
+            has_begun.set()
+            may_continue.wait(60)  # This blocks the worker, so that it cannot learn of the stop.
+        except asyncio.CancelledError:
+            await ctx.once("release", note, "release")
+            raise
+
+    async def linger(self, ctx: Context, how: str) -> None:
+        async def deaf():
+            while not may_continue.is_set():
+                with contextlib.suppress(asyncio.CancelledError):
+                    await asyncio.sleep(7)
+
+        async def shielded():
+            try:
+                await asyncio.Event().wait()
+            finally:
+                ran.append("shield broken")
+
+        task = asyncio.create_task(deaf() if how == "deaf" else shielded())
+        has_begun.set()
+        await (ctx.receive("never") if how == "deaf" else asyncio.shield(task))
+
+    async def changed(self, ctx: Context) -> None:
+        if may_continue.is_set():
+            await ctx.receive("inserted")
+        await hold(ctx, "hotel")
+
+    @read_only
+    def entries(self) -> list[str]:
+        return self.log
+
+
+@pytest.fixture
+def system(monkeypatch):
+    monkeypatch.setattr(cancelling, "STOP_VERDICT_S_MAX", 0)  # Return once the stop is stored.
+    monkeypatch.setattr(call_tasks, "SWEEP_S", 0.01)  # A call that pauses claims its session first.
+    for one in (ran, failures, has_begun, may_continue):
+        one.clear()
+    may_start.set()
+    with TestSystem(app) as system:
+        system.allow_failures()
+        yield system
+        may_continue.set()
+
+
+def start(system, method, *arguments):
+    return getattr(system.client.actor(Trip, "1"), method).start(*arguments)
+
+
+def ending(system, handle):
+    system.advance(hours=1)
+    assert handle.done()
+    try:
+        return handle.result()
+    except CallFailed as error:
+        return error.type_name
+
+
+def stop_after_crash(system, handle):
+    assert has_begun.wait(60)
+    may_start.clear()
+    system.crash()
+    assert handle.cancel(running=True)
+    may_start.set()
+
+
+@fails_without(Compensation, "await_branches", "self._children_of(root)", "()")
+@pytest.mark.parametrize("how", ["gather", "wait", "nested"])
+def test_a_call_ends_only_when_all_its_branches_have_compensated(system, how):
+    handle = start(system, "book", how)
+    system.settle()
+    assert handle.cancel(running=True)
+    system.settle()
+    assert not handle.done()
+    assert ending(system, handle) == "CallCancelled"
+    assert ran == ["reserve hotel", "reserve flight", "release hotel", "release flight"]
+
+
+@fails_without(Compensation, "_before_work", "and task.cancelling()", "and False")
+def test_the_method_compensates_after_its_branches(system):
+    handle = start(system, "book_and_tell", True)
+    system.settle()
+    assert handle.cancel(running=True)
+    assert (ending(system, handle), ran[2:]) == ("given up", ["release hotel", "release flight", "tell"])
+
+
+def test_a_method_that_returns_before_its_branches_have_compensated_keeps_its_result(system):
+    handle = start(system, "book_and_tell", False)
+    system.settle()
+    assert handle.cancel(running=True)
+    assert (ending(system, handle), ran[2:]) == ("given up", ["release hotel", "release flight"])
+
+
+@fails_without(Stop, "_may_pass", "self._catch_up_s <= 0 or", "True or")
+@pytest.mark.parametrize("how", ["first", "later", "branch"])
+def test_a_step_is_compensated_although_its_worker_died_before_recording_it(system, how):
+    stop_after_crash(system, handle := start(system, "pay", how))
+    assert ending(system, handle) == "CallCancelled"
+    assert [one for one in ran if one != "check"] == ["charge", "look up", "refund"]
+
+
+@fails_without(dispatcher, "first_stopped", "commit.claim is not None", "False")
+def test_a_claim_makes_a_stopped_call_run_again(system):
+    stop_after_crash(system, handle := start(system, "pay", "first"))
+    assert (ending(system, handle), ran[-1]) == ("CallCancelled", "refund")
+
+
+@fails_without(Stop, "_deliver", "isinstance(request.subject, str)", "False")
+@pytest.mark.filterwarnings("ignore:.*was not compensated")
+def test_a_second_crash_continues_the_compensation_of_an_unrecorded_step(system):
+    handle = start(system, "pay", "branch")
+    system.crash("before_step", name="refund")
+    stop_after_crash(system, handle)
+    assert ending(system, handle) == "CallCancelled"
+    assert ran == ["check", "charge", "look up", "refund"]
+
+
+@fails_without(Attempt, "record_request", "is_decisive=has_paused", "is_decisive=False")
+def test_a_step_after_a_long_pause_is_recorded_before_it_begins(system, monkeypatch):
+    monkeypatch.setattr(attempt, "UNRECORDED_PAUSE_S_MAX", 0.1)
+    stop_after_crash(system, handle := start(system, "pay_late"))
+    assert (ending(system, handle), ran[-1]) == ("CallCancelled", "refund")
+
+
+@fails_without(Attempt, "deliver", "0 if absorbed is None else absorbed.value", "0")
+@pytest.mark.parametrize("how", ["returns", "uncancels", "raises", "task"])
+def test_a_stop_that_a_step_has_absorbed_does_not_recur(system, how):
+    handle = start(system, "answer", how)
+    assert has_begun.wait(60)
+    assert handle.cancel(running=True)
+    system.settle()
+    assert not handle.cancel(running=True)
+    assert handle.signal("rating", "good")
+    assert (ending(system, handle), ran) == (["partial", "good"], ["stream"])
+
+
+@fails_without(Compensation, "join_threads", "while attempt.threads:", "while False:")
+def test_a_compensation_waits_for_the_thread_whose_work_it_undoes(system):
+    handle = start(system, "reserve_in_thread")
+    assert has_begun.wait(60)
+    assert handle.cancel(running=True)
+    assert (ending(system, handle), ran) == ("CallCancelled", ["reserve", "release"])
+
+
+def test_a_thread_that_hangs_delays_the_compensation_for_a_bounded_time(system, monkeypatch):
+    monkeypatch.setattr(compensation, "THREADS_S_MAX", 0)
+    handle = start(system, "reserve_in_thread")
+    assert has_begun.wait(60)
+    assert handle.cancel(running=True)
+    with pytest.warns(RuntimeWarning, match="may overtake it"):
+        assert (ending(system, handle), ran[0]) == ("CallCancelled", "release")
+    assert may_continue.wait(60)
+
+
+@fails_without(Failures, "after_failure", "result.is_undoing and", "False and")
+@pytest.mark.parametrize("call", [("book_one",), ("book", "gather"), ("book", "gather all"), ("book", "wait")], ids=str)
+def test_a_compensation_that_fails_is_retried(system, call):
+    handle = start(system, *call)
+    system.settle()
+    failures.extend([ConnectionError(), ConnectionError()])
+    assert handle.cancel(running=True)
+    assert ending(system, handle) == "CallCancelled"
+    assert [one.replace("reserve", "release") for one in ran if "reserve" in one] == sorted(ran[len(ran) // 2 :], reverse=True)
+
+
+@pytest.mark.parametrize(("error", "attempts"), [(ConnectionError, 10), (TerminalError, 1)])
+def test_a_compensation_that_keeps_failing_ends_the_call_with_its_error(system, error, attempts):
+    handle = start(system, "book_one")
+    system.settle()
+    failures.extend(error("down") for _ in range(20))
+    assert handle.cancel(running=True)
+    assert (ending(system, handle), 20 - len(failures)) == (error.__name__, attempts)
+
+
+@fails_without(dispatcher.Dispatcher, "rebase", " or overtakes_stop(added, lost.cursor, lost.parked)", "")
+@pytest.mark.parametrize(("has_step", "steps"), [(True, ["reserve", "release"]), (False, [])])
+def test_a_stop_that_is_stored_before_the_end_of_its_call_takes_effect(system, has_step, steps):
+    handle = start(system, "finish", has_step)
+    assert has_begun.wait(60)
+    assert handle.cancel(running=True)
+    may_continue.set()
+    assert (ending(system, handle), ran) == ("CallCancelled", steps)
+    assert system.client.actor(Trip, "1").entries() == []
+
+
+def test_a_task_that_ignores_its_cancellation_does_not_keep_the_call_forever(system):
+    handle = start(system, "linger", "deaf")
+    assert has_begun.wait(60)
+    assert handle.cancel(running=True)
+    with pytest.warns(RuntimeWarning, match="goes on without it"):
+        assert ending(system, handle) == "CallCancelled"
+
+
+@fails_without(Compensation, "_children_of", " and one.task not in self._ignored", "")
+def test_a_shielded_task_is_not_cancelled(system):
+    handle = start(system, "linger", "shielded")
+    assert has_begun.wait(60)
+    assert handle.cancel(running=True)
+    assert (ending(system, handle), ran) == ("CallCancelled", [])
+
+
+@fails_without(HandlerCall, "_failed_with_stop", "self._warn_of_unreached_steps(attempt)", "pass")
+def test_a_step_that_a_deploy_has_put_out_of_the_stop_s_reach_is_named(system):
+    handle = start(system, "changed")
+    system.settle()
+    may_continue.set()
+    with pytest.warns(RuntimeWarning, match="finished step 'reserve hotel'"):
+        assert (handle.cancel(running=True), ending(system, handle)) == (True, "CallCancelled")
+
+
+@fails_without(WaitRunner, "unwind", "branch not in self._pending", "False")
+@pytest.mark.parametrize("how", ["gather all", "wait"])
+def test_a_suspension_is_no_result_of_a_branch(system, how):
+    handle = start(system, "book", how)
+    for name in ("hotel", "flight"):
+        system.settle()
+        assert handle.signal(name)
+    assert (ending(system, handle), ran.count("went on")) == (None, 1)

@@ -45,7 +45,6 @@ class AwaitingHost(Protocol):
     """The services that a handler call provides to its awaited calls."""
 
     sends: list[Send]  # The current event's sends that have not left.
-    stop: Stop | None
 
     def send_early(self, sends: Sequence[Send], awaited_positions: Sequence[int], record_bytes: int) -> None:
         """Add these sends to the call's next commit. If they do not fit, raise `MessageTooLarge` and change nothing."""
@@ -74,8 +73,9 @@ class _Wait:
 class AwaitedCalls:
     """Sends and replays awaited calls. `chain` has the actors that wait for this event, including its own."""
 
-    def __init__(self, attempt: Attempt, host: AwaitingHost, chain: Sequence[str]) -> None:
+    def __init__(self, attempt: Attempt, host: AwaitingHost, chain: Sequence[str], stop: Callable[[], Stop | None]) -> None:
         self.must_restart = False
+        self._stop = stop
         self._attempt = attempt
         self._journal = attempt.journal
         self._host = host
@@ -128,7 +128,7 @@ class AwaitedCalls:
             self._pass_on_stop(request)
 
     def _pass_on_stop(self, request: BranchRequest) -> None:
-        stop, index, call = self._host.stop, request.subject, self._stoppable.pop(request, None)
+        stop, index, call = self._stop(), request.subject, self._stoppable.pop(request, None)
         if call is None or stop is None or self._attempt.machine.phase is not CallPhase.STOPPING or self._attempt.is_closed:
             return
         if isinstance(index, int) and self._journal.get(Kind.RETURNED, index) is None:

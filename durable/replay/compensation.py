@@ -27,12 +27,12 @@ class Compensation:
 
     def __init__(self, attempt: Attempt) -> None:
         self._attempt = attempt
-        self._ticks = attempt.branches.ticks  # Later branches belong to the compensation.
+        self._ticks = attempt.branches.ticks  # The rules apply to the branches that are older than the stop.
         self._ignored = {task for one in attempt.branches.by_task.values() for task in shielded_by(awaited_by(one))}
         attempt.before_work = self._before_work
 
     async def _before_work(self, branch: Branch) -> None:
-        while tasks := [task for one, task in self._children_of(branch) if one.born <= self._ticks and task.cancelling()]:
+        while tasks := [task for task in self._children_of(branch) if task.cancelling()]:
             await self._join(branch, tasks)
         await self.join_threads()
 
@@ -41,15 +41,16 @@ class Compensation:
         root = self._attempt.branches.root
         assert root.task is not None
         root.task.uncancel()
-        while children := self._children_of(root):
-            for branch, task in children:
-                if branch.born <= self._ticks and not task.cancelling():
+        while tasks := self._children_of(root):
+            for task in tasks:
+                if not task.cancelling():
                     task.cancel(STOP_MESSAGE)
-            await self._join(root, [task for _, task in children])
+            await self._join(root, tasks)
 
-    def _children_of(self, branch: Branch) -> list[tuple[Branch, asyncio.Task[Any]]]:
-        children = () if self._attempt.is_closed else (one for one in branch.running if one.is_own or one.subject != "")
-        return [(one, one.task) for one in children if one.task is not None and one.task not in self._ignored]
+    def _children_of(self, branch: Branch) -> list[asyncio.Task[Any]]:
+        older = () if self._attempt.is_closed else (one for one in branch.running if one.born <= self._ticks)
+        tasks = (one.task for one in older if one.is_own or one.subject != "")
+        return [task for task in tasks if task is not None and task not in self._ignored]
 
     async def _join(self, branch: Branch, tasks: list[asyncio.Task[Any]]) -> None:
         attempt, was_inside = self._attempt, branch.is_inside

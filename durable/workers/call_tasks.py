@@ -211,7 +211,7 @@ class RunningCalls:
         """Suspend the call after a delay, unless a branch is busy. Such a branch gives no notice, so the look is repeated."""
         policy = self._host.suspensions
         if delay_s is None:
-            delay_s = min(one.call.journal_entries * policy.linger_s_per_entry, policy.linger_s_max)
+            delay_s = min(len(one.call.own_requests().attempt.journal.entries) * policy.linger_s_per_entry, policy.linger_s_max)
         if one.look is not None:
             one.look.cancel()
         if not one.call.machine.is_over:
@@ -226,7 +226,7 @@ class RunningCalls:
                 self._finish(one, result)
                 last_resort = self._loop.call_later(UNWINDING_S_MAX, one.task.cancel)
                 one.task.add_done_callback(lambda _: last_resort.cancel())
-        elif delay_s == COPY_MESSAGE_S and one.call.copy_message():
+        elif delay_s == COPY_MESSAGE_S and one.call.own_requests().copy_message():
             self._tasks.spawn(one.call.keep(), "trilogue-claim")
 
     async def _adjust(self, one: _Running) -> None:
@@ -331,7 +331,7 @@ class RunningCalls:
                     raise
         finally:
             self._release_slot(one)
-        if self._finish(one, call.outcome) and call.outcome is not None and call.outcome.failure is None:
+        if self._finish(one, call.outcome) and call.outcome and (call.outcome.failure is None or call.outcome.is_stopped):
             children.check_soon()
 
     def _time_out(self, one: _Running) -> None:

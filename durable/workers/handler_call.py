@@ -22,7 +22,6 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import nullcontext, suppress
-from functools import partial
 from itertools import islice
 from typing import Any, Final, Protocol
 
@@ -36,7 +35,7 @@ from trilogue.client.calls import tracer
 from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.calls.unfinished import Expression
-from trilogue.client.commits.commits import Parked, pack
+from trilogue.client.commits.commits import Parked
 from trilogue.client.commits.state_log import commit_bytes_of
 from trilogue.client.values.collections.references import State
 from trilogue.durable.call_machine import RUNNING, CallPhase
@@ -52,15 +51,15 @@ from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.awaited_calls import AwaitedCalls
 from trilogue.durable.replay.branches import Branch
 from trilogue.durable.replay.compensation import STOP_MESSAGE
-from trilogue.durable.replay.journal import JournalEntry, KeptMessage, Kind
+from trilogue.durable.replay.journal import Kind
 from trilogue.durable.replay.loop_hooks import Scope
 from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.recorder import Recorder
-from trilogue.durable.replay.stopping import Stop
 from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.retries import attempts_allowed_by
 from trilogue.durable.states import StateCodec, constant_new_state, dump_new_state, largest_fields
 from trilogue.durable.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
+from trilogue.durable.workers.event_requests import EventRequests
 from trilogue.durable.workers.event_writers import EventWriters, may_have_stale_events
 
 # A call with more messages than this always gets an asyncio task. That is cheaper than checking each for an async method.
@@ -113,17 +112,13 @@ class HandlerCall:
 
     # Without slots, CPython gives each object with this many attributes a dictionary of its own, which slows every call.
     __slots__ = (
-        "_attempt",
-        "_awaited",
-        "_awaited_positions",
         "_done_forgets",
         "_done_sends",
         "_done_state",
         "_effect",
         "_emitter",
         "_may_begin",
-        "_steps",
-        "_waits",
+        "_requests",
         "_writers",
         "chain",
         "cursor",
@@ -148,7 +143,6 @@ class HandlerCall:
         "sends_bytes",
         "session",
         "start",
-        "stop",
         "stored_steps",
         "timers",
     )
@@ -195,13 +189,7 @@ class HandlerCall:
         self._done_sends: list[tuple[str, Content]] = []  # Also has the sends that leave with an awaited call.
         self._done_forgets = False
         self.stored_steps = commit.steps  # Those of the first event, until it has finished.
-        # What the current event has recorded.
-        self._awaited_positions: list[int] = []
-        self._awaited: AwaitedCalls | None = None
-        self._steps: Steps | None = None
-        self._waits: WaitRunner | None = None
-        self.stop: Stop | None = None
-        self._attempt: Attempt | None = None
+        self._requests: EventRequests | None = None
         self.scope: Scope | None = None
 
     async def run(self) -> CallResult:
@@ -234,7 +222,7 @@ class HandlerCall:
                     raise UsageError("the handler returned an awaitable: write it as `async def`")
                 if machine.phase is not RUNNING:
                     await self._returned_with_stop()
-                has_recorded = self._attempt is not None
+                has_recorded = self._requests is not None
                 if has_recorded or self.expressions:
                     self._check_event()
                 state, context.state = codec.save(context.state)
@@ -246,21 +234,13 @@ class HandlerCall:
             if self._emitter is not None:
                 self._emitter.end(has_returned=True)
             self.stored_steps = {}
-            self._attempt = self._awaited = None
+            self._requests = None
         except InvariantBroken:
             raise
         except BaseException as error:  # Also catches `sys.exit`, `GeneratorExit`, and awaiting a cancelled task.
             if span is not None:
                 span.__exit__(type(error), error, error.__traceback__)
-            has_got_stop = machine.phase is CallPhase.STOPPING
-            if self._steps is not None and self._steps.is_working and isinstance(error, Exception) and not has_got_stop:
-                await self._await_last_steps(self._steps, error)
-            if machine.phase is CallPhase.STOP_DUE:
-                self.outcome = self._ended_without_stop(error)
-            elif has_got_stop and not isinstance(error, GeneratorExit):
-                self.outcome = await self._failed_with_stop(error)
-            else:
-                self.outcome = self._failed(error)
+            self.outcome = await self._raised(error)
         else:
             machine.end()
             self.outcome = self._result()
@@ -277,9 +257,9 @@ class HandlerCall:
         self.machine.event_began(self.event.seq)
         self.start = NO_START
         if self.stored_steps:
-            journal = self._own_attempt().journal  # A replay must see the handler's first timers.
-            self.start = self._recorded_start
-            if journal.get(Kind.STOPPED, "") is not None:
+            requests = self.own_requests()  # A replay must see the handler's first timers.
+            self.start = requests.recorded_start
+            if requests.attempt.journal.get(Kind.STOPPED, "") is not None:
                 self.machine.stop_stored()
         if self.machine.phase is not RUNNING:
             self.signalled()
@@ -294,9 +274,47 @@ class HandlerCall:
         elif constant_new_state(kind) is None:
             self.start = self.start._replace(state=dump_new_state(kind, context.state))
 
+    def whole_start(self) -> CallStart:
+        """See `RequestsHost`."""
+        start = self.start
+        if not (self._done_state or start.state):
+            start = start._replace(state=constant_new_state(self.handled.handler.state) or b"")
+        return start if self.runner is None else self.runner.with_defaults(start, self.event.body)
+
+    # ------------------------------------------------------------------ the end of an event
+
+    async def _returned_with_stop(self) -> None:
+        if self.machine.phase is CallPhase.STOP_DUE:
+            raise _StopMissed
+        if self.machine.phase is CallPhase.STOPPING:
+            await self.own_requests().finish_stop(has_sends=bool(self.sends))
+
+    async def _raised(self, error: BaseException) -> CallResult:
+        """Return the result of a call whose current event has raised this error."""
+        requests, is_undoing = self._requests, False
+        if requests is not None and self.machine.phase is CallPhase.STOPPING and not isinstance(error, GeneratorExit):
+            try:
+                await requests.finish_stop()
+            except (Exception, Superseded) as other:
+                return self._failed(error if isinstance(other, Superseded) and isinstance(error, Exception) else other)
+            failures = requests.attempt.failures.after_stop()
+            is_undoing = bool(failures)
+            if isinstance(error, asyncio.CancelledError):  # rule 7
+                if (dropped := next((one.error for one in failures if one.is_unawaited), None)) is None:
+                    requests.warn_of_unreached_steps()
+                    return self._stopped()
+                error = dropped
+        if requests is not None and requests.steps is not None and requests.steps.is_working and isinstance(error, Exception):
+            requests.attempt.close()
+            await self._await_last_steps(requests.steps, error)
+        if self.machine.phase is CallPhase.STOP_DUE:
+            may_retry = bool(self.stored_steps) if requests is None else requests.may_reach_stop
+            if isinstance(error, _StopMissed) or not may_retry:
+                return self.end() if requests is not None and requests.move_stop() else self._stopped()
+        return self._failed(error)._replace(is_undoing=is_undoing)
+
     async def _await_last_steps(self, steps: Steps, error: Exception) -> None:
         """Apply rule 6."""
-        self._own_attempt().close()
         if self.is_over or self._effect.claiming is Claiming.NEVER:
             return
         policy = self.handled.handler.retry
@@ -308,73 +326,11 @@ class HandlerCall:
                 async with asyncio.timeout(LAST_STEPS_S_MAX):
                     await steps.idle()
 
-    async def _returned_with_stop(self) -> None:
-        if self.machine.phase is CallPhase.STOP_DUE:
-            raise _StopMissed
-        if self.machine.phase is CallPhase.STOPPING:
-            await self._finish_stop(has_sends=bool(self.sends))
-
-    async def _finish_stop(self, *, has_sends: bool = False) -> None:
-        """Wait for what the stop has begun, because the handler has ended."""
-        assert self.stop is not None
-        assert self.stop.compensation is not None
-        await self.stop.compensation.await_branches()
-        if has_sends:
-            await self.stop.compensation.join_threads()
-        if self._awaited is not None:
-            self._awaited.pass_on_stop()
-        await self.stop.await_children()
-
-    def _ended_without_stop(self, error: BaseException) -> CallResult:
-        """Apply rule 5 of ``stopping``."""
-        stop, has_returned = self.stop, isinstance(error, _StopMissed)
-        if stop is None and self._attempt is not None and self.scope is not None and self.scope.has_task:
-            return self.end()  # The stop has only just arrived, so the next attempt begins with it.
-        must_restart = self._awaited is not None and self._awaited.must_restart
-        is_out_of_reach = not self.stored_steps if stop is None else stop.is_out_of_reach
-        if must_restart or not (has_returned or is_out_of_reach):
-            return self._failed(error)
-        if stop is not None and stop.move_earlier():
-            return self.end()
-        if stop is not None and stop.is_recorded:
-            text = f"a stopped call to {self.session!r} has returned before the place of its stop, so it did not compensate"
-            self.warn("overtaken stop", f"{text}: do all I/O in steps")
-        return self._stopped()
-
-    async def _failed_with_stop(self, error: BaseException) -> CallResult:
-        """Apply rule 7."""
-        attempt = self._own_attempt()
-        try:
-            await self._finish_stop()
-        except (Exception, Superseded) as unstopped:
-            return self._failed(error if isinstance(unstopped, Superseded) and isinstance(error, Exception) else unstopped)
-        failures = attempt.failures.after_stop()
-        if isinstance(error, asyncio.CancelledError):
-            if (dropped := next((one.error for one in failures if one.is_unawaited), None)) is None:
-                self._warn_of_unreached_steps(attempt)
-                return self._stopped()
-            error = dropped
-        return self._failed(error)._replace(is_undoing=bool(failures))
-
-    def _warn_of_unreached_steps(self, attempt: Attempt) -> None:
-        requested = () if self._steps is None else self._steps.requested
-        for entry in attempt.journal.entries:
-            if (
-                entry.kind == Kind.RETURNED
-                and entry.place
-                and isinstance(entry.subject, str)
-                and entry.subject not in requested
-            ):
-                text = f"a call to {self.session!r} was stopped before it got to its finished step {entry.subject!r} again"
-                advice = "undo it by hand, and let a deploy add waits only after the steps that running calls have made"
-                self.warn(f"unreached step {self.session}", f"{text}, so that was not compensated: {advice}")
-                return
-
     def _stopped(self) -> CallResult:
         return self.end(STOP_MESSAGE)._replace(is_stopped=True)
 
     def _failed(self, error: BaseException) -> CallResult:
-        if self._awaited is not None and self._awaited.must_restart and self._effect.claiming is not Claiming.NEVER:
+        if self._requests is not None and self._requests.must_restart and self._effect.claiming is not Claiming.NEVER:
             return self.end()
         is_outdated = self.is_outdated and not self.is_answered
         attempts_max = 1 if self.is_refused else attempts_allowed_by(error)
@@ -383,9 +339,9 @@ class HandlerCall:
 
     def _check_event(self) -> None:
         """Report the mistakes of an event whose handler has returned, and drop the sends that have already left."""
-        if self._attempt is not None:
-            self._attempt.finish()
-            if self._awaited is not None or self._attempt.journal.left:
+        if (requests := self._requests) is not None:
+            requests.attempt.finish()
+            if requests.awaited is not None or requests.attempt.journal.left:
                 self.awaited_calls().finish()
                 self._recount_sends()
         for expression in self.expressions:
@@ -431,14 +387,10 @@ class HandlerCall:
         self.machine.end()
         if self._emitter is not None:
             self._emitter.end(has_returned=False)
-        if self._attempt is not None:
-            self._attempt.close()
-        if self.stop is not None:
-            self.stop.close()
+        if self._requests is not None:
+            self._requests.close(has_failed=reason is not None)
         if reason is None:
             return self._result()
-        if self._awaited is not None:
-            self._awaited.fail()
         timer, text = self._effect.timer, reason[-self.host.limits.parked_text_max :]
         failure = Parked(text, self.host.now_us(), self.cursor + (not timer), timer)
         return self._result(failure)._replace(attempts_max=attempts_max)
@@ -503,134 +455,79 @@ class HandlerCall:
             self.scope = Scope()
         return self.scope
 
-    def _own_attempt(self) -> Attempt:
-        """Return the attempt at the current event. A call has only one, because it ends after an event that makes requests."""
-        if self._attempt is None:
-            recorder = Recorder(self.stored_steps, self._effect.journal, self._effect.may_log, self._room_bytes)
+    # ------------------------------------------------------------------ requests and events
+
+    def own_requests(self) -> EventRequests:
+        """Return the requests of the current event."""
+        if self._requests is None:
             commit = self._effect.commit
-            has_begun = self.stored_steps or (commit.claim is not None and self.cursor == commit.cursor)
-            may_lag = bool(has_begun) and commit.suspension is None
-            self._attempt = Attempt(self, recorder, self._own_scope().own_branches(), may_lag=may_lag)
-        return self._attempt
+            recorder = Recorder(self.stored_steps, self._effect.journal, self._effect.may_log, self._room_bytes)
+            has_begun = bool(self.stored_steps) or (commit.claim is not None and self.cursor == commit.cursor)
+            may_lag = has_begun and commit.suspension is None
+            self._requests = EventRequests(self, Attempt(self, recorder, self._own_scope().own_branches(), may_lag=may_lag))
+        return self._requests
 
     @property
-    def _recorded_start(self) -> CallStart:
-        entry = self._own_attempt().journal.get(Kind.STARTED, "")
-        return NO_START if entry is None else CallStart(*entry.value[: len(CallStart._fields)])
-
-    def _requesting_attempt(self) -> Attempt:
-        """Return the attempt, whose journal now has what the event has seen at its start."""
-        attempt, recorded, start = self._own_attempt(), self._recorded_start, self.start
-        may_vary = start != recorded
-        if not (self._done_state or start.state):
-            start = start._replace(state=constant_new_state(self.handled.handler.state) or b"")
-        if self.runner is not None:
-            start = self.runner.with_defaults(start, self.event.body)
-        if start != recorded:
-            with suppress(MessageTooLarge):
-                attempt.recorder.check_room(len(pack(start)))
-                attempt.recorder.add(JournalEntry(Kind.STARTED, "", 0, start), is_decisive=may_vary)
-                self.start = start
-        return attempt
+    def begun_attempt(self) -> Attempt | None:
+        """See `EmitterHost`."""
+        return None if self._requests is None else self._requests.attempt
 
     def drawing_branch(self) -> Branch:
         """See `RunningCall`."""
         branches = self._own_scope().own_branches()
-        is_shared = self._attempt is not None and self._attempt.journal.get(Kind.SHARED_SERIES, "")
+        is_shared = self._requests is not None and self._requests.attempt.journal.get(Kind.SHARED_SERIES, "")
         return branches.root if is_shared else branches.current()
 
     def steps(self) -> Steps:
         """See `RunningCall`."""
-        if self._steps is None:
-            self._steps = Steps(self._requesting_attempt(), self._work)
-            if self._emitter is not None:
-                self._emitter.follow(self._steps)
-        return self._steps
+        steps = self.own_requests().own_steps()
+        if self._emitter is not None:
+            self._emitter.follow(steps)
+        return steps
 
     def emitter(self) -> Emitter | None:
         """See `RunningCall`."""
         if self._emitter is None and self._writers is not None and self.event.seq and not self.is_over:
             self._emitter = self._writers.emitter_of(self, self._effect, self.event.seq)
-            if self._steps is not None:
-                self._emitter.follow(self._steps)
+            if self._requests is not None and self._requests.steps is not None:
+                self._emitter.follow(self._requests.steps)
         return self._emitter
-
-    @property
-    def begun_attempt(self) -> Attempt | None:
-        """See `EmitterHost`."""
-        return self._attempt
 
     def awaited_calls(self) -> AwaitedCalls:
         """See `RunningCall`."""
-        if self._awaited is None:
-            chain = self.chain if self.runner is None else [*self.chain, self.session]
-            self._awaited = AwaitedCalls(self._requesting_attempt(), self, chain)
-        return self._awaited
-
-    # ------------------------------------------------------------------ waits and stops
+        return self.own_requests().own_awaited(self.chain if self.runner is None else [*self.chain, self.session])
 
     def waits(self) -> WaitRunner:
         """See `RunningCall`."""
-        if self._waits is None:
-            self._waits = WaitRunner(self._requesting_attempt(), partial(self.host.wait, self.handled))
-            self.copy_message()
-        return self._waits
+        return self.own_requests().own_waits()
 
     @property
     def event_us(self) -> int:
         """See `RunningCall`."""
-        return self.event.at_us if self._waits is None else max(self.event.at_us, self._waits.woken_us)
+        waits = None if self._requests is None else self._requests.waits
+        return self.event.at_us if waits is None else max(self.event.at_us, waits.woken_us)
 
     def signalled(self) -> None:
-        """Act on the machine's new signals, and on its stop."""
-        if self.is_over or self.scope is None or not self.scope.has_task:
-            return
-        if self.stop is None and self.machine.phase is CallPhase.STOP_DUE and self.scope.context is not None:
-            self.stop = Stop(self._own_attempt())
-        if self._waits is not None:
-            self._waits.wake()
+        """Act on the machine's new signals and its stop, if the handler has begun in a task."""
+        has_begun = self.scope is not None and self.scope.has_task and self.scope.context is not None
+        if has_begun and not self.is_over and (self._requests is not None or self.machine.phase is not RUNNING):
+            self.own_requests().signalled()
+
+    def suspend(self, brief_us: int) -> CallResult | None:
+        """End the call and return what to commit, if its event only waits, and is not due within `brief_us`."""
+        if self._requests is None or not self._requests.suspend(brief_us):
+            return None
+        result = self.end()
+        self.waits().unwind()
+        return result
+
+    def wait(self, woken: asyncio.Future[None], due_us: int) -> Awaitable[None]:
+        """See `RequestsHost`."""
+        return self.host.wait(self.handled, woken, due_us)
 
     def stop_call(self, call: OutgoingCall, seq: int) -> Awaitable[None]:
         """See `AwaitingHost`."""
         return self.host.stop_call(call, seq)
-
-    def copy_message(self) -> bool:
-        """Add the event's message to the journal (``long_calls``, rule 37). Return whether it was added."""
-        event, recorder = self.event, self._own_attempt().recorder
-        if event.timer or recorder.journal.get(Kind.MESSAGE, "") is not None:
-            return False
-        headers = event.packed_headers if type(event) is EventWithHeaders else b""
-        with suppress(MessageTooLarge):
-            recorder.check_room(len(event.body) + len(headers))
-            recorder.add(JournalEntry(Kind.MESSAGE, "", 0, KeptMessage(self.sender_id, event.at_us, event.body, headers)))
-            return True
-        return False
-
-    @property
-    def journal_entries(self) -> int:
-        """The length of the current event's journal."""
-        return 0 if self._attempt is None else len(self._attempt.journal.entries)
-
-    def suspend(self, brief_us: int) -> CallResult | None:
-        """End the call and return what to commit, if its event only waits, and is not due within `brief_us`."""
-        if self._waits is None or self.is_over:
-            return None
-        now_us = self.now_us()
-        if self.sends and not self._own_attempt().order.recorded and self.machine.waits_beyond(now_us + brief_us):
-            self._warn_of_held_sends()
-        is_idle = self._waits.only_waits and (self.stop is None or not self.stop.has_children)
-        if not is_idle or not self.machine.suspend(now_us, brief_us):
-            return None
-        result = self.end()
-        self._waits.unwind()
-        return result
-
-    def _warn_of_held_sends(self) -> None:
-        has_left = self._awaited is not None or self._own_attempt().journal.left
-        for session, _ in (self.awaited_calls().held_back() if has_left else self.sends)[:1]:
-            text = f"a call to {self.session!r} waits, but what it has sent to {session!r} leaves only when the call ends"
-            advice = "await the call to that actor, or send the message in a step, or else send it after the wait"
-            self.warn(f"held send {self.handled.handler.pattern}", f"{text}: {advice}")
 
     # ------------------------------------------------------------------ commits
 
@@ -645,11 +542,12 @@ class HandlerCall:
 
     def send_early(self, sends: Sequence[tuple[str, Content]], awaited_positions: Sequence[int], record_bytes: int) -> None:
         """See `AwaitingHost`."""
-        record_bytes += self._own_attempt().recorder.commit_bytes
+        requests = self.own_requests()
+        record_bytes += requests.attempt.recorder.commit_bytes
         size = commit_bytes_of(self._done_state, self.limits) + self.timers.commit_bytes + record_bytes
         sends_bytes = sum(len(session) + len(content) + SEND_OVERHEAD_BYTES for session, content in (*self._done_sends, *sends))
         self._check_room(size + sends_bytes, len(self._done_sends) + len(sends))
-        self._awaited_positions += [len(self._done_sends) + position for position in awaited_positions]
+        requests.awaited_positions += [len(self._done_sends) + position for position in awaited_positions]
         self._done_sends += sends
 
     async def send_calls(self) -> None:
@@ -670,7 +568,8 @@ class HandlerCall:
         elif not await self.host.is_newest(self.handled):
             await self.keep()  # This commit will conflict, so the dispatcher will reload the session.
 
-    async def _work(self, name: str, function: Callable[[], Any]) -> Any:
+    async def work(self, name: str, function: Callable[[], Any]) -> Any:
+        """See `RequestsHost`."""
         with nullcontext() if tracer.spans is None else tracer.spans.step(name):
             return await self.host.work(self.session, name, function)
 
@@ -688,15 +587,15 @@ class HandlerCall:
         result = _new_result(
             CallResult, self.cursor, self._done_state, timers, self.stored_steps, self._effect.timer, sends, results, failure
         )
-        if self._attempt is not None:
-            steps, entries = self._attempt.recorder.report()
-            result = result._replace(steps=steps, journal=entries)
         if self.machine.waits is not None:
             result = result._replace(waits=self.machine.report())
-        if self._awaited is not None:
-            positions, self._awaited_positions = self._awaited_positions, []
-            self._recount_sends()
-            return result._replace(awaited_positions={*positions}, seqs_logged=self._awaited.seqs_logged)
+        if (requests := self._requests) is not None:
+            steps, entries = requests.attempt.recorder.report()
+            result = result._replace(steps=steps, journal=entries)
+            if requests.awaited is not None:
+                positions, requests.awaited_positions = requests.awaited_positions, []
+                self._recount_sends()
+                return result._replace(awaited_positions={*positions}, seqs_logged=requests.awaited.seqs_logged)
         return result._replace(forgets=True) if self._done_forgets else result
 
     def _events(self) -> Iterator[Event]:

@@ -36,9 +36,9 @@ BUGS = {
         1,
         HandlerCall,
         "run",
-        "self.outcome = self._failed(",
+        "self.outcome = await self._raised(",
         "self._done_state = __import__('msgpack').packb({'entries': [*map(str, context.state.entries)]}); "
-        "self.outcome = self._failed(",
+        "self.outcome = await self._raised(",
     ),
     "a failed call keeps its schedules": Bug(
         1,

@@ -213,7 +213,7 @@ def test_a_call_ends_only_when_all_its_branches_have_compensated(system, how):
     assert ran == ["reserve hotel", "reserve flight", "release hotel", "release flight"]
 
 
-@fails_without(Compensation, "_before_work", "and task.cancelling()", "and False")
+@fails_without(Compensation, "_before_work", "if task.cancelling()", "if False")
 def test_the_method_compensates_after_its_branches(system):
     handle = start(system, "book_and_tell", True)
     system.settle()
@@ -328,7 +328,7 @@ def test_a_task_that_ignores_its_cancellation_does_not_keep_the_call_forever(sys
         assert ending(system, handle) == "CallCancelled"
 
 
-@fails_without(Compensation, "_children_of", " and one.task not in self._ignored", "")
+@fails_without(Compensation, "_children_of", " and task not in self._ignored", "")
 def test_a_shielded_task_is_not_cancelled(system):
     handle = start(system, "linger", "shielded")
     assert has_begun.wait(60)
@@ -336,7 +336,7 @@ def test_a_shielded_task_is_not_cancelled(system):
     assert (ending(system, handle), ran) == ("CallCancelled", [])
 
 
-@fails_without(HandlerCall, "_failed_with_stop", "self._warn_of_unreached_steps(attempt)", "pass")
+@fails_without(HandlerCall, "_raised", "requests.warn_of_unreached_steps()", "pass")
 def test_a_step_that_a_deploy_has_put_out_of_the_stop_s_reach_is_named(system):
     handle = start(system, "changed")
     system.settle()

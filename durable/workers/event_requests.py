@@ -1,0 +1,172 @@
+"""The attempt at an event that makes requests, as its ``handler_call`` sees it: its steps, awaited calls, waits and stop.
+
+A call has at most one, because it ends after such an event. Most calls have none.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Any, Protocol
+
+from trilogue.actors.protocol.errors import MessageTooLarge
+from trilogue.client.commits.commits import pack
+from trilogue.durable.call_machine import CallPhase
+from trilogue.durable.handlers.call_start import NO_START, CallStart
+from trilogue.durable.handlers.event import Event, EventWithHeaders
+from trilogue.durable.replay.attempt import Attempt, AttemptHost
+from trilogue.durable.replay.awaited_calls import AwaitedCalls, AwaitingHost
+from trilogue.durable.replay.journal import JournalEntry, KeptMessage, Kind
+from trilogue.durable.replay.once import Steps
+from trilogue.durable.replay.stopping import Stop
+from trilogue.durable.replay.waits import WaitRunner
+
+
+class RequestsHost(AttemptHost, AwaitingHost, Protocol):
+    """The services that a handler call provides to its requests."""
+
+    event: Event
+    sender_id: str
+    start: CallStart
+
+    def whole_start(self) -> CallStart:
+        """Return `start` with the defaults that are constant."""
+
+    async def work(self, name: str, function: Callable[[], Any]) -> Any:
+        """Call a step's function without blocking other sessions."""
+
+    def wait(self, woken: asyncio.Future[None], due_us: int) -> Awaitable[None]:
+        """Wait until `woken` is done, or until the time `due_us` unless that is 0."""
+
+
+class EventRequests:
+    """Creates each part of the attempt on first use."""
+
+    def __init__(self, host: RequestsHost, attempt: Attempt) -> None:
+        self.attempt = attempt
+        self.steps: Steps | None = None
+        self.awaited: AwaitedCalls | None = None
+        self.waits: WaitRunner | None = None
+        self.awaited_positions: list[int] = []  # Of the awaited calls among the next commit's sends.
+        self._host = host
+        self._stop: Stop | None = None
+
+    def own_steps(self) -> Steps:
+        """Return the steps."""
+        if self.steps is None:
+            self._record_start()
+            self.steps = Steps(self.attempt, self._host.work)
+        return self.steps
+
+    def own_awaited(self, chain: Sequence[str]) -> AwaitedCalls:
+        """Return the awaited calls. `chain` has the actors that wait for this event, including its own."""
+        if self.awaited is None:
+            self._record_start()
+            self.awaited = AwaitedCalls(self.attempt, self._host, chain, lambda: self._stop)
+        return self.awaited
+
+    def own_waits(self) -> WaitRunner:
+        """Return the sleeps and signals."""
+        if self.waits is None:
+            self._record_start()
+            self.waits = WaitRunner(self.attempt, self._host.wait)
+            self.copy_message()
+        return self.waits
+
+    def close(self, *, has_failed: bool) -> None:
+        """End the attempt, whose event is unfinished."""
+        self.attempt.close()
+        if self._stop is not None:
+            self._stop.close()
+        if has_failed and self.awaited is not None:
+            self.awaited.fail()
+
+    @property
+    def must_restart(self) -> bool:
+        """Whether an awaited call has taken the wrong record, which the next attempt avoids."""
+        return self.awaited is not None and self.awaited.must_restart
+
+    # ------------------------------------------------------------------ what the journal keeps beside the requests
+
+    @property
+    def recorded_start(self) -> CallStart:
+        """What the journal has of the event's start (``call_start``)."""
+        entry = self.attempt.journal.get(Kind.STARTED, "")
+        return NO_START if entry is None else CallStart(*entry.value[: len(CallStart._fields)])
+
+    def _record_start(self) -> None:
+        host, recorded = self._host, self.recorded_start
+        if (start := host.whole_start()) != recorded:
+            with suppress(MessageTooLarge):
+                self.attempt.recorder.check_room(len(pack(start)))
+                self.attempt.recorder.add(JournalEntry(Kind.STARTED, "", 0, start), is_decisive=host.start != recorded)
+                host.start = start
+
+    def copy_message(self) -> bool:
+        """Add the event's message to the journal (``long_calls``, rule 37). Return whether it was added."""
+        event, recorder = self._host.event, self.attempt.recorder
+        if event.timer or recorder.journal.get(Kind.MESSAGE, "") is not None:
+            return False
+        headers = event.packed_headers if type(event) is EventWithHeaders else b""
+        with suppress(MessageTooLarge):
+            recorder.check_room(len(event.body) + len(headers))
+            recorder.add(JournalEntry(Kind.MESSAGE, "", 0, KeptMessage(self._host.sender_id, event.at_us, event.body, headers)))
+            return True
+        return False
+
+    # ------------------------------------------------------------------ signals, suspension and the stop
+
+    def signalled(self) -> None:
+        """Act on the machine's new signals, and on its stop."""
+        if self._stop is None and self.attempt.machine.phase is CallPhase.STOP_DUE:
+            self._stop = Stop(self.attempt)
+        if self.waits is not None:
+            self.waits.wake()
+
+    def suspend(self, brief_us: int) -> bool:
+        """Suspend the machine if the event only waits, and is not due within `brief_us`."""
+        machine, host, now_us = self.attempt.machine, self._host, self._host.now_us()
+        if self.waits is None or machine.is_over:
+            return False
+        if host.sends and not self.attempt.order.recorded and machine.waits_beyond(now_us + brief_us):
+            for session, _ in (host.sends if self.awaited is None else self.awaited.held_back())[:1]:
+                text = f"a call to {host.session!r} waits, but what it has sent to {session!r} leaves only when the call ends"
+                advice = "await the call to that actor, or send the message in a step, or else send it after the wait"
+                host.warn(f"held send {host.session.partition('/')[0]}", f"{text}: {advice}")
+        is_idle = self.waits.only_waits and (self._stop is None or not self._stop.has_children)
+        return is_idle and machine.suspend(now_us, brief_us)
+
+    @property
+    def may_reach_stop(self) -> bool:
+        """Whether a retry of the handler, which has failed before it got its stop, may get that."""
+        return self.must_restart or (self._stop is not None and not self._stop.is_out_of_reach)
+
+    def move_stop(self) -> bool:
+        """Return whether the next attempt can get the stop that this one has missed (``stopping``, rule 5)."""
+        if self._stop is None:
+            return self.attempt.branches.root.task is not None  # The stop has only just arrived.
+        if self._stop.is_recorded:
+            text = f"a stopped call to {self._host.session!r} has returned before the place of its stop"
+            self._host.warn("overtaken stop", f"{text}, so it did not compensate: do all I/O in steps")
+        return self._stop.move_earlier()
+
+    async def finish_stop(self, *, has_sends: bool = False) -> None:
+        """Wait for what the stop has begun, because the handler has ended."""
+        assert self._stop is not None
+        assert self._stop.compensation is not None
+        await self._stop.compensation.await_branches()
+        if has_sends:
+            await self._stop.compensation.join_threads()
+        if self.awaited is not None:
+            self.awaited.pass_on_stop()
+        await self._stop.await_children()
+
+    def warn_of_unreached_steps(self) -> None:
+        """Name a finished step that the stopped attempt has not come to again."""
+        host, requested = self._host, () if self.steps is None else self.steps.requested
+        finished = (one.subject for one in self.attempt.journal.entries if one.kind == Kind.RETURNED and one.place)
+        if (name := next((one for one in finished if isinstance(one, str) and one not in requested), None)) is not None:
+            text = f"a call to {host.session!r} was stopped before it got to its finished step {name!r} again"
+            advice = "undo it by hand, and let a deploy add waits only after the steps that running calls have made"
+            host.warn(f"unreached step {host.session}", f"{text}, so that was not compensated: {advice}")

@@ -133,7 +133,7 @@ class EventRequests:
             for session, _ in (host.sends if self.awaited is None else self.awaited.held_back())[:1]:
                 text = f"a call to {host.session!r} waits, but what it has sent to {session!r} leaves only when the call ends"
                 advice = "await the call to that actor, or send the message in a step, or else send it after the wait"
-                host.warn(f"held send {host.session.partition('/')[0]}", f"{text}: {advice}")
+                host.warn("held send", f"{text}: {advice}")
         is_idle = self.waits.only_waits and (self._stop is None or not self._stop.has_children)
         return is_idle and machine.suspend(now_us, brief_us)
 
@@ -169,4 +169,4 @@ class EventRequests:
         if (name := next((one for one in finished if isinstance(one, str) and one not in requested), None)) is not None:
             text = f"a call to {host.session!r} was stopped before it got to its finished step {name!r} again"
             advice = "undo it by hand, and let a deploy add waits only after the steps that running calls have made"
-            host.warn(f"unreached step {host.session}", f"{text}, so that was not compensated: {advice}")
+            host.warn(f"unreached step {name}", f"{text}, so that was not compensated: {advice}")

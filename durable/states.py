@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import cache, partial
+from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
@@ -230,13 +231,24 @@ def dump_new_state(kind: type, state: Any) -> bytes:
 
 @cache
 def constant_new_state(kind: type) -> bytes | None:
-    """Return the serialized state of each new actor of this class, or None if a factory or an initializer may vary it."""
+    """Return the serialized state of each new actor of this class, or None if the user's code takes part in making it."""
     from trilogue.client.values.hints import is_record
-    from trilogue.client.values.models import record_of
+    from trilogue.client.values.models import hints_within, record_of
 
     if kind is dict:
         return b""
-    return None if not is_record(kind) or record_of(kind, kind, True).draws_for({}) else dump_new_state(kind, kind())
+    if not is_record(kind) or (record := record_of(kind, kind, True)).draws_for({}) or record.has_validators:
+        return None
+    if any(one.has_validators for one in hints_within(_codec_of(kind).hint, enters_records=True)):
+        return None
+    cls: Any = kind
+    has_own_init = cls.__pydantic_custom_init__ if record.is_model else not _is_generated(cls.__init__)
+    packed = None if has_own_init else dump_new_state(kind, kind())
+    return packed if packed is not None and packed == dump_new_state(kind, kind()) else None
+
+
+def _is_generated(function: object) -> bool:
+    return isinstance(function, FunctionType) and function.__code__.co_filename == "<string>"
 
 
 def views_in(kind: type, state: SplitState) -> list[DurableCollection]:

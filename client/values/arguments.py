@@ -15,7 +15,9 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import Any
 
-from trilogue.client.values.conversion import validated, validated_argument
+from pydantic import ValidationError
+
+from trilogue.client.values.conversion import mismatch_of, validated, validated_argument
 from trilogue.client.values.decoder import Decoder
 from trilogue.client.values.encoder import Encoder, record_for, serialized
 from trilogue.client.values.hints import ANY, CLASSES_CACHED_MAX, Hint, Option, is_record
@@ -151,11 +153,14 @@ class UntypedArgumentDecoder(ArgumentDecoder):
         record = record_for(cls, hint.by_class[cls])
         declared = [one for part in hints_within(hint, enters_records=True) for one in part.by_class]
         self._memory.classes |= {f"{one.__module__}:{one.__qualname__}": one for one in declared}
+        adapter = record.whole.adapter
         try:
-            value = validated(copy.deepcopy(self.decode(data, mark, ANY)), record.whole)
-        except Mismatch as refusal:  # As in `_validated`.
+            value = adapter.validate_python(copy.deepcopy(self.decode(data, mark, ANY)), by_alias=True, by_name=True)
+        except ValidationError as error:  # As in `_validated`.
+            refusal = mismatch_of(error)
             raise BadValue(refusal.args[0]).within(refusal.path) from None
-        if not (record.upgrades or record.excluded):  # These may rightly drop keys.
+        may_drop_keys = record.upgrades or record.excluded
+        if not may_drop_keys and _dropped_keys(data, adapter.dump_python(value, by_alias=True, warnings=False)):
             self._keep_unknown(value, data, None, record.whole)
         return value
 

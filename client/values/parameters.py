@@ -9,6 +9,7 @@ import typing
 from enum import Enum
 from functools import cached_property
 from typing import Annotated, Any, Final, get_args, get_origin
+from zlib import crc32
 
 import pydantic
 from pydantic.fields import FieldInfo
@@ -98,16 +99,23 @@ class Parameter(TypedValue):
     def dump_seen(self, value: Any) -> bytes | None:
         """Serialize a decoded value for `load_seen`, or return None if a validator has returned something unstorable."""
         with contextlib.suppress(BadValue):
-            return _SEEN.dump(value)
+            return self._types_digest + _SEEN.dump(value)
         return None
 
     def dump_constant_default(self) -> bytes | None:
-        """Like `dump_seen`, for a default that is a plain value. The identity of any other object may matter."""
-        is_plain = type(self._default) in PRIMITIVES or type(self._default) in SCALARS or isinstance(self._default, Enum)
-        return self.dump_seen(self._default) if is_plain and not self.is_required else None
+        """Like `dump_seen`, for the default. An object that is no plain value is left out, because its identity may matter."""
+        is_copied = self.field is not None and not self.has_computed_default
+        return self.dump_seen(self._default) if not self.is_required and (is_copied or _is_plain(self._default)) else None
 
-    def load_seen(self, packed: bytes) -> Any:
-        """Restore a value without validating it. Raises `BadValue`."""
+    def has_seen_types(self, seen: bytes) -> bool:
+        """Return whether the hint still has the types that it had when `dump_seen` ran."""
+        return seen.startswith(self._types_digest)
+
+    def load_seen(self, seen: bytes) -> Any:
+        """Restore a value without validating it. It is converted if its declared type has changed. Raises `BadValue`."""
+        packed = seen[len(self._types_digest) :]
+        if not self.has_seen_types(seen):
+            return self._without_rules._codec.load(packed)
         try:
             return _SEEN.load(packed)
         except BadValue:  # Its class has moved, or only the hint leads to it.
@@ -118,11 +126,22 @@ class Parameter(TypedValue):
         try:
             return self.load_encoded(encoded)
         except Exception as refusal:  # A validator may raise anything.
-            holder = type("Hints", (), {"__annotations__": {"value": self.hint.source}})
-            bare = inspect.Parameter(self._name, inspect.Parameter.POSITIONAL_ONLY)
             with contextlib.suppress(Exception):
-                return Parameter(typing.get_type_hints(holder)["value"], bare, self._package).load_encoded(encoded)
+                return self._without_rules.load_encoded(encoded)
             raise refusal from None
+
+    @cached_property
+    def _without_rules(self) -> Parameter:
+        holder = type("Hints", (), {"__annotations__": {"value": self.hint.source}})
+        with contextlib.suppress(Exception):  # Only its metadata may make a type storable.
+            bare = inspect.Parameter(self._name, inspect.Parameter.POSITIONAL_ONLY)
+            return Parameter(typing.get_type_hints(holder)["value"], bare, self._package)
+        return self
+
+    @cached_property
+    def _types_digest(self) -> bytes:
+        types = [[cls.__qualname__ for cls in one.by_class] for one in hints_within(self.hint, enters_records=True)]
+        return crc32(repr(types).encode()).to_bytes(4)
 
     @cached_property
     def _has_validators(self) -> bool:
@@ -184,6 +203,12 @@ class UntypedParameter(Parameter):
 class _QuietSchemas(JsonSchemas):
     def emit_warning(self, kind: Any, detail: str) -> None:
         """Do not warn about the defaults that the schema leaves out."""
+
+
+def _is_plain(value: Any) -> bool:
+    if type(value) in (tuple, list, set, frozenset):
+        return all(map(_is_plain, value))
+    return type(value) in PRIMITIVES or type(value) in SCALARS or isinstance(value, Enum)
 
 
 def _without_default(hint: Any, default: Any) -> tuple[Any, FieldInfo | None]:

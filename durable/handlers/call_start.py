@@ -33,7 +33,8 @@ def with_varying_arguments(
 ) -> CallStart:
     """Add the decoded `values` that have come from a validator or a factory."""
     for name, only_as_default in _varying(method, call.is_json):
-        if name in values and name not in start.arguments and not (only_as_default and name in call.arguments):
+        is_recorded = name in start.arguments and method.values[name].has_seen_types(start.arguments[name])
+        if name in values and not is_recorded and not (only_as_default and name in call.arguments):
             start = _with_argument(start, name, method.values[name].dump_seen(values[name]))
     return start
 

@@ -206,7 +206,7 @@ class ActorRunner:
                 if scope is not None:
                     scope.exempt_timers()
                 return await running
-        except TimeoutError as error:
+        except (TimeoutError, asyncio.CancelledError) as error:  # After a stop, asyncio does not convert the cancellation.
             if timeout.expired():
                 raise TimeoutError(f"the attempt took longer than {timeout_s:g} s") from error.__cause__
             raise

@@ -9,6 +9,7 @@
    cancellation does not, its cause was a failure that is now retried, so the work runs.
 5. A step's function may absorb a cancellation. A replay, which skips the function, ignores that cancellation too.
 6. A request is committed with the next outcome. Only after a pause of `UNRECORDED_PAUSE_S_MAX` is it committed before its work.
+7. If a step fails after the stop, and its error ends the handler, it is retried even if a `finally` block has acted on that.
 """
 
 from __future__ import annotations
@@ -84,6 +85,7 @@ class Attempt:
         self._replayed = Counter[Subject]()  # How many of each subject's recorded failures this attempt has got.
         self._open_requests = 0
         self._active_s = branches.root.resumed_s  # When a request last ended.
+        self._last_caught: tuple[BaseException, JournalEntry] | None = None  # rule 7
         self._mistake: UsageError | None = None
         self._committed = 0  # A number of entries.
         self._checks = 0  # How often the commit has proved to be the newest.
@@ -132,7 +134,7 @@ class Attempt:
         self._record_caught(branch, name, inputs)
         while self._slept:
             self.recorder.add(self._slept.pop())
-        request = BranchRequest(branch, self.branches.now_s())
+        request = BranchRequest(branch, self.branches.now_s(), follows_stop=self.machine.phase is CallPhase.STOPPING)
         was_inside, branch.is_inside = branch.is_inside, True
         self._open_requests += 1
         self.order.stir()
@@ -225,7 +227,7 @@ class Attempt:
 
     def failed(self, failure: OpenFailure, branch: Branch) -> None:
         """Note that the branch gets a new failure."""
-        failure.follows_stop = self.machine.phase is CallPhase.STOPPING
+        failure.follows_stop |= failure.error is not None and self.machine.phase is CallPhase.STOPPING
         self.failures.add(failure, branch)
         self._by_subject.setdefault(failure.subject, []).append(failure)
 
@@ -233,6 +235,14 @@ class Attempt:
         """Forget the step's open failures (rule 2)."""
         for failure in self._by_subject.pop(name, ()):
             self.failures.discard(failure)
+
+    def revoke(self, error: BaseException) -> bool:
+        """Apply rule 7 to the error that has ended the handler. Return whether it applies."""
+        caught, entry = self._last_caught or (None, None)
+        is_raised = error is caught or (isinstance(error, BaseExceptionGroup) and caught in error.exceptions)
+        if entry is not None and is_raised:
+            self.recorder.add(JournalEntry(Kind.REVOKED, entry.subject, 0, entry.place))
+        return entry is not None and is_raised
 
     def _cancelled(self, request: BranchRequest, inputs: list[Input] | None) -> None:
         subject = request.subject
@@ -243,7 +253,7 @@ class Attempt:
         expired = next((one.expired for one in request.branch.lineage() if one.expired), None)
         kind = Kind.CANCELLED if expired is None else Kind.TIMED_OUT
         entry = JournalEntry(kind, subject, self.order.place_for(request), self.branches.now_s() - request.began_s)
-        self.failed(OpenFailure(entry, subject, inputs), request.branch)
+        self.failed(OpenFailure(entry, subject, inputs, follows_stop=request.follows_stop), request.branch)
         if expired is not None and expired.branch in self._timeouts:
             timer, timeout = self._timeouts.pop(expired.branch)
             if timer is expired:
@@ -263,6 +273,8 @@ class Attempt:
                 raise self.mistake(f"the failure of {failure.subject!r} cannot be recorded: {error}") from None
             self.failures.discard(failure)
             self.recorder.add(failure.entry)
+            if failure.follows_stop and failure.error is not None and failure.entry.kind == Kind.FAILED:
+                self._last_caught = failure.error, failure.entry
             failure.error = failure.traceback = failure.task = None
             if failure.entry.kind in FAILURES:
                 self._replayed[failure.subject] += 1

@@ -70,8 +70,8 @@ class OpenFailures:
             del self._by_holder[failure.holder][failure]
 
     def after_stop(self) -> list[OpenFailure]:
-        """Return the errors of the requests that have failed since the handler got its stop."""
-        return [one for one in self._all if one.follows_stop and one.error is not None]
+        """Return the errors since the handler got its stop, and the cancellations of the requests that it has made since."""
+        return [one for one in self._all if one.follows_stop]
 
     def branch_ended(self, branch: Branch) -> None:
         """Pass on the failures that the branch holds."""

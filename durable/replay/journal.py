@@ -54,6 +54,7 @@ class Kind(IntEnum):
     MESSAGE = 19  # A `KeptMessage`.
     STARTED = 20  # A `CallStart`.
     ABSORBED = 21  # How many cancellations of its branch the step's function has caught without raising them again.
+    REVOKED = 22  # The place of a step's recorded failure that does not recur, because it has ended a compensation.
 
 
 FAILURES: Final = (Kind.FAILED, Kind.TIMED_OUT, Kind.CANCELLED)
@@ -128,6 +129,7 @@ class CallJournal:
         self.works = 0  # Grows with each new request, and each step's result.
         self.timers = 0
         self._last_place = 0
+        self._revoked: set[tuple[Subject, int]] = set()
         self._single: dict[tuple[int, Subject], JournalEntry] = {}
         for entry in entries:
             self.add(entry)
@@ -151,6 +153,10 @@ class CallJournal:
         elif entry.kind in (Kind.CALLED, Kind.LEFT):
             records = self.calls if entry.kind == Kind.CALLED else self.left
             records.append(CallRecord(*entry.value[: len(CallRecord._fields)]))
+        elif entry.kind == Kind.REVOKED:
+            if failures := [one for one in self.failures.pop(entry.subject, ()) if one.place != entry.value]:
+                self.failures[entry.subject] = failures
+            self._revoked.add((entry.subject, entry.value))
         else:
             self._single[entry.kind, entry.subject] = entry
             self.requests += entry.kind == Kind.REQUESTED
@@ -179,7 +185,11 @@ class CallJournal:
         return sorted(filter(self._is_repeated, self.entries), key=attrgetter("place"))
 
     def _is_repeated(self, entry: JournalEntry) -> bool:
-        if not entry.place or self.is_void(entry.subject):
+        if (
+            not entry.place
+            or self.is_void(entry.subject)
+            or (entry.kind == Kind.FAILED and (entry.subject, entry.place) in self._revoked)
+        ):
             return False
         failures = self.failures.get(entry.subject)
         was_too_late = entry.kind == Kind.RETURNED and failures is not None and failures[-1].place > entry.place

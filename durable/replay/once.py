@@ -224,14 +224,17 @@ class Steps:
 
 
 async def _retried(attempt: Callable[[], Awaitable[Any]], policy: RetryPolicy) -> Any:
-    """Run a step under its own policy, and raise the error of its last attempt."""
-    failures = 0
+    """Run a step under its own policy, and raise the error of its last attempt, or of one that was cancelled."""
+    failures, task = 0, asyncio.current_task()
+    cancellations = 0 if task is None else task.cancelling()
     while True:
         try:
             async with asyncio.timeout(policy.timeout_s):
                 return await attempt()
         except Exception as error:
             failures += 1
+            if task is not None and task.cancelling() > cancellations:
+                raise
             if any(most is not None and failures >= most for most in (policy.attempts, attempts_allowed_by(error))):
                 raise
         await asyncio.sleep(policy.delay_s(failures, random.random()))

@@ -42,6 +42,7 @@ class BranchRequest:
     entry: JournalEntry | None = None  # The outcome that it is about to get.
     is_retry: bool = False  # True if it has failed in an earlier attempt, without being caught.
     is_inserted: bool = False
+    follows_stop: bool = False
     is_nested: bool = False  # True within a step. A replay that skips that step does not repeat it, so it has no place.
 
 

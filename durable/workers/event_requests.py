@@ -162,8 +162,21 @@ class EventRequests:
             self.awaited.pass_on_stop()
         await self._stop.await_children()
 
-    def warn_of_unreached_steps(self) -> None:
-        """Name a finished step that the stopped attempt has not come to again."""
+    def failure_after_stop(self, error: BaseException) -> tuple[BaseException, bool] | None:
+        """Return None if the handler's error ends the event as stopped. Otherwise return why it fails, and if a request has."""
+        host, failures = self._host, self.attempt.failures.after_stop()
+        if not isinstance(error, asyncio.CancelledError):
+            return error, self.attempt.revoke(error) or any(one.entry.kind != Kind.CANCELLED for one in failures)
+        for failure in failures:
+            if failure.error is not None and failure.is_unawaited:
+                return failure.error, True
+        for name in [one.subject for one in failures if one.error is None and isinstance(one.subject, str)][:1]:
+            text = f"step {name!r} of {host.session!r} began after the call's stop, and was cancelled too"
+            host.warn(f"cut step {name}", f"{text}: cancel no task twice, and let no outer timeout cover a compensation")
+        self._warn_of_unreached_steps()
+        return None
+
+    def _warn_of_unreached_steps(self) -> None:
         host, requested = self._host, () if self.steps is None else self.steps.requested
         finished = (one.subject for one in self.attempt.journal.entries if one.kind == Kind.RETURNED and one.place)
         if (name := next((one for one in finished if isinstance(one, str) and one not in requested), None)) is not None:

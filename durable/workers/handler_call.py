@@ -297,13 +297,9 @@ class HandlerCall:
                 await requests.finish_stop()
             except (Exception, Superseded) as other:
                 return self._failed(error if isinstance(other, Superseded) and isinstance(error, Exception) else other)
-            failures = requests.attempt.failures.after_stop()
-            is_undoing = bool(failures)
-            if isinstance(error, asyncio.CancelledError):  # rule 7
-                if (dropped := next((one.error for one in failures if one.is_unawaited), None)) is None:
-                    requests.warn_of_unreached_steps()
-                    return self._stopped()
-                error = dropped
+            if (failure := requests.failure_after_stop(error)) is None:
+                return self._stopped()
+            error, is_undoing = failure
         if requests is not None and requests.steps is not None and requests.steps.is_working and isinstance(error, Exception):
             requests.attempt.close()
             await self._await_last_steps(requests.steps, error)

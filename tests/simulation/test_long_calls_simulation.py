@@ -16,9 +16,7 @@ from trilogue.durable.workers import dispatcher, long_calls
 SEEDS, SEEDS_MAX = 2, 60
 EXPECTED_COVERAGE = ("approved", "timed out", "stopped", "children stopped", "signals stored", "signals too late")
 BUGS = {
-    "a rewritten commit drops a new signal": Bug(
-        0, dispatcher.Dispatcher, "rebase", "*remaining(added, lost.cursor, {})", ""
-    ),
+    "a rewritten commit drops a new signal": Bug(0, dispatcher.Dispatcher, "rebase", "*remaining(added, lost.cursor, {})", ""),
     "a received signal stays in the commit": Bug(0, long_calls, "remaining", "one.token not in taken", "True"),
 }
 

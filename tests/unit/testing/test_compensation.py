@@ -10,22 +10,22 @@ import pytest
 from source_patches import fails_without
 from trilogue.client import CallFailed, TerminalError
 from trilogue.client.commits import cancelling
-from trilogue.cluster import App, Context, read_only
-from trilogue.durable.replay import attempt, compensation
+from trilogue.cluster import App, Context, RetryPolicy, read_only, retried
+from trilogue.durable.replay import attempt, compensation, once
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.compensation import Compensation
 from trilogue.durable.replay.stopping import Stop
 from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.workers import call_tasks, dispatcher
+from trilogue.durable.workers.event_requests import EventRequests
 from trilogue.durable.workers.failures import Failures
-from trilogue.durable.workers.handler_call import HandlerCall
 from trilogue.testing import TestSystem
 
 app = App("compensation")
 ran = []
 failures = []
 has_begun, may_continue, may_start = threading.Event(), threading.Event(), threading.Event()
-pytestmark = pytest.mark.filterwarnings("ignore:.*has blocked its worker")
+pytestmark = pytest.mark.filterwarnings("ignore:.*(has blocked its worker|outlives the handler)")
 
 
 @app.resource
@@ -43,6 +43,17 @@ async def hang(text):
     ran.append(text)
     has_begun.set()
     await asyncio.Event().wait()
+
+
+async def doze(text):
+    ran.append(text)
+    await asyncio.sleep(3600)
+
+
+def slow(text):
+    has_begun.set()
+    may_continue.wait(60)
+    ran.append(text)
 
 
 async def hold(ctx, what, pause_s=0):
@@ -157,6 +168,70 @@ class Trip:
         has_begun.set()
         await (ctx.receive("never") if how == "deaf" else asyncio.shield(task))
 
+    async def transfer(self, ctx: Context) -> None:
+        async def both():
+            await ctx.once("debit", slow, "debit")
+            await ctx.once("credit", note, "credit")
+            await ctx.receive("never")
+
+        try:
+            await asyncio.shield(both())
+        except asyncio.CancelledError:
+            may_continue.set()
+            await ctx.once("release", note, "release")
+            raise
+
+    async def stream(self, ctx: Context) -> None:
+        queue = asyncio.Queue(1)
+
+        async def produce():
+            try:
+                await queue.put(1)
+                await hang("produce")
+            finally:
+                await queue.put(None)
+
+        try:
+            await asyncio.gather(produce(), ctx.receive("never"))
+        finally:
+            await ctx.once("release", note, "release")
+
+    async def locked(self, ctx: Context) -> None:
+        try:
+            await hold(ctx, "hotel")
+        finally:
+            await ctx.once("unlock", note, "unlock")
+
+    @retried(RetryPolicy(attempts=1, timeout_s=30))
+    async def hurried(self, ctx: Context, timeout_s: float | None) -> None:
+        try:
+            await ctx.receive("never")
+        except asyncio.CancelledError:
+            await asyncio.wait_for(ctx.once("release", note if ran else doze, "release"), timeout_s)
+            raise
+
+    async def untidy(self, ctx: Context) -> None:
+        async def reserve():
+            try:
+                await (note if ran else hang)("reserve")
+            except asyncio.CancelledError:
+                raise ConnectionError from None
+
+        try:
+            await ctx.once("reserve", reserve, retry=RetryPolicy(first_delay_s=0))
+        except asyncio.CancelledError:
+            await ctx.once("release", note, "release")
+            raise
+
+    async def impatient(self, ctx: Context) -> None:
+        try:
+            await ctx.receive("never")
+        except asyncio.CancelledError:
+            task = asyncio.ensure_future(ctx.once("release", hang, "release"))
+            await asyncio.to_thread(has_begun.wait, 60)
+            task.cancel()
+            await task
+
     async def changed(self, ctx: Context) -> None:
         if may_continue.is_set():
             await ctx.receive("inserted")
@@ -201,7 +276,7 @@ def stop_after_crash(system, handle):
     may_start.set()
 
 
-@fails_without(Compensation, "await_branches", "self._children_of(root)", "()")
+@fails_without(Compensation, "await_branches", "await self._join(root, cancels=True)", "pass")
 @pytest.mark.parametrize("how", ["gather", "wait", "nested"])
 def test_a_call_ends_only_when_all_its_branches_have_compensated(system, how):
     handle = start(system, "book", how)
@@ -213,7 +288,7 @@ def test_a_call_ends_only_when_all_its_branches_have_compensated(system, how):
     assert ran == ["reserve hotel", "reserve flight", "release hotel", "release flight"]
 
 
-@fails_without(Compensation, "_before_work", "if task.cancelling()", "if False")
+@fails_without(Compensation, "_before_work", "await self._join(branch, cancels=False)", "pass")
 def test_the_method_compensates_after_its_branches(system):
     handle = start(system, "book_and_tell", True)
     system.settle()
@@ -328,7 +403,7 @@ def test_a_task_that_ignores_its_cancellation_does_not_keep_the_call_forever(sys
         assert ending(system, handle) == "CallCancelled"
 
 
-@fails_without(Compensation, "_children_of", " and task not in self._ignored", "")
+@fails_without(Compensation, "_unfinished_children", " and task not in self._shielded", "")
 def test_a_shielded_task_is_not_cancelled(system):
     handle = start(system, "linger", "shielded")
     assert has_begun.wait(60)
@@ -336,7 +411,7 @@ def test_a_shielded_task_is_not_cancelled(system):
     assert (ending(system, handle), ran) == ("CallCancelled", [])
 
 
-@fails_without(HandlerCall, "_raised", "requests.warn_of_unreached_steps()", "pass")
+@fails_without(EventRequests, "failure_after_stop", "self._warn_of_unreached_steps()", "pass")
 def test_a_step_that_a_deploy_has_put_out_of_the_stop_s_reach_is_named(system):
     handle = start(system, "changed")
     system.settle()
@@ -353,3 +428,49 @@ def test_a_suspension_is_no_result_of_a_branch(system, how):
         system.settle()
         assert handle.signal(name)
     assert (ending(system, handle), ran.count("went on")) == (None, 1)
+
+
+def stop_while_waiting(system, *call):
+    handle = start(system, *call)
+    system.settle()
+    assert handle.cancel(running=True)
+    return handle
+
+
+def stop_in_step(system, *call):
+    handle = start(system, *call)
+    assert has_begun.wait(60)
+    assert handle.cancel(running=True)
+    return handle
+
+
+def test_a_shielded_task_finishes_its_steps_before_the_compensation(system):
+    assert (ending(system, stop_in_step(system, "transfer")), ran) == ("CallCancelled", ["debit", "credit", "release"])
+
+
+def test_a_task_that_is_blocked_on_a_queue_does_not_hold_back_the_compensation(system, monkeypatch):
+    monkeypatch.setattr(compensation, "IDLE_BRANCHES_S_MAX", float("inf"))
+    with pytest.warns(RuntimeWarning, match="goes on without it"):
+        assert (ending(system, stop_in_step(system, "stream")), ran) == ("CallCancelled", ["produce", "release"])
+
+
+@fails_without(Attempt, "revoke", "self.recorder.add(", "(")
+def test_a_compensation_is_retried_although_an_outer_finally_block_has_run(system):
+    failures.append(ConnectionError())
+    assert ending(system, stop_while_waiting(system, "locked")) == "CallCancelled"
+    assert ran == ["reserve hotel", "unlock", "release hotel"]
+
+
+@pytest.mark.parametrize("timeout_s", [None, 5], ids=["of the attempt", "of the step"])
+def test_a_compensation_is_retried_after_a_timeout(system, timeout_s):
+    assert (ending(system, stop_while_waiting(system, "hurried", timeout_s)), ran) == ("CallCancelled", ["release"] * 2)
+
+
+@fails_without(once, "_retried", "task.cancelling() > cancellations", "False")
+def test_the_retry_policy_of_a_step_does_not_swallow_the_stop(system):
+    assert (ending(system, stop_in_step(system, "untidy")), ran) == ("CallCancelled", ["reserve", "release"])
+
+
+def test_a_compensation_that_is_cancelled_again_is_named(system):
+    with pytest.warns(RuntimeWarning, match="step 'release' .* was cancelled too"):
+        assert ending(system, stop_while_waiting(system, "impatient")) == "CallCancelled"

@@ -5,11 +5,12 @@ import itertools
 import warnings
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 from typing import Annotated, Any
 from uuid import UUID, uuid4
 
 import pytest
-from pydantic import AfterValidator, BaseModel, Field, FutureDatetime, field_validator, model_validator
+from pydantic import AfterValidator, BaseModel, Field, FutureDatetime, StrictInt, field_validator, model_validator
 
 from source_patches import fails_without
 from trilogue.client import InvalidArguments, Overloaded
@@ -59,6 +60,10 @@ class Period(BaseModel):
         return self
 
 
+class Payment(BaseModel):
+    euros: StrictInt = Field(alias="inEuros")
+
+
 @dataclass
 class Claim:
     refund: Refund
@@ -75,7 +80,7 @@ class Amount:
 
 HINTS = {
     "model": Refund, "optional": Refund | None, "union": Refund | Period, "list": list[Refund], "nested": Claim,
-    "dataclass": Amount, "whole model": Period, "ticket": Ticket,
+    "dataclass": Amount, "whole model": Period, "ticket": Ticket, "alias": Payment,
 }  # fmt: skip
 
 
@@ -103,6 +108,35 @@ class SignUp:
     @read_only
     def own_code(self) -> UUID:
         return self.code
+
+
+class Shows:
+    async def verify(self, ctx: Context) -> None:
+        await show(ctx, self)
+
+
+@app.actor
+class FilledAfter(Shows, BaseModel):
+    code: int = -1
+
+    @model_validator(mode="after")
+    def _fill(self):
+        self.code = next(numbers) if self.code < 0 else self.code
+        return self
+
+
+@app.actor
+class FilledByValidator(Shows, BaseModel):
+    code: Annotated[int, AfterValidator(lambda _: next(numbers))] = Field(-1, validate_default=True)
+
+
+@app.actor
+@dataclass
+class FilledByInit(Shows):
+    code: int = -1
+
+    def __init__(self):
+        self.code = next(numbers)
 
 
 @app.actor
@@ -163,6 +197,51 @@ def test_a_new_actor_keeps_its_defaults(system):
     sign_up = system.client.actor(SignUp, "ann")
     assert_stays(system, sign_up.verify.start)
     assert str(sign_up.own_code()) in seen[0]
+
+
+@pytest.mark.parametrize("cls", [FilledAfter, FilledByValidator, FilledByInit])
+def test_so_does_an_actor_whose_own_code_fills_a_field(system, cls):
+    assert_stays(system, system.client.actor(cls, "ann").verify.start)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "arguments", "value"),
+    [
+        ((int, 1), (Decimal, Decimal(2)), [], Decimal(1)),
+        ((int | None, None), (int, 10), [], 10),
+        ((tuple[str, ...], ("ann",)), (tuple[str, ...], ("bob",)), [], ("ann",)),
+        ((dict, Field({"a": 1})), (dict, Field({})), [], {"a": 1}),
+        ((Annotated[int, AfterValidator(lambda n: 2 * n)], 0), (Annotated[Decimal, AfterValidator(abs)], 0), [5], Decimal(10)),
+    ],
+)
+def test_an_argument_keeps_its_value_in_the_type_that_a_deploy_declares(system, before, after, arguments, value):
+    def deployed(hint, default):
+        async def run(self, ctx: Context, value: hint = default) -> str:
+            await ctx.sleep("wait", 60)
+            return repr(value)
+
+        newer = App("types")
+        cls = newer.actor(dataclass(type("Job", (), {"run": run})))
+        system.start(newer)
+        return system.client.actor(cls, "1")
+
+    handle = deployed(*before).run.start(*arguments)
+    system.settle()
+    deployed(*after)
+    system.advance(minutes=1)
+    assert handle.result() == repr(value)
+
+
+@pytest.mark.filterwarnings("ignore:.*has refused the signal")
+def test_a_signal_of_plain_data_follows_aliases_and_strict_types(system):
+    handle = system.client.actor(Desk, "1").take.start("alias")
+    for wrong in ({"inEuros": "5"}, {"inEuros": 5, "cents": 1}):
+        system.settle()
+        with pytest.raises(InvalidArguments):
+            handle.signal("value", wrong)
+    assert handle.signal("value", {"inEuros": 5})
+    system.settle()
+    assert seen == ["Payment(euros=5)"]
 
 
 def test_a_failed_call_stores_no_defaults(system):

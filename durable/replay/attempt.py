@@ -252,8 +252,13 @@ class Attempt:
             return  # The journal already says how this request ended.
         expired = next((one.expired for one in request.branch.lineage() if one.expired), None)
         kind = Kind.CANCELLED if expired is None else Kind.TIMED_OUT
+        if request.follows_stop and expired is None and request.branch.task and request.branch.task.cancelling() > 1:
+            text = f"a task of the stopped call to {self.host.session!r} was cancelled again during its compensation"
+            self.host.warn("cancelled twice", f"{text}: cancel only the tasks whose cancelling() is 0")
         entry = JournalEntry(kind, subject, self.order.place_for(request), self.branches.now_s() - request.began_s)
-        self.failed(OpenFailure(entry, subject, inputs, follows_stop=request.follows_stop), request.branch)
+        self.failed(
+            OpenFailure(entry, subject, inputs, follows_stop=request.follows_stop and expired is not None), request.branch
+        )
         if expired is not None and expired.branch in self._timeouts:
             timer, timeout = self._timeouts.pop(expired.branch)
             if timer is expired:

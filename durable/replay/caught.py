@@ -70,7 +70,7 @@ class OpenFailures:
             del self._by_holder[failure.holder][failure]
 
     def after_stop(self) -> list[OpenFailure]:
-        """Return the errors since the handler got its stop, and the cancellations of the requests that it has made since."""
+        """Return the errors since the handler got its stop, and the timeouts of the requests that it has made since."""
         return [one for one in self._all if one.follows_stop]
 
     def branch_ended(self, branch: Branch) -> None:

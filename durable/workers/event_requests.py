@@ -17,7 +17,7 @@ from trilogue.durable.handlers.call_start import NO_START, CallStart
 from trilogue.durable.handlers.event import Event, EventWithHeaders
 from trilogue.durable.replay.attempt import Attempt, AttemptHost
 from trilogue.durable.replay.awaited_calls import AwaitedCalls, AwaitingHost
-from trilogue.durable.replay.journal import JournalEntry, KeptMessage, Kind
+from trilogue.durable.replay.journal import JournalEntry, KeptMessage, Kind, Subject
 from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.stopping import Stop
 from trilogue.durable.replay.waits import WaitRunner
@@ -166,14 +166,15 @@ class EventRequests:
         """Return None if the handler's error ends the event as stopped. Otherwise return why it fails, and if a request has."""
         host, failures = self._host, self.attempt.failures.after_stop()
         if not isinstance(error, asyncio.CancelledError):
-            return error, self.attempt.revoke(error) or any(one.entry.kind != Kind.CANCELLED for one in failures)
+            return error, self.attempt.revoke(error) or bool(failures)
         for failure in failures:
             if failure.error is not None and failure.is_unawaited:
                 return failure.error, True
         for name in [one.subject for one in failures if one.error is None and isinstance(one.subject, str)][:1]:
-            text = f"step {name!r} of {host.session!r} began after the call's stop, and was cancelled too"
-            host.warn(f"cut step {name}", f"{text}: cancel no task twice, and let no outer timeout cover a compensation")
+            text = f"step {name!r} of {host.session!r} has timed out after the call's stop, and is not retried"
+            host.warn(f"cut step {name}", f"{text}: let no timeout cover both the work and its compensation")
         self._warn_of_unreached_steps()
+        self._warn_of_unentered_steps()
         return None
 
     def _warn_of_unreached_steps(self) -> None:
@@ -183,3 +184,17 @@ class EventRequests:
             text = f"a call to {host.session!r} was stopped before it got to its finished step {name!r} again"
             advice = "undo it by hand, and let a deploy add waits only after the steps that running calls have made"
             host.warn(f"unreached step {name}", f"{text}, so that was not compensated: {advice}")
+
+    def _warn_of_unentered_steps(self) -> None:
+        """Name a step that an earlier attempt has begun within an unfinished one, whose function has not got the stop."""
+        journal, requested = self.attempt.journal, () if self.steps is None else self.steps.requested
+        outer: dict[bytes, Subject] = {}  # The last step of each branch that is not within another.
+        for entry in (one for one in journal.entries if one.kind == Kind.REQUESTED and isinstance(one.subject, str)):
+            branch = journal.origin_of(entry.subject).branch
+            if entry.place:
+                outer[branch] = entry.subject
+            elif branch in outer and entry.subject not in requested and journal.get(Kind.RETURNED, outer[branch]) is None:
+                text = f"a stopped call to {self._host.session!r} has not entered step {outer[branch]!r} again"
+                advice = "compensate in the method, and not in a step's function"
+                self._host.warn("unentered step", f"{text}, so nothing in it has undone step {entry.subject!r}: {advice}")
+                return

@@ -224,13 +224,19 @@ class Trip:
             raise
 
     async def impatient(self, ctx: Context) -> None:
+        tasks = [asyncio.create_task(one) for one in (hold(ctx, "hotel"), hold(ctx, "flight", 60))]
         try:
-            await ctx.receive("never")
-        except asyncio.CancelledError:
-            task = asyncio.ensure_future(ctx.once("release", hang, "release"))
-            await asyncio.to_thread(has_begun.wait, 60)
-            task.cancel()
-            await task
+            await asyncio.gather(*tasks)
+        finally:
+            for task in tasks:
+                task.cancel()
+
+    async def nested(self, ctx: Context) -> None:
+        async def book():
+            await ctx.once("reserve", note, "reserve")
+            await hang("confirm")
+
+        await ctx.once("book", book)
 
     async def changed(self, ctx: Context) -> None:
         if may_continue.is_set():
@@ -472,5 +478,11 @@ def test_the_retry_policy_of_a_step_does_not_swallow_the_stop(system):
 
 
 def test_a_compensation_that_is_cancelled_again_is_named(system):
-    with pytest.warns(RuntimeWarning, match="step 'release' .* was cancelled too"):
+    with pytest.warns(RuntimeWarning, match="cancelled again during its compensation"):
         assert ending(system, stop_while_waiting(system, "impatient")) == "CallCancelled"
+
+
+def test_a_step_within_one_that_a_crash_has_interrupted_is_named(system):
+    handle = start(system, "nested")
+    with pytest.warns(RuntimeWarning, match="nothing in it has undone step 'reserve'"):
+        assert (stop_after_crash(system, handle), ending(system, handle)) == (None, "CallCancelled")

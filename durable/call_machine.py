@@ -143,10 +143,10 @@ class CallMachine:
 
     def event_began(self, seq: int) -> None:
         """Note that the handler is called for this message."""
-        if seq != self.seq:
+        former, self.seq = self.seq, seq
+        if self.waits is not None and seq != former:  # Without signals, no phase is possible that refuses this input.
             self._enter(CallInput.EVENT_BEGAN)
-            self.seq = seq
-            if self.waits is not None and stop_of(seq) in self.waits.signals:
+            if stop_of(seq) in self.waits.signals:
                 self.stop_stored()
 
     def commit_written(self, cursor: int, *, is_stored: bool) -> None:
@@ -170,7 +170,8 @@ class CallMachine:
 
     def end(self) -> None:
         """End the call. Nothing that it does afterwards counts."""
-        self._enter(_END)
+        self.phase = CALL_TRANSITIONS[self.phase][_END]
+        self.is_over = True
 
     def report(self) -> WaitReport | None:
         """Remove and return what the call's next commit must show, if anything."""

@@ -38,9 +38,10 @@ class StateCodec:
     the durable collections in full, as lists and dicts.
     """
 
-    __slots__ = ("_base", "_kind", "_memory", "_owners", "_splits", "_unknown", "_views", "_warn", "_watch")
+    __slots__ = ("_base", "_kind", "_memory", "_owners", "_splits", "_unknown", "_views", "_warn", "_watch", "has_drawn")
 
     def __init__(self, kind: type, warn: Callable[[str, str], None] | None = None, splits: bool = False) -> None:
+        self.has_drawn = False  # True once a loaded state has lacked a field whose default may differ at the next load.
         self._splits = splits
         self._base: SplitState | None = None  # The last loaded or saved state, if it has collections.
         self._warn = warn
@@ -74,6 +75,7 @@ class StateCodec:
                 state = self._load(packed) if packed else kind()
             except BadValue as error:
                 raise UsageError(f"the state cannot be loaded: {error}") from error.__cause__
+            self.has_drawn = self._memory is not None and self._memory.draws > 0
         if self._warn is not None and kind is not dict and (self._memory is not None or _watch_of(kind).is_needed):
             has_attributes = self._memory.has_attributes if self._memory else not packed and _watch_of(kind).has_initializers
             self._watching(len(root_of(packed))).loaded(state, has_attributes)
@@ -108,11 +110,6 @@ class StateCodec:
             load_again = partial(StateCodec(self._kind).load, packed)
             self._watching(len(root_of(packed))).saved(state, following, has_attributes, load_again)
         return packed, following
-
-    @property
-    def has_drawn(self) -> bool:
-        """Whether a loaded state has lacked a field whose default may differ at the next load."""
-        return self._memory is not None and self._memory.draws > 0
 
     def _load_quickly(self, state: State) -> Any:
         if isinstance(state, bytes):

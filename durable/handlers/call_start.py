@@ -32,7 +32,7 @@ def with_varying_arguments(
     start: CallStart, method: MethodInterface, call: CallMessage, values: Mapping[str, Any]
 ) -> CallStart:
     """Add the decoded `values` that have come from a validator or a factory."""
-    for name, only_as_default in _varying(method, call.is_json):
+    for name, only_as_default in varying_parameters(method, call.is_json):
         is_recorded = name in start.arguments and method.values[name].has_seen_types(start.arguments[name])
         if name in values and not is_recorded and not (only_as_default and name in call.arguments):
             start = _with_argument(start, name, method.values[name].dump_seen(values[name]))
@@ -69,7 +69,7 @@ def _with_argument(start: CallStart, name: str, seen: bytes | None) -> CallStart
 
 
 @lru_cache(METHODS_CACHED_MAX)
-def _varying(method: MethodInterface, is_json: bool) -> list[tuple[str, bool]]:
+def varying_parameters(method: MethodInterface, is_json: bool) -> list[tuple[str, bool]]:
     """Return the parameters whose values may vary, each with whether only its default does."""
     found = [(name, one.may_vary(is_plain_data=is_json), one.has_computed_default) for name, one in method.values.items()]
     return [(name, not may_vary) for name, may_vary, has_computed_default in found if may_vary or has_computed_default]

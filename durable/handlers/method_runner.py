@@ -22,6 +22,7 @@ import logging
 from collections.abc import Awaitable, Mapping
 from dataclasses import replace
 from datetime import datetime, timedelta
+from types import CoroutineType
 from typing import Any, Final, NamedTuple, NoReturn
 
 from trilogue.actors.protocol.errors import Forbidden, InvalidSession, MessageTooLarge, UsageError
@@ -48,7 +49,13 @@ from trilogue.client.commits.state_log import commit_bytes_of
 from trilogue.client.values.collections.references import State
 from trilogue.client.values.value_format import PRIMITIVES
 from trilogue.durable.handlers import scheduled_calls
-from trilogue.durable.handlers.call_start import CallStart, restored_arguments, with_defaults, with_varying_arguments
+from trilogue.durable.handlers.call_start import (
+    CallStart,
+    restored_arguments,
+    varying_parameters,
+    with_defaults,
+    with_varying_arguments,
+)
 from trilogue.durable.handlers.context import EPOCH, Context
 from trilogue.durable.handlers.event import Event, EventWithHeaders
 from trilogue.durable.handlers.group import is_async_function
@@ -107,11 +114,12 @@ class ActorRunner:
         """Handle an event of a class with async methods."""
         if (begun := self._begin(event, context)) is not None:
             call, method, arguments = begun
-            if is_async := method.name in self.async_methods:
+            if (is_async := method.name in self.async_methods) and varying_parameters(method, call.is_json):
                 context._call.start = with_varying_arguments(context._call.start, method, call, arguments)
             value = _invoke(method, context, arguments)
-            if is_async and inspect.isawaitable(value):
-                value = await self._within_timeout(method, value, context._call.scope)
+            if is_async and (type(value) is CoroutineType or inspect.isawaitable(value)):
+                has_timeout = self._policies.get(method.name, self._retry).timeout_s is not None
+                value = await (self._within_timeout(method, value, context._call.scope) if has_timeout else value)
             self._finish(event, context, call, method, value)
 
     def may_wait(self, body: bytes) -> bool:
@@ -141,11 +149,12 @@ class ActorRunner:
                 running.event = event._replace(sender=sender, own=False)
         else:
             restricted = is_restricted(running.sender_id, event.packed_headers if type(event) is EventWithHeaders else b"")
-        running.is_answered = call.kind == CALL or restricted or _receivers(call, running.sender_id).on_error is not None
-        if call.kind == CALL and call.detail is not None and is_handler_id(running.sender_id):
+        kind = call.kind
+        running.is_answered = kind == CALL or restricted or _receivers(call, running.sender_id).on_error is not None
+        if call.detail is not None and kind == CALL and is_handler_id(running.sender_id):
             running.chain = [str(session) for session in call.detail] if type(call.detail) is list else ()
-        if call.kind <= SEND:
-            return call, *self._decode(running, call, restricted)
+        if kind <= SEND:
+            return self._decode(running, call, restricted)
         if event.timer:
             scheduled_calls.split_occurrence(running.timers, event.timer, call, event.body, event.at_us, running.now_us())
         else:
@@ -170,14 +179,16 @@ class ActorRunner:
             raise MessageTooLarge(f"{text}, and a token with rights may fill {bytes_max:,}: cancel some schedules")
         running.is_refused = False
 
-    def _decode(self, running: RunningCall, call: CallMessage, restricted: bool) -> tuple[MethodInterface, dict[str, Any]]:
+    def _decode(
+        self, running: RunningCall, call: CallMessage, restricted: bool
+    ) -> tuple[CallMessage, MethodInterface, dict[str, Any]]:
         try:
             method = self.interface.methods.get(call.method) or self.interface.method(call.method)
             if restricted:
                 _check_restricted(method, running.event.sender)
             if running.stored_steps:
-                return method, restored_arguments(running.start, method, call)
-            return method, method.decode(call.arguments, call.is_json)
+                return call, method, restored_arguments(running.start, method, call)
+            return call, method, method.decode(call.arguments, call.is_json)
         except Exception as error:
             running.is_refused = restricted
             running.is_outdated = isinstance(error, UsageError) and needs_newer_code(str(error))

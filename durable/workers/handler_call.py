@@ -250,10 +250,9 @@ class HandlerCall:
 
     def _prepare_event(self, context: Context, codec: StateCodec) -> None:
         """Prepare an event that may make requests, so that all its attempts start from the same state (``call_start``)."""
-        kind = self.handled.handler.state
-        if self.scope is not None:
-            self.scope.branches = None
-            self.scope.context = context
+        if (scope := self.scope) is not None:
+            scope.branches = None
+            scope.context = context
         self.machine.event_began(self.event.seq)
         self.start = NO_START
         if self.stored_steps:
@@ -270,9 +269,9 @@ class HandlerCall:
             with suppress(UsageError):  # A deploy may have changed the class, which a new actor need not survive.
                 context.state = codec.load(self.start.state)
             if codec.has_drawn:
-                self.start = self.start._replace(state=dump_new_state(kind, context.state))
-        elif constant_new_state(kind) is None:
-            self.start = self.start._replace(state=dump_new_state(kind, context.state))
+                self.start = self.start._replace(state=dump_new_state(self.handled.handler.state, context.state))
+        elif constant_new_state(self.handled.handler.state) is None:
+            self.start = self.start._replace(state=dump_new_state(self.handled.handler.state, context.state))
 
     def whole_start(self) -> CallStart:
         """See `RequestsHost`."""

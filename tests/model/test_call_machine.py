@@ -40,6 +40,7 @@ class World:
     inputs: int = 0
 
     def __post_init__(self):
+        self.machine.signals_stored([])
         self.machine.event_began(1)
 
     def key(self):

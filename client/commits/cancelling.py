@@ -132,8 +132,8 @@ async def cancel_call(parts: ClientParts, group: str, session: str, seq: int, *,
         has_workers = running and await check_workers(access, group)
         if running and is_first_attempt:  # A later attempt could find its own stop.
             _, commit = await access.newest_commit(names, session)
-            if stop_of(seq).token in commit.taken:  # A method gets only one stop.
-                return await _has_passed_cancelled(parts, group, session, seq, commit.cursor)
+            if stop_of(seq).token in commit.taken:
+                return await _ends_by_earlier_stop(parts, group, session, seq, commit)
             is_first_attempt = False
         if not running and await access.links.ask(
             access.log, lambda status: group in status.get("outdated_groups", [group]), MessageType.STATUS
@@ -150,6 +150,17 @@ async def cancel_call(parts: ClientParts, group: str, session: str, seq: int, *,
         raise Unavailable(f"a worker kept changing {session!r} concurrently: try again")
 
     return await retry_until(parts.links.deadline(), partial(with_partition_for, parts, group, session, once))
+
+
+async def _ends_by_earlier_stop(parts: ClientParts, group: str, session: str, seq: int, commit: HandlerCommit) -> bool:
+    """A method gets only one stop. But this request may be a repetition, so a brief compensation is waited for."""
+
+    def is_decided(newer: HandlerCommit) -> bool:
+        return newer.cursor >= seq or newer.suspension is not None or newer.parked is not None
+
+    if not is_decided(commit):
+        commit = await poll_commit(parts, group, session, is_decided, STOP_VERDICT_S_MAX) or commit
+    return await _has_passed_cancelled(parts, group, session, seq, commit.cursor)
 
 
 async def _was_cancelled(

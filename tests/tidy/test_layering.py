@@ -100,7 +100,7 @@ def test_a_name_means_one_class():
 
 
 def test_only_one_module_of_durable_actors_uses_the_internals_of_asyncio():
-    internals = re.compile(r'"_[a-z_]+", (None|False|\(\))|_fut_waiter|cr_frame|cr_await|f_locals|get_referents|vars\(loop')
+    internals = re.compile(r'(get|has)attr\([^,]+, "_[a-z]|_fut_waiter|cr_frame|cr_await|f_locals|get_referents|vars\(loop')
     users = [path.name for path in MODULES if path.parent.name in ("replay", "workers") and internals.search(path.read_text())]
     assert users == ["asyncio_internals.py"]
 

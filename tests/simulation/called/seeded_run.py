@@ -18,6 +18,7 @@ from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, pack_call
 from trilogue.client.calls.interface import interface_of
 from trilogue.client.calls.schedules import new_schedule
 from trilogue.client.commits import commits
+from trilogue.client.commits.commit_codec import commit_of
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.management import operator_commands
 
@@ -136,7 +137,7 @@ class CallsRun(HandlerRun):
         names, home = self._names_of(session), self.world.home_of(session)
         name = names.commits(session)
         [(number, body)] = await home.newest([name])
-        if body is None or (commit := commits.commit_of(body)).needs_operator == pauses:
+        if body is None or (commit := commit_of(body)).needs_operator == pauses:
             return
         skips = not pauses and not commit.parked.timer and home.head(session) > commit.cursor and self.dice.random() < 0.7
         changed = (

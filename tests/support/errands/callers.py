@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -14,7 +13,6 @@ from errands.actors import WORDS, Courier, Errand
 from errands.checker import Seen
 from trilogue.client import CallFailed, CallHandle, Client, Unavailable, UsageError
 
-VERDICT_S = 10  # The documented time for which `cancel` waits for a worker.
 DURATIONS_S = (0.1, 0.4, 1.3)  # A call is suspended only for a wait of over a second.
 
 
@@ -60,7 +58,7 @@ class Callers:
         for one in self.ended:
             counts["stopped" if one.result is None else "timed out" if one.result[0] is None else "approved"] += 1
             counts["stops too late"] += one.is_cancelled is False
-            counts["stops without a verdict in time"] += one.is_verdict_late
+            counts["repeated stops"] += one.is_stop_repeated
             counts["events discarded"] += one.discarded
             counts.update("signals stored" if is_stored else "signals too late" for is_stored in one.signals.values())
         return counts
@@ -104,9 +102,11 @@ class Callers:
     async def _stop(self, handle: CallHandle, seen: Seen, moment: asyncio.Event, after_s: float) -> None:
         await moment.wait()
         await asyncio.sleep(after_s)
-        began_s = time.monotonic()
-        seen.is_cancelled = await patiently(partial(handle.cancel, running=True))
-        seen.is_verdict_late = time.monotonic() - began_s >= VERDICT_S
+        try:
+            seen.is_cancelled = await handle.cancel(running=True)
+        except Unavailable:
+            seen.is_stop_repeated = True
+            seen.is_cancelled = await patiently(partial(handle.cancel, running=True))
 
     async def _await_courier(self, id: str) -> None:
         """Wait for the end of the errand's courier, which only a stop can bring about."""

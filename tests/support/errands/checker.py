@@ -25,7 +25,7 @@ class Seen:
     discarded: int = 0
     signals: dict[int, bool] = field(default_factory=dict)  # Whether each was stored.
     is_cancelled: bool | None = None  # What `cancel` has returned.
-    is_verdict_late: bool = False  # True if `cancel` took so long that it may have given up waiting for a worker.
+    is_stop_repeated: bool = False  # A repeated `cancel` returns False while the first one's compensation goes on.
     result: list[int | None] | None = None  # None if the call has ended as cancelled.
     finished: int = 0  # From the actor's state.
 
@@ -87,7 +87,7 @@ def _of_end(seen: Seen, notes: Notes) -> Iterator[str]:
         yield "the call has not received each stored signal once, in order"
     if ("act", "began", seen.result[0]) not in notes:
         yield "the result contradicts the decision"
-    if (seen.is_cancelled and not seen.is_verdict_late) or any(name == "undo" for name, _, _ in notes):
+    if seen.is_cancelled or any(name == "undo" for name, _, _ in notes):
         yield "the call has returned although it was stopped"
     if seen.finished != 1:
         yield f"the call counted {seen.finished} times"
@@ -95,7 +95,7 @@ def _of_end(seen: Seen, notes: Notes) -> Iterator[str]:
 
 def _of_stop(seen: Seen, notes: Notes, courier: Notes) -> Iterator[str]:
     begun = [name for name, what, _ in notes if what == "began"]
-    if not seen.is_cancelled or seen.finished:
+    if not (seen.is_cancelled or seen.is_stop_repeated) or seen.finished:
         yield "the call has ended as cancelled, but its caller or its state does not agree"
     if begun and not any(note[:2] == ("undone", "returned") for note in notes):
         yield "the compensation has not ended"

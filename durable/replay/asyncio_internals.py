@@ -96,9 +96,14 @@ def shielded_by(future: Any) -> list[Any]:
 
 
 def fail_join(branch: Branch, error: BaseException) -> None:
-    """Raise the error in a branch that is in `gather` or `wait`. Those could return the errors of other branches as results."""
-    if (future := awaited_by(branch)) is not None and not future.done():
-        is_in_wait = any(one.f_code.co_name == "_wait" and _is_in_asyncio(one) for one in frames_of(branch.task))
+    """Raise the error in a branch that is in `gather` or `wait`. Those could return the errors of other branches as results.
+
+    A library's own use of them is left alone, because it may expect its tasks to end first.
+    """
+    future, frames = awaited_by(branch), frames_of(branch.task)
+    callers = [one for one in frames if not _is_in_asyncio(one)]
+    if future is not None and not future.done() and callers and "-packages" not in callers[-1].f_code.co_filename:
+        is_in_wait = any(one.f_code.co_name == "_wait" and _is_in_asyncio(one) for one in frames)
         if is_in_wait or hasattr(future, "_children"):
             future.set_exception(error)
 

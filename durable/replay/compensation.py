@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from trilogue.durable.replay.asyncio_internals import Waiting, awaited_by, shielded_by, waiting_of
-from trilogue.durable.replay.attempt import Attempt
+from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.branches import Branch
 
 STOP_MESSAGE: Final = "the call was stopped"
@@ -66,6 +66,8 @@ class Compensation:
                     attempt.host.warn("stopped task", f"{text}, so the call goes on without it: let a cancelled task end")
         finally:
             branch.is_inside, branch.is_joining = was_inside, False
+        if attempt.machine.is_over:
+            raise Superseded
 
     def _others(self, branch: Branch) -> Iterator[Branch]:
         return (one for one in self._attempt.branches.by_task.values() if one is not branch and not one.is_joining)

@@ -192,7 +192,7 @@ class WaitRunner:
         for branch in self._attempt.branches.by_task.values():
             if branch.task is not None:
                 branch.task.add_done_callback(lambda task: task.cancelled() or task.exception())
-            if branch not in self._pending:
+            if branch not in self._pending and not branch.is_joining:
                 fail_join(branch, Superseded())
 
 

@@ -76,7 +76,7 @@ CALL_TRANSITIONS: Final[Mapping[CallPhase, Mapping[CallInput, CallPhase]]] = {
         CallInput.END: CallPhase.ENDED,
     },
     CallPhase.SUSPENDED: dict.fromkeys((*_ANY_TIME, CallInput.END), CallPhase.SUSPENDED),
-    # A handler that ignores its cancellation goes on to its next event.
+    # A handler that ignores its cancellation continues with its next event.
     CallPhase.ENDED: dict.fromkeys((*_ANY_TIME, CallInput.EVENT_BEGAN, CallInput.END), CallPhase.ENDED),
 }
 """The phase that follows each input. An input that a phase lacks breaks an invariant."""
@@ -290,7 +290,7 @@ class CallMachine:
         named = [one for rivals in waits.by_name.values() for one in rivals]
         require({*named} == {one for one in waits.open if not one.is_sleep}, "each open wait for a signal is under its name")
         require(all(one.is_due and one in waits.open for one in waits.overdue), "an overdue wait is open and due")
-        require(len({one.token for one in waits.signals}) == len(waits.signals), "no signal is there twice")
+        require(len({one.token for one in waits.signals}) == len(waits.signals), "no signal is listed twice")
         require(all(one.name == STOP or one.token not in waits.taken for one in waits.signals), "a taken signal is gone")
         require((waits.suspension is not None) == (self.phase is _SUSPENDED), "exactly a suspended call has a suspension")
         require(self.phase is not RUNNING or stop_of(self.seq) not in waits.signals, "a stored stop is due or delivered")

@@ -7,7 +7,7 @@
 3. Chunks are trimmed only when a stored commit lists none of them, and none before them. All chunks that a later commit adds
    are written after that commit, and so have higher seqs.
 
-``state_log`` and ``record_logs`` say what the records mean, and when a log begins anew.
+``state_log`` and ``record_logs`` say what the records mean, and when a log begins again.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ MANIFEST: Final = SEALED + SEALED
 CHUNK_BYTES_MAX: Final = 256 << 10
 TAIL_BYTES_MAX: Final = 32 << 10
 TAIL_REWRITTEN_BYTES_MAX: Final = 32 << 10
-SLACK_BYTES: Final = 64 << 10  # A log may exceed twice the size of its contents by this, so that small ones rarely begin anew.
+SLACK_BYTES: Final = 64 << 10  # A log may exceed twice the size of its contents by this, so that small ones rarely begin again.
 RANGES_MAX: Final = 32
 
 
@@ -67,7 +67,7 @@ class ChunkManifest(NamedTuple):
         return len(self.tail) * self.tail_commits > TAIL_REWRITTEN_BYTES_MAX
 
     def is_worn_out(self, contents_bytes: int) -> bool:
-        """Return whether the log should begin anew, given the size of what it describes."""
+        """Return whether the log should begin again, given the size of what it describes."""
         return self.cost_bytes > 2 * contents_bytes + SLACK_BYTES or len(self.ranges) >= RANGES_MAX
 
     def packed(self) -> bytes:

@@ -198,7 +198,7 @@ class Attempt:
         self._record_timers()
 
     def record_request(self, request: BranchRequest, place: int) -> None:
-        """Add the request to the journal, unless it is there (rule 6)."""
+        """Add the request to the journal, unless it is recorded (rule 6)."""
         assert request.subject is not None
         if self.journal.get(Kind.REQUESTED, request.subject) is None:
             origin = RequestOrigin(request.branch.id, max(0, round(1000 * (request.began_s - request.branch.resumed_s))))

@@ -63,7 +63,7 @@ class Compensation:
                 if idle_s >= IDLE_BRANCHES_S_MAX or (idle_s and all(one in (Waiting.QUEUE, Waiting.BRANCHES) for one in waits)):
                     self._given_up |= pending
                     text = f"a task of the stopped call to {attempt.host.session!r} neither ends nor makes a request"
-                    attempt.host.warn("stopped task", f"{text}, so the call goes on without it: let a cancelled task end")
+                    attempt.host.warn("stopped task", f"{text}, so the call continues without it: let a cancelled task end")
         finally:
             branch.is_inside, branch.is_joining = was_inside, False
         if attempt.machine.is_over:

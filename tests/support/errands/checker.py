@@ -25,7 +25,7 @@ class Seen:
     discarded: int = 0
     signals: dict[int, bool] = field(default_factory=dict)  # Whether each was stored.
     is_cancelled: bool | None = None  # What `cancel` has returned.
-    is_stop_repeated: bool = False  # A repeated `cancel` returns False while the first one's compensation goes on.
+    is_stop_repeated: bool = False  # A repeated `cancel` returns False while the first one's compensation continues.
     result: list[int | None] | None = None  # None if the call has ended as cancelled.
     finished: int = 0  # From the actor's state.
 

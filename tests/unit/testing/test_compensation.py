@@ -405,7 +405,7 @@ def test_a_task_that_ignores_its_cancellation_does_not_keep_the_call_forever(sys
     handle = start(system, "linger", "deaf")
     assert has_begun.wait(60)
     assert handle.cancel(running=True)
-    with pytest.warns(RuntimeWarning, match="goes on without it"):
+    with pytest.warns(RuntimeWarning, match="continues without it"):
         assert ending(system, handle) == "CallCancelled"
 
 
@@ -456,7 +456,7 @@ def test_a_shielded_task_finishes_its_steps_before_the_compensation(system):
 
 def test_a_task_that_is_blocked_on_a_queue_does_not_hold_back_the_compensation(system, monkeypatch):
     monkeypatch.setattr(compensation, "IDLE_BRANCHES_S_MAX", float("inf"))
-    with pytest.warns(RuntimeWarning, match="goes on without it"):
+    with pytest.warns(RuntimeWarning, match="continues without it"):
         assert (ending(system, stop_in_step(system, "stream")), ran) == ("CallCancelled", ["produce", "release"])
 
 

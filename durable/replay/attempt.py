@@ -26,7 +26,7 @@ from trilogue.durable.call_machine import CallMachine, CallPhase
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
 from trilogue.durable.replay.caught import OpenFailure, OpenFailures
 from trilogue.durable.replay.inputs import Input, are_same
-from trilogue.durable.replay.journal import FAILURES, JournalEntry, Kind, RequestOrigin, Subject
+from trilogue.durable.replay.journal import FAILURES, CallJournal, JournalEntry, Kind, RequestOrigin, Subject
 from trilogue.durable.replay.recorder import Recorder
 from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder
 from trilogue.durable.replay.stalls import PATIENCE_S, Stalls
@@ -66,12 +66,10 @@ class Attempt:
 
     def __init__(self, host: AttemptHost, recorder: Recorder, branches: Branches, *, may_lag: bool = False) -> None:
         """`may_lag` says that an earlier attempt may have begun work that the journal lacks."""
-        self.machine = host.machine
         self.may_lag = may_lag
         self.threads: set[StepRun] = set()  # The cancelled steps whose threads may still run.
         self.before_work: Callable[[Branch], Awaitable[None]] | None = None  # Set once the handler has got its stop.
         self.recorder = recorder
-        self.journal = recorder.journal
         self.branches = branches
         self.order = ReplayOrder(self.journal, branches, self._timer_fires)
         self.stalls = Stalls(self.journal, branches, self.order)
@@ -95,6 +93,16 @@ class Attempt:
         self._saving_s = 0.0  # When that timer is due.
         self._saves: set[asyncio.Task[None]] = set()
         branches.listener = self
+
+    @property
+    def machine(self) -> CallMachine:
+        """The state of the running call."""
+        return self.host.machine
+
+    @property
+    def journal(self) -> CallJournal:
+        """What this and earlier attempts have recorded."""
+        return self.recorder.journal
 
     def check(self) -> None:
         """Raise `Superseded` if the attempt has ended. Raise its mistake again, because the handler may have caught it."""

@@ -61,7 +61,7 @@ BUGS = {
     ),
     "a loaded commit is not sent again": Bug(3, Dispatcher, "loaded", "commit.writes(self._names, handled.session)", "()"),
     "a send without a response is dropped": Bug(
-        121, Dispatcher, "sent", "self.effects.append(write)", "self.sent(write, Written(Code.OK, 0, False))"
+        121, Dispatcher, "sent", "self.effects.append(write)", "self.sent(write, RunOutcome(Code.OK, 0, False))"
     ),
     "a send is numbered when it leaves": Bug(1, Dispatcher, "_send", "= send\n", "= send[0], self.now_us, 1, send[3]\n"),
     "forgotten numbers begin at 1 again": Bug(7, HandlerCommit, "_numbering", "if number == 1 else number", ""),

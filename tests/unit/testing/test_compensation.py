@@ -16,7 +16,7 @@ from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.compensation import Compensation
 from trilogue.durable.replay.stopping import Stop
 from trilogue.durable.replay.waits import WaitRunner
-from trilogue.durable.workers import call_tasks, dispatcher
+from trilogue.durable.workers import call_tasks, dispatcher, worker
 from trilogue.durable.workers.event_requests import EventRequests
 from trilogue.durable.workers.failures import Failures
 from trilogue.testing import TestSystem
@@ -24,6 +24,7 @@ from trilogue.testing import TestSystem
 app = App("compensation")
 ran = []
 failures = []
+threads = []
 has_begun, may_continue, may_start = threading.Event(), threading.Event(), threading.Event()
 pytestmark = pytest.mark.filterwarnings("ignore:.*(has blocked its worker|outlives the handler)")
 
@@ -131,14 +132,12 @@ class Trip:
 
     async def reserve_in_thread(self, ctx: Context) -> None:
         def reserve():
-            has_begun.set()
-            may_continue.wait(60)
-            ran.append("reserve")
+            threads.append(threading.current_thread())
+            slow("reserve")
 
         try:
             await ctx.once("reserve", reserve)
         except asyncio.CancelledError:
-            threading.Timer(1, may_continue.set).start()
             await ctx.once("release", note, "release")
             raise
 
@@ -161,7 +160,7 @@ class Trip:
         async def shielded():
             try:
                 await asyncio.Event().wait()
-            finally:
+            except asyncio.CancelledError:
                 ran.append("shield broken")
 
         task = asyncio.create_task(deaf() if how == "deaf" else shielded())
@@ -259,6 +258,8 @@ def system(monkeypatch):
         system.allow_failures()
         yield system
         may_continue.set()
+        while threads:
+            threads.pop().join()
 
 
 def start(system, method, *arguments):
@@ -353,7 +354,9 @@ def test_a_stop_that_a_step_has_absorbed_does_not_recur(system, how):
 
 
 @fails_without(Compensation, "join_threads", "while attempt.threads:", "while False:")
-def test_a_compensation_waits_for_the_thread_whose_work_it_undoes(system):
+def test_a_compensation_waits_for_the_thread_whose_work_it_undoes(system, monkeypatch):
+    join = worker._PartitionWorker._join
+    monkeypatch.setattr(worker._PartitionWorker, "_join", lambda *arguments: may_continue.set() or join(*arguments))
     handle = start(system, "reserve_in_thread")
     assert has_begun.wait(60)
     assert handle.cancel(running=True)
@@ -366,8 +369,7 @@ def test_a_thread_that_hangs_delays_the_compensation_for_a_bounded_time(system, 
     assert has_begun.wait(60)
     assert handle.cancel(running=True)
     with pytest.warns(RuntimeWarning, match="may overtake it"):
-        assert (ending(system, handle), ran[0]) == ("CallCancelled", "release")
-    assert may_continue.wait(60)
+        assert (ending(system, handle), ran) == ("CallCancelled", ["release"])
 
 
 @fails_without(Failures, "after_failure", "result.is_undoing and", "False and")
@@ -391,8 +393,15 @@ def test_a_compensation_that_keeps_failing_ends_the_call_with_its_error(system, 
 
 
 @fails_without(dispatcher.Dispatcher, "rebase", " or overtakes_stop(added, lost.cursor, lost.parked)", "")
-@pytest.mark.parametrize(("has_step", "steps"), [(True, ["reserve", "release"]), (False, [])])
-def test_a_stop_that_is_stored_before_the_end_of_its_call_takes_effect(system, has_step, steps):
+def test_a_stop_that_is_stored_before_the_end_of_its_call_takes_effect(system):
+    check_late_stop(system, True, ["reserve", "release"])
+
+
+def test_so_does_such_a_stop_of_a_call_without_steps(system):
+    check_late_stop(system, False, [])
+
+
+def check_late_stop(system, has_step, steps):
     handle = start(system, "finish", has_step)
     assert has_begun.wait(60)
     assert handle.cancel(running=True)

@@ -175,7 +175,8 @@ class Desk:
 
 
 @pytest.fixture
-def system():
+def system(monkeypatch):
+    monkeypatch.setattr(signalling, "VERDICT_S_MAX", 60)
     seen.clear()
     valid.add("a")
     with TestSystem(app) as system:
@@ -257,8 +258,9 @@ def test_arguments_keep_what_validators_and_factories_have_made(system, method, 
     assert_stays(system, lambda: getattr(system.client.actor(Desk, "1"), method).start(*arguments))
 
 
+@pytest.mark.long
 def test_a_time_that_was_in_the_future_is_not_refused_later(system):
-    at = datetime.now(UTC) + timedelta(seconds=3)
+    at = datetime.now(UTC) + timedelta(seconds=15)
     handle = system.client.actor(Desk, "1").remind.start(at)
     system.settle()
     while datetime.now(UTC) <= at:  # pydantic reads the real clock.

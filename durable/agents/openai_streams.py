@@ -31,7 +31,7 @@ from openai import APIConnectionError, APIError, AsyncStream, BadRequestError, U
 
 from trilogue.durable.retries import RetryPolicy
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("trilogue.client.handlers.worker")  # Programs configure the handlers' loggers by name.
 
 FIRST_DELAY_S: Final = 0.5  # The delays are those of OpenAI's client.
 DELAY_S_MAX: Final = 8.0

@@ -102,7 +102,7 @@ class World:
     signals: dict[int, bool] = field(default_factory=dict)  # Whether each was stored.
     events: dict[int, str] = field(default_factory=dict)  # What a reader has, by position.
     numbers: itertools.count = field(default_factory=itertools.count)
-    is_stopped: bool = False  # What `cancel` has returned.
+    is_stopped: bool = False  # Whether any `cancel` has returned True.
     is_compensating: bool = False
     naps: dict[str, str] = field(default_factory=dict)  # How each child's sleep has ended.
     visits: Counter = field(default_factory=Counter)
@@ -148,7 +148,8 @@ class World:
                     after = event.position
 
     def stop(self):
-        self.is_stopped = self.handle.cancel(running=True)
+        if self.handle.cancel(running=True):  # A second stop returns False while the call compensates.
+            self.is_stopped = True
 
     def duration_s(self, name):
         return Random(f"{self.seed} {name} {len(self.attempts)}").choice(DURATIONS_S)

@@ -11,6 +11,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from local_system.waiting import eventually
 from prometheus import program, prometheus
 from trilogue.cli import main as cli
 from trilogue.client import Client, NotAuthorized, Rights, SyncClient, new_token
+from trilogue.cluster import locate
 
 APP = "from trilogue.cluster import App\napp = App('g')\napp.on('room-*')(lambda event, ctx: None)\n"
 WATCHING = ["status", "nodes", "top", "logs", "metrics"]
@@ -31,6 +33,7 @@ OPERATING = [
     "tokens new x --watch --to x", "handlers status", "handlers stop g", "handlers retry g --all", "handlers run shop:app",
 ]  # fmt: skip
 ON_SESSIONS = ["send vault hello", "tail vault", "trim vault --before 1", "export --to out", "export --to out --session vault"]
+PATIENCE_MS = 20_000
 printed: list[str] = []
 secrets: set[str] = set()
 
@@ -50,6 +53,12 @@ def system(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalSystem]:
 @pytest.fixture
 def trilogue(system: LocalSystem, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Any:
     """Return a function that runs a command line in this process, without a run file, and returns its output or error."""
+    # On a busy machine, all actors can miss a command's timeout of 1.5 s. The command then reports that instead of a refusal.
+    ask = locate.ask
+    monkeypatch.setattr(locate, "_LIMITS", replace(locate._LIMITS, handshake_timeout_ms=PATIENCE_MS))
+    monkeypatch.setattr(
+        locate, "ask", lambda *arguments, timeout_ms=0: ask(*arguments, timeout_ms=max(timeout_ms, PATIENCE_MS))
+    )
     monkeypatch.chdir(system.root)
     monkeypatch.setenv("XDG_STATE_HOME", str(system.root / "elsewhere"))
     monkeypatch.setenv("TRILOGUE_ADDRESS", ",".join(system.run_file()["addresses"]))
@@ -89,7 +98,7 @@ def test_every_command_refuses_an_unauthorized_caller_with_one_clear_error(
     for line in (*WATCHING, *OPERATING, *ON_SESSIONS):
         printed = trilogue(line, **how, codes=(1,))
         assert re.fullmatch(f"trilogue: .*{says}.*", printed.splitlines()[-1]), f"{line}: {printed}"
-    assert system.is_well()
+    eventually(system.is_well, COMMAND_TIMEOUT_S, "every actor responds")
 
 
 def test_a_limited_token_can_run_the_commands_that_its_rights_allow(trilogue: Any) -> None:

@@ -52,7 +52,7 @@ def waiting_of(branch: Branch, branches: Branches) -> Waiting:
 
 
 def may_proceed(branch: Branch, branches: Branches) -> bool:
-    """Return whether the branch may come to a new request by itself. A timeout that leads to one is recorded first."""
+    """Return whether the branch may come to a new request unprompted. A timeout that leads to one is recorded first."""
     sleeps = [timer for timer in branch.timers if timer.is_sleep]
     return not branch.is_inside and _waiting(branch, branches, sleeps, _frames_with_generators(branch.task)) is Waiting.OTHER
 

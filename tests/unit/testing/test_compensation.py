@@ -91,7 +91,7 @@ class Trip:
             await asyncio.gather(asyncio.wait([*map(asyncio.create_task, branches)]), ctx.receive("never"))
         else:
             await asyncio.gather(*branches, return_exceptions=how == "gather all")
-        ran.append("went on")
+        ran.append("continued")
 
     async def book_and_tell(self, ctx: Context, tells: bool) -> str:
         try:
@@ -442,7 +442,7 @@ def test_a_suspension_is_no_result_of_a_branch(system, how):
     for name in ("hotel", "flight"):
         system.settle()
         assert handle.signal(name)
-    assert (ending(system, handle), ran.count("went on")) == (None, 1)
+    assert (ending(system, handle), ran.count("continued")) == (None, 1)
 
 
 def stop_while_waiting(system, *call):

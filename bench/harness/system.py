@@ -50,7 +50,7 @@ from trilogue.cluster.on_ray.head import (
     members,
     short_temp_dir,
 )
-from trilogue.cluster.on_ray.ray_start import without_unused_processes
+from trilogue.cluster.on_ray.ray_start import with_chosen_agent_ports, without_unused_processes
 from trilogue.cluster.status import gather, healthy
 from trilogue.cluster.status_types import AnyActorStatus, SystemStatus
 from trilogue.cluster.terminal import run
@@ -330,7 +330,7 @@ def simulated_nodes(count: int, directory: Path) -> Iterator[None]:
         nodes = Cluster()
         ends.callback(nodes.shutdown)
         try:
-            with without_unused_processes():
+            with without_unused_processes(), with_chosen_agent_ports():
                 for _ in range(count):
                     nodes.add_node(
                         wait=True,

@@ -38,7 +38,7 @@ from trilogue.cluster.config.ports import check_host, free_port
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.files import PROGRAM, RayRun, make_directory, write_whole
 from trilogue.cluster.locate import wait_for
-from trilogue.cluster.on_ray.ray_start import with_own_switches, without_unused_processes
+from trilogue.cluster.on_ray.ray_start import with_chosen_agent_ports, with_own_switches, without_unused_processes
 from trilogue.cluster.ray_auth import check_ray_version, check_token, enable_token, read_settings_again
 from trilogue.cluster.terminal import one_line
 
@@ -231,7 +231,7 @@ def start_private() -> RayRun:
         import ray
 
         try:
-            with without_unused_processes(), with_own_switches():
+            with without_unused_processes(), with_chosen_agent_ports(), with_own_switches():
                 context: Any = ray.init(include_dashboard=False, **options)
             if needs_token:
                 check_token()

@@ -17,6 +17,7 @@ Ray version renames one of the methods, that process is no longer omitted, but R
 from __future__ import annotations
 
 import contextlib
+import socket
 import sys
 from collections.abc import Iterator
 from importlib import import_module
@@ -26,6 +27,9 @@ UNUSED_STARTS: Final = ("start_api_server", "start_monitor", "start_log_monitor"
 SWITCHED_OFF: Final = ("ENABLE_RAY_CLUSTER", "RAY_ENABLE_UV_RUN_RUNTIME_ENV")
 UNUSED_COMMANDS: Final = ("ray.serve", "ray.dashboard.modules.job.cli", "ray.util.state.state_cli")
 """Modules that Ray's command line needs only for commands other than `start`. Ray tolerates a failure to import them."""
+NO_PORT: Final = -1
+RUNTIME_ENV_AGENT_PORT: Final = "runtime_env_agent_port"
+DASHBOARD_AGENT_PORTS: Final = ("metrics_agent_port", "metrics_export_port", "dashboard_agent_listen_port")
 
 
 @contextlib.contextmanager
@@ -41,6 +45,56 @@ def without_unused_processes() -> Iterator[None]:
     finally:
         for name, method in methods.items():
             setattr(node_class, name, method)
+
+
+@contextlib.contextmanager
+def with_chosen_agent_ports() -> Iterator[None]:
+    """Choose the agents' ports for a node that starts within the block. Ray must have been imported.
+
+    Otherwise the raylet waits for the files in which the agents report their ports, and aborts after a fixed 15 s (Ray 2.61).
+    On a busy machine, the agents take longer than that to start. No option prevents that wait, so this writes the files first.
+    """
+    node_class: Any = getattr(sys.modules.get("ray._private.node"), "Node", None)
+    start_raylet = getattr(node_class, "start_raylet", None)
+    persist_port = getattr(sys.modules.get("ray._raylet"), "persist_port", None)
+    if start_raylet is None or persist_port is None:
+        yield
+        return
+
+    def start(node: Any, *arguments: Any, **options: Any) -> None:
+        with contextlib.suppress(AttributeError, TypeError):  # Another version of Ray then starts in its own way.
+            for name in (RUNTIME_ENV_AGENT_PORT, *DASHBOARD_AGENT_PORTS):
+                port = NO_PORT
+                if name == RUNTIME_ENV_AGENT_PORT or _has_dashboard_dependencies():
+                    port = getattr(node._ray_params, name) or _reserved_port()
+                    setattr(node._ray_params, name, port)
+                persist_port(node.get_session_dir_path(), node.node_id, name, port)
+        start_raylet(node, *arguments, **options)
+
+    node_class.start_raylet = start
+    try:
+        yield
+    finally:
+        node_class.start_raylet = start_raylet
+
+
+def _has_dashboard_dependencies() -> bool:
+    """Return whether `ray[default]` is installed. Otherwise the dashboard agent opens no port."""
+    try:
+        import_module("ray.dashboard.optional_deps")
+    except ImportError:
+        return False
+    return True
+
+
+def _reserved_port() -> int:
+    """Return a free port that the kernel assigns to no other socket for about a minute.
+
+    The server's end of a connection closes first, which leaves the port in TIME_WAIT. The agents bind with SO_REUSEADDR.
+    """
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()):
+        server.accept()[0].close()
+        return int(server.getsockname()[1])
 
 
 @contextlib.contextmanager
@@ -62,7 +116,7 @@ def main() -> None:
     modules: dict[str, Any] = sys.modules
     modules.update(dict.fromkeys(UNUSED_COMMANDS))  # Python refuses to import a module whose entry is None.
     command_line = import_module("ray.scripts.scripts")
-    with without_unused_processes():
+    with without_unused_processes(), with_chosen_agent_ports():
         command_line.main()
 
 

@@ -30,15 +30,18 @@ def users_ray() -> Iterator[None]:
     """Initialise Ray as a user's program would."""
     import ray
 
-    ray.init(
-        address="local",
-        _node_ip_address="127.0.0.1",
-        include_dashboard=False,
-        log_to_driver=False,
-        logging_level=logging.ERROR,
-        object_store_memory=78_643_200,
-        num_cpus=2,
-    )
+    from trilogue.cluster.on_ray.ray_start import with_chosen_agent_ports
+
+    with with_chosen_agent_ports():  # The node must start while other tests keep the machine busy.
+        ray.init(
+            address="local",
+            _node_ip_address="127.0.0.1",
+            include_dashboard=False,
+            log_to_driver=False,
+            logging_level=logging.ERROR,
+            object_store_memory=78_643_200,
+            num_cpus=2,
+        )
     yield
     ray.shutdown()
 

@@ -133,7 +133,7 @@ class Machines:
             done = self.run(machine, *start)
             if done.returncode == 0:
                 return
-            self.run(machine, "-m", "ray.scripts.scripts", "stop", "--force")  # Ray's startup timeout is a fixed 30 s.
+            self.run(machine, "-m", "ray.scripts.scripts", "stop", "--force")  # A raylet gives its agents only 15 s to start.
         raise AssertionError(f"ray start on machine {machine}: {done.stdout}{done.stderr}")
 
     def has_ray(self, machine: int) -> bool:

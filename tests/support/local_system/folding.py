@@ -9,7 +9,7 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -23,7 +23,9 @@ from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.client import SyncClient
 from trilogue.cluster.files import ClusterRecord, write_record
 
-FOLDS_SOON = replace(SMALL, key_honoured_ms=1_500, clock_tolerance_ms=1_000, erase_every_ms=500)
+PATIENT = replace(SMALL, member_lag_ms=60_000, redis_timeout_ms=120_000)
+"""A slow store stays a replica. Without a Supervisor, a replaced store would keep its files as they are."""
+FOLDS_SOON = replace(PATIENT, key_honoured_ms=1_500, clock_tolerance_ms=1_000, erase_every_ms=500)
 ROOMS = ("room-a", "room-b", "room-" + "c" * 200)
 KEPT = "kept"
 """A session that is never trimmed."""
@@ -215,7 +217,7 @@ class FoldingSystem(BareSystem):
 
     def __enter__(self) -> FoldingSystem:
         try:
-            self._start_all(0)
+            self._start_all(0, self.stores[: self.record.first_stores])
         except BaseException:
             self.end()
             raise
@@ -227,10 +229,14 @@ class FoldingSystem(BareSystem):
         for log in (self.root / f"{name}.log" for name in (*self.stores, *self.sessions)):
             assert "Traceback" not in log.read_text(), log.read_text()
 
-    def _start_all(self, epoch: int) -> None:
-        self.start(*self.stores, *self.sessions)
+    def _start_all(self, epoch: int, replicas: Sequence[str]) -> None:
+        """Start the spare store last, or it would replace a replica that starts slowly."""
+        self.start(*replicas, *self.sessions)
         self.take(self.writer, epoch=epoch)
         self.until_whole()
+        [spare] = {*self.stores} - {*replicas}
+        self.start(spare)
+        eventually(lambda: self.status(spare), PATIENCE_S, "the spare store responds")
 
     @property
     def environment(self) -> dict[str, str]:
@@ -270,7 +276,7 @@ class FoldingSystem(BareSystem):
         replicas, epoch = self.until_whole(), self.until(self.writer, state="open")["epoch"]
         self.end()
         yield replicas
-        self._start_all(epoch)
+        self._start_all(epoch, [path.name for path in replicas])
 
     def delete_indexes(self) -> None:
         """Restart the system without the files that the stores can rebuild."""

@@ -69,6 +69,7 @@ FAST_LEVELS := tests/tidy tests/unit tests/model tests/simulation tests/fuzz
 # Two real systems run at a time, so that one works while the other starts or waits. Tests that share a system share a process.
 # tests/conftest.py puts the slowest first.
 REAL = $(call PYTEST,$(1)) -n 2 --dist loadgroup --no-loadscope-reorder --durations=25
+ALONE = $(call PYTEST,$(1)) --durations=10
 REAL_LEVELS := tests/compat tests/integration tests/e2e
 MARKED := not long
 REST_OF_CI := not quick and (not long or gate)
@@ -80,7 +81,8 @@ realtests: $(SERVERS)  ## run the tests that start a system, except fault tests
 	$(call REAL,real) -m "$(MARKED)" $(REAL_LEVELS)
 
 shortfaults: $(SERVERS)  ## inject one fault of each kind into real processes
-	$(call REAL,faults) -m "$(MARKED)" tests/fault
+	$(call REAL,faults) -m "($(MARKED)) and not alone" tests/fault
+	$(call ALONE,faults-alone) -m "($(MARKED)) and alone" tests/fault
 
 QUICK = $(call PYTEST,$(1)) -m quick --durations=5 $$($(BIN)/python tests/support/selection.py $(2))
 
@@ -96,7 +98,8 @@ test: $(READY)   ## run the checks, the quick tests, and a real system with a re
 moretests: $(SERVERS)  ## run the rest of CI: build the manual, check the JavaScript, and run the other short tests and the fixed list of long ones
 	$(COMPILE_SOURCE)
 	$(MAKE) --no-print-directory --jobs=2 fasttests docs jscheck MARKED="$(REST_OF_CI)"
-	$(call REAL,real) -m "$(REST_OF_CI)" $(REAL_LEVELS) tests/fault
+	$(call REAL,real) -m "$(REST_OF_CI) and not alone" $(REAL_LEVELS) tests/fault
+	$(call ALONE,real-alone) -m "$(REST_OF_CI) and alone" tests/fault
 
 ci:              ## run everything that CI runs
 	.ci/run

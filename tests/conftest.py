@@ -36,10 +36,9 @@ WITHOUT_RAY = [Path(__file__).parent / level for level in ("unit", "model", "sim
 WHERE = "Ray is not allowed on this test level: move the test to tests/integration (see tests/README.md)"
 
 SLOWEST_GROUPS = [
-    "machines", "e2e/test_cli", "fault/test_long_campaigns", "fault/test_gateway_under_kills", "e2e/test_gateway",
-    "fault/test_kills", "fault/test_lost_node", "e2e/test_guarded_system", "compat/test_golden", "e2e/test_readme",
-    "e2e/test_page", "ray", "e2e/test_console", "e2e/test_tutorial", "e2e/test_handlers_cli", "integration/test_rescue",
-    "integration/test_test_system",
+    "compat/test_golden", "fault/test_kills", "e2e/test_cli", "e2e/test_page", "e2e/test_console",
+    "e2e/test_gateway", "integration/test_folding", "e2e/test_readme", "e2e/test_guarded_system", "integration/test_backups",
+    "integration/test_agents", "fault/test_one_copy_under_kills", "fault/test_long_campaigns", "ray",
 ]  # fmt: skip
 """With `--dist loadgroup`, these start first, so that no process is left with a slow group at the end.
 
@@ -70,13 +69,13 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def group_of(item: pytest.Item) -> str:
-    """Each file's tests run in one process, and so do all tests that share the Ray instance of `integration`.
-
-    The files that use `Machines` also share a process, because two such clusters at once would overload a small host.
-    """
-    if hasattr(getattr(item, "module", None), "Machines"):
-        return "machines"
+    """Each file's tests run in one process, and so do all tests that share the Ray instance of `integration`."""
     return "ray" if "users_ray" in getattr(item, "fixturenames", ()) else f"{item.path.parent.name}/{item.path.stem}"
+
+
+def starts_several_nodes(item: pytest.Item) -> bool:
+    """Such a test takes all of a small host's processor time, so the tests beside it would miss their heartbeats."""
+    return any(hasattr(getattr(item, "module", None), name) for name in ("Machines", "SystemOnNodes"))
 
 
 def guarantees_of(item: pytest.Item) -> set[str]:
@@ -85,7 +84,7 @@ def guarantees_of(item: pytest.Item) -> set[str]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None, None, None]:
-    """Mark the `quick` and `gate` tests, apply `--guarantee`, and group and order the tests for `--dist loadgroup`."""
+    """Mark the `quick`, `gate` and `alone` tests, apply `--guarantee`, and group and order the tests for `--dist loadgroup`."""
     if wanted := set(config.getoption("guarantee") or ()):
         config.hook.pytest_deselected(items=[item for item in items if not wanted & guarantees_of(item)])
         items[:] = [item for item in items if wanted & guarantees_of(item)]
@@ -95,6 +94,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.quick)
         if is_in_gate(item.nodeid):
             item.add_marker(pytest.mark.gate)
+        if starts_several_nodes(item):
+            item.add_marker(pytest.mark.alone)
     yield
     if config.getoption("loadgroup", False):  # xdist sets this in its workers.
         ranks = {group: rank for rank, group in enumerate(SLOWEST_GROUPS)}

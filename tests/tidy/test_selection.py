@@ -27,8 +27,15 @@ def test_the_two_targets_of_ci_together_run_every_level_and_the_fixed_list():
     assert re.findall(r"^make (\w+)$", (TESTS.parent / ".ci" / "run").read_text(), re.MULTILINE) == ["test", "moretests"]
     quick, rest = (commands_of(target) for target in ("test", "moretests"))
     assert {*re.findall(r"tests/\w+(?![\w/.])", "".join(line for line in quick if "-m quick" in line))} == levels
-    marked = '-m "not quick and (not long or gate)" tests'
-    assert {*re.findall(r"tests/\w+", "".join(line for line in rest if marked in line))} == levels
+
+    def levels_of(condition):
+        marked = f'-m "not quick and (not long or gate){condition}" tests'
+        return {*re.findall(r"tests/\w+", "".join(line for line in rest if marked in line))}
+
+    assert levels_of("") | levels_of(" and not alone") == levels
+    starts_nodes = re.compile(r"^from local_system\S* import .*\b(Machines|SystemOnNodes)\b", re.MULTILINE)
+    files = [path.relative_to(TESTS) for path in TESTS.rglob("test_*.py") if starts_nodes.search(path.read_text())]
+    assert levels_of(" and alone") == {f"tests/{path.parts[0]}" for path in files}
     assert not any("fetch_servers" in line for line in quick)
 
 

@@ -53,6 +53,8 @@ from trilogue.cluster.backups.restore import restore_backup
 from trilogue.cluster.backups.writing import open_place
 
 WITH_BACKUP = golden.releases_with("backup")
+ON_RAY = (golden.releases_with()[0], golden.releases_with()[-1])
+"""The newest release, and the oldest, which needs a migration. The others run in one process, which starts much faster."""
 DAY_S = 86_400
 RELEASE, TODAY = "the release", "the current code"
 """The authors of a step's result."""
@@ -60,7 +62,7 @@ RELEASE, TODAY = "the release", "the current code"
 
 @pytest.fixture(scope="module")
 def opened(request):
-    with started(request.param, "data", "outbox", "export") as opened:
+    with started(request.param, "data", "outbox", "export", in_process=request.param not in ON_RAY) as opened:
         yield opened
 
 

@@ -258,6 +258,7 @@ def test_every_actor_address_reports_the_same_status(running: Shell) -> None:
     eventually(lambda: not here()["missing"] and is_the_same(away), DEADLINE_S, "no actor is missing, and the statuses agree")
 
 
+@pytest.mark.long
 def test_the_json_option_makes_each_command_print_one_object(running: Shell, tmp_path: Path) -> None:
     """A refused command prints nothing to standard output."""
     data = ("--data", str(running.data))
@@ -366,6 +367,7 @@ def test_sending_to_paused_stores_reports_an_unknown_outcome_and_its_cause(runni
 
 
 @pytest.mark.guarantee("G2")
+@pytest.mark.long
 def test_a_new_system_can_be_started_from_the_backup_of_a_running_system(running: Shell, tmp_path: Path) -> None:
     """Messages sent during the backup may be missing. All earlier ones are present, and seqs continue after them."""
     running.fill("kept", 3)

@@ -204,6 +204,7 @@ def abuse(port: int) -> dict[str, set[int]]:
 
 
 @pytest.mark.guarantee("G11")
+@pytest.mark.long
 def test_a_normal_member_is_served_while_abusive_requests_are_refused(system: LocalSystem) -> None:
     """Each kind of abuse gets its own expected status. The normal member's latency is printed (`-s`), not asserted."""
 

@@ -9,6 +9,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
 
@@ -23,6 +25,7 @@ def add(event, ctx):
 """
 
 
+@pytest.mark.long
 def test_handlers_commands_manage_a_group_from_its_start_to_its_removal() -> None:
     def output_of(*words: str, code: int = 0) -> str:
         done = system.run(*words)

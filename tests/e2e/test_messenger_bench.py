@@ -15,6 +15,7 @@ def bench(folder: Path, options: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, env=environment, cwd=folder, capture_output=True, text=True)
 
 
+@pytest.mark.long
 def test_every_member_gets_every_message_of_her_rooms(tmp_path: Path) -> None:
     done = bench(tmp_path, "--messenger --members 100 --data bench --json all.json --plot all.png")
     assert done.returncode == 0, done.stdout + done.stderr

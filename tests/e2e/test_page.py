@@ -458,6 +458,7 @@ def test_signing_out_ends_all_tabs_and_deletes_the_received_messages(device: Dev
 # ---------------------------------------------------------------------- reading
 
 
+@pytest.mark.long
 def test_members_see_who_is_here_and_who_is_typing(device: Device, new_device: Callable[..., Device]) -> None:
     watcher, typist = new_device().signed_in(), device.signed_in()
     activity = watcher.locator("#activity")
@@ -497,6 +498,7 @@ def test_sender_sees_its_messages_marked_as_read_once_the_recipient_has_opened_t
     assert client.unread(phone.member) == {}
 
 
+@pytest.mark.long
 def test_edits_reach_online_members_and_members_who_were_offline(new_device: Callable[..., Device], room: Room) -> None:
     devices = [new_device() for _ in range(3)]
     pages = [device.signed_in(read=[room.name], write=[room.name]) for device in devices]  # no receipts
@@ -519,6 +521,7 @@ def test_edits_reach_online_members_and_members_who_were_offline(new_device: Cal
     assert room.texts() == ["tea?", ""]
 
 
+@pytest.mark.long
 def test_scrolling_through_10_000_messages_loads_pages_without_jumps_or_gaps(device: Device, room: Room) -> None:
     room.post(*map(str, range(1, 10_001)))
     page = device.signed_in()

@@ -167,6 +167,7 @@ class TestWhileTheSystemIsUp:
         output = user.run(sys.executable, "-c", WITHOUT_LAUNCH + EMBEDDED[name])
         assert [line for line in EXPECTED_OUTPUT[name] if line not in output] == []
 
+    @pytest.mark.long
     def test_the_agent_streams_asks_for_approval_and_stops_in_a_browser(self, agent_page: Any, tmp_path: Path) -> None:
         from playwright.sync_api import expect
 

@@ -114,6 +114,7 @@ def edit(path: Path, diff: str) -> None:
 
 
 @pytest.mark.timeout(3600)
+@pytest.mark.long
 def test_each_step_of_the_tutorial_gives_the_output_that_it_shows(tmp_path_factory: pytest.TempPathFactory) -> None:
     user, port = new_user(tmp_path_factory), unused_port()
     logs, user.folder = user.folder, user.folder / "shop"

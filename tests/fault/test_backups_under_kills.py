@@ -27,6 +27,7 @@ def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     yield from serve_bucket(monkeypatch)
 
 
+@pytest.mark.long
 def test_backups_of_a_busy_bank_in_one_process_restore_exactly(monkeypatch: pytest.MonkeyPatch) -> None:
     system = LocalSystem(PARTITIONS)  # It provides only the directories and the environment.
     monkeypatch.setenv("XDG_STATE_HOME", system.environment["XDG_STATE_HOME"])

@@ -97,6 +97,7 @@ class Suite(Workload):
         assert self.failures() == {}
 
 
+@pytest.mark.long
 def test_conformance_tests_pass_unless_they_are_listed_as_refused(system: LocalSystem, gateway: LocalGateway) -> None:
     with Suite(system, gateway, seed(), {*LISTED}) as suite:
         suite.start()

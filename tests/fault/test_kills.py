@@ -73,6 +73,7 @@ def test_a_system_verifies_and_shuts_down_cleanly_after_all_kills(running: Campa
     assert report["counts"]["messages"] >= len({ack.mark for ack in history.acked})
 
 
+@pytest.mark.long
 def test_the_checker_detects_corruption_injected_into_a_copy_of_the_journals(stopped: Campaign, tmp_path: Path) -> None:
     """Validate the checker: each corruption is applied to this run's real journals, with valid CRCs, and must be detected."""
     if isinstance(stopped.system, RedisSystem):
@@ -102,6 +103,7 @@ def test_the_checker_detects_corruption_injected_into_a_copy_of_the_journals(sto
     assert {Kind.MADE_UP, Kind.LOST} <= found("changed", dict.fromkeys(stores, changed))
 
 
+@pytest.mark.long
 def test_the_checker_detects_corruption_injected_into_a_copy_of_the_history(stopped: Campaign) -> None:
     history, stores = stopped.checked_history(), stopped.system.stores
     reading = next(one for one in history.readings if one.reader == "memory.1")

@@ -146,6 +146,7 @@ def has_sent_all(member: Member) -> bool:
 
 @pytest.mark.parametrize(("people", "messages", "rounds"), [(2, 60, 1), full_size(4, 1000, 6)])
 @pytest.mark.guarantee("G4", "G5", "G7")
+@pytest.mark.long
 def test_every_screen_ends_equal_to_the_log(tmp_path: Path, people: int, messages: int, rounds: int) -> None:
     options, rng = chromium(), random.Random(messages)
     expect.set_options(timeout=DEADLINE_S * 1000)

@@ -70,6 +70,7 @@ def test_two_named_systems_on_one_ray_are_isolated(system: Any, tmp_path: Path) 
         assert [message.body for message in client.history("named")] == [system.data.name.encode()]
 
 
+@pytest.mark.long
 def test_launch_succeeds_only_if_ray_can_reserve_the_requested_resources(system: Any, tmp_path: Path) -> None:
     import ray
 

@@ -74,6 +74,7 @@ def test_the_address_of_ray_is_compared_by_host_and_port(system):
         launch(data=system.data, ray_address=f"192.0.2.1:{port}")
 
 
+@pytest.mark.long
 def test_the_last_job_to_leave_its_block_stops_the_system_and_the_workers(scripts):
     block = """
         with launch(**SMALL), app.start(workers=1):
@@ -173,6 +174,7 @@ def model(version, fault=None):
     return app, Model
 
 
+@pytest.mark.long
 def test_a_failed_deploy_keeps_workers_that_hold_all_resources_and_any_change_that_fits_completes(system):
     app, cls = model("old")
     with SyncClient() as client, app.start(workers=1, num_cpus=2):

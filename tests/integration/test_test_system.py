@@ -28,6 +28,7 @@ def test_the_documented_tests_pass_in_memory(tmp_path):
     assert summary_of(tmp_path) == f"{COUNT} passed"
 
 
+@pytest.mark.long
 def test_a_documented_test_with_timers_passes_against_a_real_system(tmp_path):
     summary = summary_of(tmp_path, "--trilogue=real", "-k", "reminder or expires")
     assert summary == f"1 passed, 1 skipped, {COUNT - 2} deselected"

@@ -13,12 +13,12 @@ Every actor process imports this module at each start, so each class imports its
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import math
 import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from trilogue.actors.config import SessionConfig, StoreConfig, by_name
@@ -28,11 +28,12 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.event_log import begin_logs
 from trilogue.actors.runtime.process import aligned_delay_s, defer_collections, end_process, settle_process, spawn
 from trilogue.client.connection.discovery import name_of_system
+from trilogue.client.connection.ray_calls import await_ray
 from trilogue.cluster.config.ports import outward_address
 from trilogue.cluster.config.settings import ANY_HOST, LOOPBACK
 from trilogue.cluster.control.ray_deployment import RayDeployment
 from trilogue.cluster.files import NO_NAME, Desired
-from trilogue.cluster.machines import must_leave, this_host
+from trilogue.cluster.machines import this_host
 from trilogue.cluster.metrics.definitions import PARKED_COUNTED_MAX, MetricSample, RayExport, samples_of, samples_of_group
 from trilogue.cluster.status_types import AnyActorStatus
 from trilogue.former_paths import forward
@@ -158,6 +159,8 @@ class Supervisor(_Remote):
 class Worker:
     """A handler worker as a Ray actor. After a failure Ray restarts its process; after `stop` it exits permanently."""
 
+    _may_run_anywhere = False  # A restart would not move a worker that the user has tied to a node.
+
     def __init__(self, group: Any, namespace: str, place: int, places: int) -> None:
         import ray
 
@@ -170,8 +173,9 @@ class Worker:
             os.environ.pop(name, None)
         settle_process()
         self._thread = WorkerThread(group, Client(connect_timeout_s=math.inf), place, places)
-        self._is_moving = self._is_stopped = False
-        spawn(_leave_draining_node(self), "watch of the node")
+        self._moves_because, self._is_stopped = "", False
+        spreads = self._may_run_anywhere and 0 < place == places - 1
+        spawn(_move_when_due(self, namespace, group.name if spreads else None), "watch of the node")
         spawn(self._live(ray.get_runtime_context().current_actor), f"worker of {group.name}")
         if place == 0:
             spawn(_export_group(group.name, name_of_system(namespace)), "metrics")
@@ -191,28 +195,22 @@ class Worker:
 
     async def stop(self) -> None:
         """Ask the worker to finish its pending commits and then exit."""
-        self._is_moving, self._is_stopped = False, True
+        self._moves_because, self._is_stopped = "", True
         self._thread.stop()
 
     async def ended(self) -> None:
         """Return once the worker has exited."""
         await asyncio.shield(asyncio.wrap_future(self._thread.ended))
-        if self._is_moving:
-            end_process("Ray is draining this node, and restarts the worker on another one")
+        if self._moves_because:
+            end_process(self._moves_because)
 
 
-async def _leave_draining_node(worker: Worker) -> None:
+async def _move_when_due(worker: Worker, namespace: str, group_to_spread: str | None) -> None:
     """When the worker must leave its node, let it finish its running calls and then restart."""
-    import ray
+    from trilogue.cluster.worker_moves import until_move_is_due
 
-    context: Any = ray.get_runtime_context()
-    node, reserved = context.get_node_id(), context.get_assigned_resources()
-    while True:
-        await asyncio.sleep(aligned_delay_s(DEFAULT_LIMITS.machines_look_ms / 1000))
-        with contextlib.suppress(Exception):  # Ray raises various errors while its head restarts.
-            if await asyncio.to_thread(must_leave, node, reserved):
-                break
-    worker._is_moving = not worker._is_stopped
+    reason = await until_move_is_due(namespace, group_to_spread)
+    worker._moves_because = "" if worker._is_stopped else reason
     worker._thread.stop()
 
 
@@ -248,8 +246,8 @@ class RayAddressBook:
         try:
             async with asyncio.timeout(DEFAULT_LIMITS.ray_answer_ms / 1000):
                 handle: Any = self._handles.get(name)
-                if handle is None:  # `ray.get_actor` blocks.
-                    handle = self._handles[name] = await asyncio.to_thread(ray.get_actor, name, namespace=self._namespace)
+                if handle is None:
+                    handle = self._handles[name] = await await_ray(partial(ray.get_actor, name, namespace=self._namespace))
                 address: str = await handle.ready.remote()
                 return address
         except TimeoutError:

@@ -49,7 +49,8 @@ from trilogue.client.connection.projects import run_file as user_run_file
 from trilogue.client.paths import absolute_data_path, users_directory
 from trilogue.cluster.status_types import RayStatus, RunFacts
 
-GATEWAYS: Final = "gateway/"  # prefix of a gateway's actor name; the Ray node id follows
+GATEWAYS: Final = "gateway/"  # prefix of a gateway's actor name; its machine follows, or in earlier releases its Ray node id
+WORKERS: Final = "worker/"  # prefix of a worker's actor name
 SUPERVISOR, STANDBY = SUPERVISORS
 RECORD_FORMAT: Final = 6
 DIVIDED_FORMAT: Final = 7

@@ -16,7 +16,6 @@ import json
 import os
 import sys
 import tempfile
-import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -35,6 +34,7 @@ from trilogue.actors.protocol.errors import (
 )
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.text_files import read_text
+from trilogue.client.connection.ray_calls import call_ray
 from trilogue.cluster.backups.manifest import FOLDER
 from trilogue.cluster.backups.places import Directory
 from trilogue.cluster.backups.restoring import restore_in_place
@@ -71,10 +71,10 @@ class System:
 
 
 def living_nodes() -> list[RayNode]:
-    """Return the Ray cluster's live nodes. Blocks."""
+    """Return the Ray cluster's live nodes. Blocks. Like the next functions, it raises `Unavailable` without a head."""
     import ray
 
-    listed: Any = ray.nodes
+    listed: Any = call_ray(ray.nodes)
     return [
         RayNode(
             str(node["NodeID"]),
@@ -82,7 +82,7 @@ def living_nodes() -> list[RayNode]:
             frozenset([*(f"{key}={value}" for key, value in node["Labels"].items()), *node["Resources"]]),
             node["Resources"].get("CPU", 0),
         )
-        for node in listed()
+        for node in listed
         if node["Alive"]
     ]
 
@@ -91,7 +91,7 @@ def free_resources() -> dict[str, dict[str, float]] | None:
     """Return each node's unreserved resources by node id, or None if this version of Ray does not tell. Blocks."""
     # The public API only returns the sum over all nodes.
     query = getattr(sys.modules.get("ray._private.state"), "available_resources_per_node", None)
-    return dict(query()) if query is not None else None
+    return dict(call_ray(query)) if query is not None else None
 
 
 def draining_nodes() -> dict[str, int]:
@@ -101,27 +101,13 @@ def draining_nodes() -> dict[str, int]:
     """
     # Ray has no public API for this. Ray Serve and Ray Train use the same private call.
     query = getattr(getattr(sys.modules.get("ray._private.state"), "state", None), "get_draining_nodes", None)
-    return dict(query()) if query is not None else {}
+    return dict(call_ray(query)) if query is not None else {}
 
 
 def draining_machines(nodes: Iterable[RayNode]) -> frozenset[str]:
     """Return the machines among `nodes` that Ray is draining, for its autoscaler or for an operator. Blocks."""
     draining = draining_nodes()
     return frozenset(node.host for node in nodes if node.node_id in draining)
-
-
-def must_leave(node: str, reserved: Mapping[str, float]) -> bool:
-    """Return whether a worker with these resources should leave its node now, because Ray is draining that node. Blocks.
-
-    The worker keeps serving while no other node has room for it, until only the time to finish its calls is left.
-    """
-    draining = draining_nodes()
-    if node not in draining:
-        return False
-    if draining[node] - 1000 * time.time() < 2 * DEFAULT_LIMITS.worker_end_ms or (free := free_resources()) is None:
-        return True
-    others = (has for other, has in free.items() if other not in draining)
-    return any(all(has.get(name, 0) >= amount for name, amount in reserved.items()) for has in others)
 
 
 def this_host() -> str:

@@ -23,10 +23,13 @@ from trilogue.client import ownership
 from trilogue.client.addresses import split_addresses
 from trilogue.client.connection.projects import all_run_files, default_run_file
 from trilogue.client.connection.projects import run_file as run_file
+from trilogue.client.connection.ray_calls import await_ray
 from trilogue.client.connection.ray_lookup import ask_supervisors
 
 RAY_NAMESPACE = "trilogue"
 SUPERVISORS = ("supervisor", "supervisor-2")
+RECHECK_S_MAX = 2 * RAY_HEDGE_S
+"""How long a process that knows its system waits for newer addresses from Ray, whose head may be down."""
 
 
 class DiscoveredSystem(NamedTuple):
@@ -172,7 +175,7 @@ async def from_ray() -> DiscoveredSystem | None:
 
     async def ask(name: str) -> Any:
         try:
-            supervisor = await asyncio.to_thread(ray.get_actor, name, namespace)  # This can block if Ray's head node is down.
+            supervisor = await await_ray(partial(ray.get_actor, name, namespace))
             return await supervisor.where.remote()
         except ValueError:
             absent.add(name)
@@ -181,7 +184,7 @@ async def from_ray() -> DiscoveredSystem | None:
             raise Unavailable(str(error)) from None
 
     try:
-        async with asyncio.timeout(RAY_ANSWER_S):
+        async with asyncio.timeout(RECHECK_S_MAX if namespace in _known else RAY_ANSWER_S):
             where = await first_response((partial(ask, name) for name in SUPERVISORS), RAY_HEDGE_S)
     except (Unavailable, TimeoutError):
         return None if absent == {*SUPERVISORS} else _known.get(namespace)

@@ -8,11 +8,13 @@ import contextlib
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from trilogue.actors.config import AddressBook
 from trilogue.actors.protocol.errors import Unavailable
+from trilogue.client.connection.ray_calls import call_ray
 from trilogue.cluster import files, machines
 from trilogue.cluster.config import placement
 from trilogue.cluster.config.placement import RayNode, fitting
@@ -118,11 +120,13 @@ class RayDeployment:
         return placement.spread_over(session_names(record).index(name), homes or usable, others)
 
     def end(self, name: str) -> None:
-        """Kill the actor. Ray does not restart it, but `create` may create it again."""
+        """Kill the actor, unless Ray's head is silent. Ray does not restart it, but `create` may create it again."""
         import ray
 
-        with contextlib.suppress(ValueError, ray.exceptions.RayError):
-            ray.kill(ray.get_actor(name, namespace=self._desired.record.namespace), no_restart=True)
+        with contextlib.suppress(ValueError, Unavailable, ray.exceptions.RayError):
+            # Two calls, so that a look-up which returns with the head kills nothing.
+            actor = call_ray(partial(ray.get_actor, name, namespace=self._desired.record.namespace))
+            call_ray(partial(ray.kill, actor, no_restart=True))
 
     def moved(self, record: ClusterRecord) -> ClusterRecord:
         """Return `record` updated with the machine where each store was last found."""

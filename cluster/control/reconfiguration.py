@@ -9,6 +9,7 @@
 4. The leading Supervisor ends omitted retention rules when their time is up. It ignores a short-lived jump of its clock.
 5. Data that grows from one copy is marked in the record until all its copies and voters are complete. The writers and the
    `RegisterKeeper` do the work, so any Supervisor can end it.
+6. A change first asks Ray for the machines, with a deadline. So without Ray's head it is refused, and does not wait.
 """
 
 import asyncio
@@ -64,7 +65,8 @@ class Reconfigurer:
         coordinator = self._coordinator
         sent_addresses = dict[str, str]()
         while True:
-            if (state.tokens_may_be_stale or not state.is_current.is_set()) and await self._load_newest():
+            must_load = state.tokens_may_be_stale or state.problem or not state.is_current.is_set()
+            if must_load and await self._load_newest():
                 state.is_current.set()
                 coordinator.publish()
             await asyncio.sleep(aligned_delay_s(state.limits.machines_look_ms / 1000))
@@ -108,7 +110,7 @@ class Reconfigurer:
     async def change_newest(self, change: Callable[[ClusterRecord], ClusterRecord]) -> dict[str, list[Any]]:
         """Like `change`, for a command. It first reads the machines, because the other Supervisor's `WRITTEN` can be lost."""
         if not await self._load_newest():
-            raise Unavailable(self._state.problem)
+            raise Unavailable(f"nothing was changed: {self._state.problem}")
         return await self.change(change)
 
     async def _end_omitted_rules(self, now_s: int) -> None:
@@ -190,8 +192,9 @@ class Reconfigurer:
             usable = self._usable = machines.keys() - state.drained
             await self.change(lambda record: self.growth.update(state.deployment.moved(record), usable, state.now_ms(), zones))
         except TrilogueError as error:
+            if self._usable:
+                logger.info("cannot check or update the machines: %s", error)
             self._usable = set()
-            logger.info("cannot check or update the machines: %s", error)
 
     async def _evacuated_stores(self) -> list[str]:
         """Return the running stores on drained machines that neither a partition nor the voter set still needs."""

@@ -9,6 +9,7 @@ from typing import Any
 from trilogue.actors.net.addresses import split_address
 from trilogue.actors.protocol.errors import NewerFormat, TrilogueError
 from trilogue.actors.runtime.process import aligned_delay_s
+from trilogue.client.connection.ray_calls import is_head_silent
 from trilogue.cluster.control.leadership import Leadership
 from trilogue.cluster.control.state import SupervisorState
 from trilogue.cluster.files import actor_names, find_run_file, read_run_file
@@ -25,8 +26,7 @@ class RunFileUpdater:
     async def poll_facts(self) -> None:
         """Periodically read the run file, and check that Ray's head node responds.
 
-        Commands on other machines can then show the system's location and the state of the head node. Ray kills all actors a
-        minute after the head node is lost.
+        Commands on other machines can then show the system's location and the state of the head node.
         """
         while True:
             with contextlib.suppress(TrilogueError):
@@ -34,7 +34,7 @@ class RunFileUpdater:
                 if run is not None and run.cluster == self._state.desired.record.cluster:
                     facts = run.facts
                     if (ray := facts["ray"]) is not None:
-                        ray["answers"] = await self._is_listening(ray["address"])
+                        ray["answers"] = not is_head_silent() and await self._is_listening(ray["address"])
                     self.facts = facts
             await asyncio.sleep(aligned_delay_s(self._state.limits.machines_look_ms / 1000))
 

@@ -25,13 +25,13 @@ from trilogue.client.connection import discovery
 from trilogue.client.connection.discovery import OwnSystem
 from trilogue.cluster import actor_classes
 from trilogue.cluster.control.ray_deployment import ACTOR_OPTIONS
-from trilogue.cluster.files import GATEWAYS
+from trilogue.cluster.files import GATEWAYS, WORKERS
 from trilogue.cluster.on_ray.holds import Hold
 
 logger = logging.getLogger(__name__)
 
-PREFIX: Final = "worker/"
 WORKER_OPTIONS: Final = ACTOR_OPTIONS | {"get_if_exists": False, "scheduling_strategy": "SPREAD"}  # Defaults for `ray_options`.
+PLACING_OPTIONS: Final = frozenset({"scheduling_strategy", "label_selector", "placement_group", "accelerator_type"})
 
 
 class Blueprint(NamedTuple):
@@ -45,7 +45,7 @@ class Blueprint(NamedTuple):
 
     def create(self, place: int, places: int) -> WorkerActor:
         """Create a worker, without waiting for it."""
-        name = f"{PREFIX}{self.group}/{place}/{secrets.token_hex(4)}"
+        name = f"{WORKERS}{self.group}/{place}/{secrets.token_hex(4)}"
         options = WORKER_OPTIONS | self.options | {"name": name, "namespace": self.namespace}
         return WorkerActor(_remote_class(self).options(**options).remote(self.namespace, place, places), name, self.namespace)
 
@@ -57,10 +57,11 @@ def _remote_class(blueprint: Blueprint) -> Any:
     with the deploying program, so that the actor could not restart. A node of an earlier release can run this class too.
     """
     code, options, system = blueprint.code, blueprint.options, blueprint.system
+    may_run_anywhere = PLACING_OPTIONS.isdisjoint(options)
 
     class Worker(actor_classes.Worker):
         def __init__(self, namespace: str, place: int, places: int) -> None:
-            self._slot = place, places
+            self._slot, self._may_run_anywhere = (place, places), may_run_anywhere
             if system is not None:
                 discovery.own_systems.append(system)
             unpickler = pickle.Unpickler(io.BytesIO(code))  # noqa: S301
@@ -122,7 +123,7 @@ class WorkerActor:
             found = ray.get(self._handle.origin.remote(), timeout=DEFAULT_LIMITS.ray_answer_ms / 1000)
         except (AttributeError, ray.exceptions.RayError):
             return None
-        group = self.name.removeprefix(PREFIX).rsplit("/", 2)[0]
+        group = self.name.removeprefix(WORKERS).rsplit("/", 2)[0]
         return WorkerOrigin(
             Blueprint(group, self._namespace, found["code"], found["options"], found["system"]), found["slot"], found["node"]
         )
@@ -159,7 +160,7 @@ class WorkerActor:
 def actors_of(namespace: str, group: str = "") -> list[WorkerActor]:
     """Return the workers of `group`, ordered by index. If no group is given, return all workers and gateways."""
     listed: Any = ray.util.list_named_actors(all_namespaces=True)
-    prefix, found = f"{PREFIX}{group}/" if group else (PREFIX, GATEWAYS), []
+    prefix, found = f"{WORKERS}{group}/" if group else (WORKERS, GATEWAYS), []
     names = [one["name"] for one in listed if one["namespace"] == namespace and one["name"].startswith(prefix)]
     for name in sorted(names, key=lambda name: (len(name), name)):
         with contextlib.suppress(ValueError):  # The actor has just exited.
@@ -170,7 +171,7 @@ def actors_of(namespace: str, group: str = "") -> list[WorkerActor]:
 @contextlib.contextmanager
 def holding(namespace: str, group: str, started: list[WorkerActor]) -> Iterator[None]:
     """Keep other jobs from stopping the group's workers during the block. Then stop `started`, as ``holds`` directs."""
-    hold = Hold(namespace, PREFIX + group)
+    hold = Hold(namespace, WORKERS + group)
     try:
         yield
     finally:

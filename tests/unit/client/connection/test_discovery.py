@@ -7,6 +7,7 @@ import json
 import os
 import subprocess
 import sys
+import threading
 import types
 from pathlib import Path
 from typing import Any
@@ -128,6 +129,21 @@ def test_discovery_keeps_its_system_when_a_ray_lookup_fails(monkeypatch: pytest.
 
     monkeypatch.setattr(sys.modules["ray"], "get_actor", get_actor)
     assert found() == known
+
+
+def test_a_known_system_is_found_within_seconds_while_rays_head_hangs(monkeypatch):
+    pretend_ray(monkeypatch, {"addresses": ["ray:1"], "token": "t"})
+    known, head = found(), threading.Event()
+    monkeypatch.setattr(sys.modules["ray"], "get_actor", lambda *_: head.wait())
+
+    async def find_many():
+        async with asyncio.timeout(3):
+            return await asyncio.gather(*(find(None, None) for _ in range(40)), asyncio.to_thread(lambda: known))
+
+    try:
+        assert asyncio.run(find_many()) == [known] * 41
+    finally:
+        head.set()
 
 
 def test_open_fails_without_a_known_system_even_with_an_outbox_file(tmp_path: Path) -> None:

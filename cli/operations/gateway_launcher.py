@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from trilogue.actors.protocol.errors import LaunchError, UsageError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.client.connection.ray_calls import call_ray
 from trilogue.client.extras import install_advice
 from trilogue.cluster.config.settings import LOOPBACK, split_listen
 from trilogue.cluster.files import GATEWAYS, RunFile, read_record
@@ -95,20 +96,25 @@ def replace_gateway_actor(run: RunFile, options: GatewayOptions | None) -> str:
         join(run.ray.address, head_environment(Path(run.ray.token_file)) if run.ray.token_file else None)
     import ray
 
-    from trilogue.cluster.control.ray_deployment import create_actor
+    from trilogue.cluster.control.ray_deployment import ACTOR_OPTIONS
     from trilogue.gateway.ray_actor import Gateway
 
     record, node = read_record(Path(run.data)), ray.get_runtime_context().get_node_id()
     assert record is not None
-    with contextlib.suppress(ValueError):
-        ray.kill(ray.get_actor(GATEWAYS + node, record.namespace), no_restart=True)
-        wait_for(lambda: options is None or _is_free(options), DEFAULT_LIMITS.ray_restart_ms)
+    [machine] = (one["NodeManagerAddress"] for one in call_ray(ray.nodes) if one["NodeID"] == node)
+    for name in (GATEWAYS + machine, GATEWAYS + node):
+        with contextlib.suppress(ValueError):
+            ray.kill(ray.get_actor(name, record.namespace), no_restart=True)
+            wait_for(lambda: options is None or _is_free(options), DEFAULT_LIMITS.ray_restart_ms)
     if options is None:
         return ""
     fields = options._replace(port=_free_port(options))
     # Ray may run the actor with an earlier release, which lacks the certificate's fields.
     arguments = record.label, run.data, *(fields if options.certificate else fields[: fields._fields.index("certificate")])
-    actor = create_actor(Gateway, arguments, node, name=GATEWAYS + node, namespace=record.namespace)
+    # A node gets a new id at each start. With the resource of its address, Ray restarts the actor when the machine returns.
+    placed = {"name": GATEWAYS + machine, "namespace": record.namespace, "resources": {f"node:{machine}": 0.001}}
+    remote: Any = ray.remote(num_cpus=0)(Gateway)
+    actor = remote.options(**ACTOR_OPTIONS | placed).remote(*arguments)
     try:
         url: Any = ray.get(actor.ready.remote(), timeout=DEFAULT_LIMITS.ray_notice_ms / 1000)
     except ray.exceptions.RayError:

@@ -17,6 +17,7 @@ from trilogue.actors.net.tls import CERTIFICATE, read_pem
 
 SYNCS: Final = 30
 SYNCS_S_MAX: Final = 2.0
+RAY_VARIABLES: Final = ("RAY_gcs_", "RAY_STARTED_BY_")
 
 
 def checkup(directory: str, tls: str = "") -> dict[str, Any]:
@@ -33,6 +34,9 @@ def checkup(directory: str, tls: str = "") -> dict[str, Any]:
             found["versions"][name] = version(name)
     if os.environ.get("RAY_RAYLET_PID"):  # Set only in Ray workers, whose environment shows their Ray node's settings.
         found["ray_memory_monitor"] = os.environ.get("RAY_memory_monitor_refresh_ms") != "0"  # noqa: SIM112
+        found["ray_variables"] = {name: value for name, value in os.environ.items() if name.startswith(RAY_VARIABLES)}
+        if os.environ.get("RAY_REDIS_ADDRESS"):
+            found["ray_variables"]["RAY_REDIS_ADDRESS"] = ""  # The value may hold a password.
         with contextlib.suppress(OSError, ValueError):
             own, raylets = (int(Path(f"/proc/{pid}/oom_score_adj").read_text()) for pid in ("self", os.getppid()))
             found["oom_score_raised_by"] = own - max(raylets, 0)

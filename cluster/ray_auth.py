@@ -18,13 +18,19 @@ from trilogue.actors.protocol.errors import LaunchError
 OLDEST_RAY: Final = (2, 52)
 
 
+def installed_ray() -> tuple[int, ...]:
+    """Return the major and minor version of the installed Ray, without importing it."""
+    from importlib.metadata import version
+
+    return tuple(map(int, re.findall(r"\d+", version("ray"))[:2]))
+
+
 def check_ray_version() -> None:
     """Raise `LaunchError` if the installed Ray has no token authentication. Does not import Ray."""
     from importlib.metadata import version
 
-    installed = version("ray")
-    if tuple(map(int, re.findall(r"\d+", installed)[:2])) < OLDEST_RAY:
-        oldest = ".".join(map(str, OLDEST_RAY))
+    if installed_ray() < OLDEST_RAY:
+        installed, oldest = version("ray"), ".".join(map(str, OLDEST_RAY))
         raise LaunchError(f"Ray {installed} has no token, so any local user could run code: install Ray {oldest} or newer")
 
 

@@ -11,17 +11,23 @@ auth:
 
 file_mounts:
   ~/trilogue-0.4.0-py3-none-any.whl: dist/trilogue-0.4.0-py3-none-any.whl # from `pip wheel --no-deps -w dist .`
+  ~/trilogue-node.service: deploy/trilogue-node.service
+  ~/.ray/auth_token: ~/.ray/auth_token # from `ray get-auth-token --generate`
 setup_commands:
   - test -x ~/trilogue/bin/python || python3 -m venv ~/trilogue
   - ~/trilogue/bin/pip install --force-reinstall --no-deps ~/trilogue-0.4.0-py3-none-any.whl
   - ~/trilogue/bin/pip install ~/trilogue-0.4.0-py3-none-any.whl "ray[default]==2.61.0"
-  - sudo install -d -o $USER -m 700 /var/lib/trilogue
+  - >- # The service runs as the SSH user, with whose key Ray's autoscaler sets up the other machines.
+    sed -e "s|^User=.*|User=$USER|" -e "s|=HOME=.*|=HOME=$HOME|" -e "s|/opt/trilogue|$HOME/trilogue|" ~/trilogue-node.service
+    | sudo tee /etc/systemd/system/trilogue-node.service
 
-# By default Ray runs its workers at niceness 15, where any busy program starves them, and they are killed
-# first when any program exhausts the machine's memory.
+# The autoscaler recognises a node by the two variables that it passes to these commands.
 head_start_ray_commands:
-  - ~/trilogue/bin/ray stop
-  - ulimit -n 65536; RAY_worker_niceness=0 RAY_memory_monitor_refresh_ms=0 RAY_worker_oom_score_adjustment=0 ~/trilogue/bin/ray start --head --port=6379 --autoscaling-config=~/ray_bootstrap_config.yaml
+  - >- # HEAD is the `head_ip` above.
+    (env | grep -E '^RAY_(CLOUD_INSTANCE_ID|NODE_TYPE_NAME)='; echo HEAD=10.0.0.1;
+    echo OPTIONS=--autoscaling-config=$HOME/ray_bootstrap_config.yaml) | sudo tee /etc/default/trilogue-node
+  - sudo systemctl enable --now trilogue-node
+  - timeout 120 sh -c 'until ~/trilogue/bin/ray health-check; do sleep 2; done'
 worker_start_ray_commands:
-  - ~/trilogue/bin/ray stop
-  - ulimit -n 65536; RAY_worker_niceness=0 RAY_memory_monitor_refresh_ms=0 RAY_worker_oom_score_adjustment=0 ~/trilogue/bin/ray start --address=$RAY_HEAD_IP:6379
+  - (env | grep -E '^RAY_(CLOUD_INSTANCE_ID|NODE_TYPE_NAME)='; echo HEAD=$RAY_HEAD_IP) | sudo tee /etc/default/trilogue-node
+  - sudo systemctl enable --now trilogue-node

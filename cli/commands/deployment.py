@@ -1,7 +1,8 @@
-"""`trilogue certs`, `nodes` and `drain`."""
+"""`trilogue certs`, `node`, `nodes` and `drain`."""
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated
@@ -23,9 +24,10 @@ from trilogue.cli.commands.options import (
 )
 from trilogue.cli.commands.output import end_with, print_table, step_progress
 from trilogue.cli.operations.nodes import MachineStatus, drain_machine, machines_of
+from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.locate import locate
 from trilogue.cluster.status import gather
-from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, shell_word
+from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, shell_word, write_lines
 
 app = Commands()
 
@@ -44,6 +46,25 @@ def certs(
     use = f"TRILOGUE_TLS_DIR={shell_word(made)}" if client else f"copy it to each machine, then start with `{up}`"
     summary = f"{made} is valid for {counted(days, 'day')}: {use}"
     end_with({"directory": str(made), "days": days}, json, summary)
+
+
+@app.command(
+    help="""Run this machine's Ray node until it is stopped, so that a system survives the loss of any one machine.
+
+    Run the same command on every machine. Then start the system once, with `trilogue up --ray-address`.
+    """
+)
+def node(
+    head: Annotated[str, option("HOST[:PORT]", "The address of the machine that runs Ray's head. Default port: 6379.")],
+    data: Annotated[Path, option("DIR", "The system's data directory, which need not exist yet.", parser=named_path)],
+    ray_options: Annotated[
+        list[str] | None, typer.Argument(metavar="[-- OPTION...]", help="Further options for `ray start`, such as --labels.")
+    ] = None,
+) -> None:
+    from trilogue.cluster.on_ray.node import run_node
+
+    with contextlib.suppress(KeyboardInterrupt):
+        run_node(head, absolute_data_path(data), ray_options or (), lambda text: write_lines(f"trilogue: {text}", stderr=True))
 
 
 @app.command(help="List the system's machines, with the actors and copies on each.")

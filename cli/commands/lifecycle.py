@@ -19,7 +19,7 @@ from trilogue.cluster.config.quantities import SettingsWarning, warn
 from trilogue.cluster.config.settings import option_text, settings_of
 from trilogue.cluster.config.spread import spread_advice
 from trilogue.cluster.files import data_run_file, read_record
-from trilogue.cluster.locate import locate
+from trilogue.cluster.locate import LocatedSystem, locate
 from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, write_lines
 
 if TYPE_CHECKING:
@@ -213,6 +213,11 @@ def up(
         started = remembered_apps.start_apps(result.run, apps, progress, was_running=result.was_running, timeout_s=timeout)
     if result.warning:
         warn(result.warning, SettingsWarning)
+    if ray_address is not None and not result.was_running:
+        from trilogue.cluster.health.doctor import examine_ray
+
+        for lack in run(examine_ray(LocatedSystem.of(result.run))):
+            warn(lack, SettingsWarning)
     end_with(result.report | ({"apps": started} if started else {}), json, lambda _: _print_started(result, started))
 
 

@@ -13,7 +13,7 @@ SECTIONS: Final = {
     "Monitor and measure": ("status", "top", "logs", "metrics", "doctor", "bench"),
     "Copy, check and recover data": ("export", "import", "backup", "restore", "verify", "rescue"),
     "Delete data": ("trim", "erase", "delete", "forget"),
-    "Machines and access": ("nodes", "drain", "certs", "tokens"),
+    "Machines and access": ("node", "nodes", "drain", "certs", "tokens"),
 }
 OTHERS: Final = "Other commands"  # Those that other packages add.
 

@@ -43,6 +43,15 @@ def check_host(host: str) -> None:
         raise LaunchError(f"cannot listen on {host}: {cause}; give --listen an address of this machine") from None
 
 
+def is_own_host(host: str) -> bool:
+    """Return whether `host` is an address of this machine."""
+    try:
+        check_host(host.strip("[]"))
+    except LaunchError:
+        return False
+    return True
+
+
 def choose_ports(names: Sequence[str], host: str, first: int, before: Mapping[str, int]) -> dict[str, int]:
     """Return a port for each actor, counting up from `first`. If `first` is 0, each actor keeps its previous port if possible,
     and otherwise gets a free port. Raises `LaunchError` if a requested port is in use."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
@@ -16,12 +17,14 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.cluster.changes import copies_in_words, division_in_words
 from trilogue.cluster.config.descriptions import grace_in_words
+from trilogue.cluster.config.placement import machine_name, machine_of
+from trilogue.cluster.config.ray_settings import Lack, lacks_without_head
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.health.groups import group_problems_in_words, with_group_problems
-from trilogue.cluster.health.problems import niceness_in_words, problems_in_words, saturation_in_words
-from trilogue.cluster.locate import LocatedSystem, connection_to
+from trilogue.cluster.health.problems import crowded_groups_in_words, niceness_in_words, problems_in_words, saturation_in_words
+from trilogue.cluster.locate import LocatedSystem, ask, connection_to
 from trilogue.cluster.status import gather, leading, record_in
-from trilogue.cluster.status_types import AnyActorStatus
+from trilogue.cluster.status_types import AnyActorStatus, RunFacts
 from trilogue.cluster.terminal import size
 
 SYNC_SLOW_S, SYNC_TOO_FAST_S = 0.02, 0.000_01
@@ -49,6 +52,7 @@ async def examine_system(system: LocatedSystem) -> list[Finding]:
         findings.append(Finding("system", "", "every partition takes messages, and has all its copies"))
     if copies := copies_in_words(status):
         findings.append(Finding("copies", "", copies))
+    findings += (Finding("workers", "", *text.split(": ", 1)) for text in crowded_groups_in_words(status))
     findings += (Finding(one.topic, "", one.found, one.advice) for one in group_problems_in_words(status))
     if division := division_in_words(status):
         findings.append(Finding("partitions", "", division))
@@ -73,7 +77,36 @@ async def examine_system(system: LocatedSystem) -> list[Finding]:
         if connection.machine not in machines:
             machines[connection.machine] = facts
             findings.append(of_clock(connection.machine, before_us, clock_us + round(store["clock_jump_s"] * 1e6), after_us))
-    return [*findings, *of_machines(machines), *of_actors(status["actors"])]
+    return [*findings, *of_machines(machines), *of_head_loss(status, machines), *of_actors(status["actors"])]
+
+
+async def examine_ray(system: LocatedSystem) -> list[str]:
+    """Return a warning for each setting that the system's Ray nodes lack. Machines that do not respond are left out."""
+    try:
+        status = await gather(system)
+    except Unavailable:
+        return []
+    stores = {machine_of(one["address"]): one["address"] for one in status["stores"]}
+    wait_ms = DEFAULT_LIMITS.request_timeout_ms
+    asked = (ask(address, system.trust, MessageType.CHECKUP, timeout_ms=wait_ms) for address in stores.values())
+    responses = await asyncio.gather(*asked, return_exceptions=True)
+    machines = {host: facts for host, facts in zip(stores, responses, strict=True) if isinstance(facts, dict)}
+    of_memory = (one for host, facts in machines.items() if "ray_memory_monitor" in facts for one in _of_memory(host, facts))
+    of_ray = (one for one in of_actors(status["actors"]) if one.topic == "Ray")
+    findings = [*of_head_loss(status, machines), *of_memory, *of_ray]
+    return [*dict.fromkeys(f"{one.found}: {one.advice}" for one in findings if one.advice)]
+
+
+def of_head_loss(status: RunFacts, machines: Mapping[str, Mapping[str, Any]]) -> Iterator[Finding]:
+    """Check whether a system on several machines would survive the loss of Ray's head. `machines` has `checkup` results."""
+    if (ray := status["ray"]) is None or len(machines) < 2:
+        return
+    lacking = defaultdict[Lack, list[str]](list)
+    for host, facts in machines.items():
+        if "ray_variables" in facts:  # An earlier release does not report them.
+            for lack in lacks_without_head(facts["ray_variables"], is_head=machine_name(host) == machine_of(ray["address"])):
+                lacking[lack].append(host)
+    yield from (Finding("Ray", ", ".join(hosts), lack.cost, lack.advice) for lack, hosts in lacking.items())
 
 
 def of_disk(where: str, facts: Mapping[str, Any]) -> Iterator[Finding]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
@@ -11,12 +12,14 @@ from trilogue.actors.protocol.retention_policy import RULES_SINCE
 from trilogue.actors.status import SessionActorStatus
 from trilogue.cluster.changes import balance_in_words, copies_in_words, division_in_words, partitions_command
 from trilogue.cluster.config.descriptions import grace_in_words
+from trilogue.cluster.config.placement import machine_of
 from trilogue.cluster.locate import restart_command
 from trilogue.cluster.status import backfilling_replicas, leading, record_in, session_actors_in
 from trilogue.cluster.status_types import AnyActorStatus, Margin, Margins, RegisterStatus, RunFacts, SystemStatus
 from trilogue.cluster.terminal import shell_command_line
 
 CLOCK_SHOWN_S: Final = 5
+MACHINES_TO_LOSE_ONE: Final = 3
 SATURATED_CORES: Final = 0.85
 RETENTION_BEHIND_SHOWN_S: Final = 60
 
@@ -32,6 +35,7 @@ def warnings_in_words(found: SystemStatus) -> list[str]:
                 *warnings,
                 *retention,
                 *_full_partitions(found["actors"]),
+                *crowded_groups_in_words(found),
                 copies_in_words(found),
                 division_in_words(found),
                 balance_in_words(found),
@@ -122,14 +126,32 @@ def _knows_of_rules(actor: AnyActorStatus) -> bool:
 
 def head_in_words(found: RunFacts) -> str:
     """Return advice if the Ray head node does not respond, and an empty string otherwise."""
-    ray = found["ray"]
+    ray = found.get("ray")
     if ray is None or ray.get("answers") is not False:
         return ""
-    first = "" if ray["temp_dir"] else "start it again, then "
+    silent = f"Ray's head at {ray['address']} does not respond"
+    if ray["temp_dir"]:
+        return f"{silent}, and Ray stops all actors a minute after losing it: `{restart_command(found)}`"
     return (
-        f"Ray's head at {ray['address']} does not respond, and Ray stops all actors a minute after losing it: "
-        f"{first}`{restart_command(found)}`"
+        f"{silent}, so no actor, worker or gateway can restart, and no setting can change. Bring it back with its tables, as "
+        "`trilogue node` does: an empty head stops all actors. `trilogue doctor` warns if the nodes do not wait for it"
     )
+
+
+def crowded_groups_in_words(found: SystemStatus) -> list[str]:
+    """Warn of each group whose workers are all on one machine, if the system itself could survive the loss of that machine."""
+    if len({machine_of(one["address"]) for one in found["stores"]}) < MACHINES_TO_LOSE_ONE:
+        return []
+    groups = defaultdict[str, set[str]](set)
+    for writer in session_actors_in(found["actors"]).values():
+        for group, workers in writer.get("workers", {}).items():
+            groups[group].update(workers)
+    warnings = []
+    for group, names in sorted(groups.items()):
+        if len(machines := {name.rpartition(":")[0] for name in names}) == 1:
+            advice = "on Ray, one of them moves when another machine has room" if len(names) > 1 else "run two or more"
+            warnings.append(f"{group} has workers only on {min(machines)}, whose loss would stop its calls: {advice}")
+    return warnings
 
 
 def missing_in_words(found: SystemStatus) -> str:
@@ -142,6 +164,8 @@ def missing_in_words(found: SystemStatus) -> str:
             f"not responding: {', '.join(missing)}. Ray restarts a Supervisor within seconds, which restarts the other actors; "
             f"if that does not happen, Ray's head is down: `{restart_command(found)}`"
         )
+    if head_in_words(found):
+        return f"not responding: {', '.join(missing)}. Nothing restarts until Ray's head is back"
     states = {name: supervisor["watched"].get(name, "").partition(";")[0] for name in missing}
     hanging = [str(supervisor["processes"].get(name, "PID")) for name, state in states.items() if state == "connected"]
     text = f"not responding: {', '.join(f'{name} ({state})' if state else name for name, state in states.items())}"

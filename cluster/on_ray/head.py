@@ -34,7 +34,8 @@ from trilogue.actors.protocol.errors import LaunchError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import ownership
 from trilogue.client.connection.discovery import RAY_NAMESPACE
-from trilogue.cluster.config.ports import check_host, free_port
+from trilogue.cluster.config.ports import free_port, is_own_host
+from trilogue.cluster.config.ray_settings import ACTORS_ENVIRONMENT
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.files import PROGRAM, RayRun, make_directory, write_whole
 from trilogue.cluster.locate import wait_for
@@ -57,17 +58,10 @@ WAIT_THEN_EXEC: Final = ("/bin/sh", "-c", 'read -r _ && exec "$@" </dev/null', "
 QUIET: Final = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0"}
 OWN_RAY_ENVIRONMENT: Final = {
     **QUIET,
+    **ACTORS_ENVIRONMENT,
     # This switch tells Ray that the machine cannot form clusters (the default on macOS). Only then does Ray bind to
     # loopback. Without the switch, all of Ray's ports are open to the network, protected only by the token.
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
-    # By default Ray runs its workers at niceness 15, so any busy program would starve the actors. One starved store is enough
-    # to delay a message, because each message waits for three stores.
-    "RAY_worker_niceness": "0",
-    # When any program exhausts the machine's memory, Ray's memory monitor kills Ray's workers, however small. Ray also makes
-    # them the OOM killer's first victims. With both of these disabled, the kernel kills the process that uses the most
-    # memory.
-    "RAY_memory_monitor_refresh_ms": "0",
-    "RAY_worker_oom_score_adjustment": "0",
     # Under `uv run`, Ray would upload the project and run the actors in that copy. Our only node needs no copy.
     "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0",
 }
@@ -326,20 +320,13 @@ def is_same_address(first: str, second: str) -> bool:
     (host, _, port), (other_host, _, other_port) = first.rpartition(":"), second.rpartition(":")
     hosts, others = _resolved(host), _resolved(other_host)
     is_loopback = not (hosts | others).isdisjoint(LOOPBACK)
-    return port == other_port and bool(hosts & others or (is_loopback and all(map(_is_own, (host, other_host)))))
+    return port == other_port and bool(hosts & others or (is_loopback and all(map(is_own_host, (host, other_host)))))
 
 
 def _resolved(host: str) -> set[str]:
     with contextlib.suppress(OSError, UnicodeError):
         return {str(address) for *_, (address, *_) in socket.getaddrinfo(host.strip("[]"), None)}
     return {host}
-
-
-def _is_own(host: str) -> bool:
-    with contextlib.suppress(LaunchError):
-        check_host(host.strip("[]"))
-        return True
-    return False
 
 
 def check_reachable(address: str) -> None:

@@ -30,6 +30,7 @@ spec:
           - {name: RAY_worker_niceness, value: "0"} # at Ray's default of 15, any busy program starves the workers
           - {name: RAY_memory_monitor_refresh_ms, value: "0"} # these two keep the actors from being killed first
           - {name: RAY_worker_oom_score_adjustment, value: "0"}
+          - {name: RAY_gcs_rpc_server_reconnect_timeout_s, value: "604800"} # wait a week for a lost head, not ten minutes
           resources: {requests: {cpu: "1", memory: 4Gi}, limits: {memory: 4Gi}}
           volumeMounts: [{name: data, mountPath: /var/lib/trilogue}]
         volumes: [{name: data, persistentVolumeClaim: {claimName: trilogue-1}}]

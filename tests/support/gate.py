@@ -12,6 +12,9 @@ def in_file(file: str, *names: str) -> tuple[str, ...]:
 
 
 KILLED_ACTOR = "test_killing_an_actor_under_load_causes_no_loss_duplicates_or_reordering"
+LOST_HEAD = in_file(
+    "fault/test_any_machine", "test_the_system_serves_without_the_head_and_is_whole_after_a_loss_of_power_and_a_cut"
+)
 
 FAULTS = {
     "A SessionActor is killed": in_file("fault/test_kills", f"{KILLED_ACTOR}[files-session]"),
@@ -31,12 +34,8 @@ FAULTS = {
         "fault/test_kills", "test_killing_all_processes_under_load_causes_no_loss_duplicates_or_reordering[files]"
     ),
     "A Ray node is lost": in_file("fault/test_lost_node", "test_the_store_and_the_session_actor_of_a_lost_node_are_replaced"),
-    "A machine loses power, even Ray's head": in_file(
-        "fault/test_infrastructure_faults", "test_no_message_is_lost_when_a_machine_loses_power"
-    ),
-    "A machine is disconnected for 30 s": in_file(
-        "fault/test_machines", "test_a_disconnected_machine_is_treated_as_lost_and_status_reports_it[the first]"
-    ),
+    "A machine loses power, even Ray's head": LOST_HEAD,
+    "A machine is disconnected, even Ray's head": LOST_HEAD,
     "A machine is drained": in_file(
         "fault/test_machines", "test_any_machine_can_be_drained_under_load_even_if_it_runs_a_supervisor[the first]"
     ),

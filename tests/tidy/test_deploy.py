@@ -76,7 +76,7 @@ def test_trilogue_commands_in_the_deployment_files_use_only_existing_options() -
     lines = re.findall(r"^(?:Exec\w+=\S+/|\s*entrypoint: .*?)trilogue ([^;\n]+)", TEXT, re.MULTILINE)
     for name, *arguments in map(shlex.split, lines):
         commands[name].make_context(name, arguments)  # This raises for an unknown option.
-    assert sorted(line.split()[0] for line in lines) == ["backup", "down", "up", "up", "up"]
+    assert sorted(line.split()[0] for line in lines) == ["backup", "down", "node", "up", "up", "up"]
 
 
 def test_each_store_pod_has_its_own_worker_group_disk_and_node() -> None:

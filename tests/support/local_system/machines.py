@@ -136,6 +136,42 @@ class Machines:
             self.run(machine, "-m", "ray.scripts.scripts", "stop", "--force")  # A raylet gives its agents only 15 s to start.
         raise AssertionError(f"ray start on machine {machine}: {done.stdout}{done.stderr}")
 
+    def start_node(self, machine: int) -> None:
+        """Start `trilogue node` in the background, as its service would. Ray's token is in the home, and no variable is set."""
+        home = self.root / "disks" / str(machine) / "home"
+        (home / ".ray").mkdir(exist_ok=True)
+        (home / ".ray" / "auth_token").write_text(self.environment["RAY_AUTH_TOKEN"])
+        quiet_home(home)
+        small = ["--num-cpus=1", f"--object-store-memory={OBJECT_STORE_BYTES}", "--include-log-monitor=false"]
+        if machine == 1:
+            small += ["--include-dashboard=false", "--no-monitor", f"--temp-dir={self.root}/disk/ray"]
+        node = [sys.executable, "-m", "trilogue.cluster", "node", "--head", self.addresses[1], "--data", str(self.data)]
+        script = f"setsid {shlex.join([*node, '--', *small])} >>{self.root}/node-{machine}.log 2>&1 </dev/null &"
+        environment = {name: value for name, value in self.environment.items() if not name.startswith("RAY_")}
+        subprocess.run([SCRIPT, "run", str(machine), "sh", "-c", script], env=environment, check=True)
+
+    def stop_node(self, machine: int) -> None:
+        """Send SIGTERM to `trilogue node`, and wait until it has exited."""
+        command = [SCRIPT, "run", str(machine), "pkill", "-f", "[t]rilogue.cluster node "]
+        subprocess.run(command, env=self.environment, check=True)
+        command[3] = "pgrep"
+        eventually(
+            lambda: subprocess.run(command, env=self.environment, capture_output=True).returncode, UP_TIMEOUT_S, "it exits"
+        )
+
+    def node_log(self, machine: int) -> str:
+        """Return the output of all runs of `trilogue node` on the machine."""
+        return (self.root / f"node-{machine}.log").read_text()
+
+    def has_joined(self, machine: int) -> bool:
+        """Return whether `trilogue node` has ever started Ray on the machine."""
+        return (self.root / f"node-{machine}.log").exists() and "Ray runtime started" in self.node_log(machine)
+
+    def pids(self, machine: int, name: str) -> list[int]:
+        """Return the machine's live processes whose name matches this regular expression."""
+        command = [SCRIPT, "run", str(machine), "pgrep", "--runstates", "R,S,D,T", "-x", name]
+        return [*map(int, subprocess.run(command, env=self.environment, capture_output=True).stdout.split())]
+
     def has_ray(self, machine: int) -> bool:
         """Return whether the machine's Ray node is running."""
         command = [SCRIPT, "run", str(machine), "pgrep", "-x", "raylet"]

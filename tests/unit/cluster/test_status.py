@@ -209,7 +209,10 @@ def test_a_lost_ray_head_is_reported_before_ray_stops_the_actors() -> None:
     own["ray"]["answers"] = False
     assert head_in_words(own).endswith("after losing it: `trilogue up --data /data`")
     own["ray"]["temp_dir"] = ""
-    assert head_in_words(own).endswith("start it again, then `trilogue up --ray-address h:1 --data /data`")
+    assert "no actor, worker or gateway can restart" in head_in_words(own)
+    assert "an empty head stops all actors" in head_in_words(own)
+    without_head = {**own, "missing": ["store-1"], "actors": {"supervisor": {"role": "supervisor"}}}
+    assert missing_in_words(without_head) == "not responding: store-1. Nothing restarts until Ray's head is back"
     assert not healthy({**own, "missing": [], "partitions": [], "stores": []})
 
 

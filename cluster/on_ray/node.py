@@ -1,0 +1,172 @@
+"""`trilogue node`: runs this machine's Ray node, so that the loss of any one machine stops nothing.
+
+1. The node has the environment of ``ray_settings``, and requires Ray's token. It outlives the head for a week.
+2. The head keeps Ray's tables on its disk, so the other nodes accept it after a restart.
+3. Ray is started again whenever its raylet or its GCS exits. No process of Ray outlives this one.
+4. The head runs only while ``head_guards`` finds that it cannot harm the other nodes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from importlib.metadata import version
+from pathlib import Path
+from typing import Final
+
+import psutil
+
+from trilogue.actors.net.addresses import join_address
+from trilogue.actors.protocol.errors import LaunchError, UsageError
+from trilogue.cluster.config.ports import is_free, is_own_host
+from trilogue.cluster.config.ray_settings import NODE_ENVIRONMENT, NODE_MARK, TABLES, TABLES_PATH
+from trilogue.cluster.files import RayRun, make_directory
+from trilogue.cluster.on_ray import head_guards
+from trilogue.cluster.on_ray.head import NOT_FOR_RAY, QUIET, boot_mark, end_session, members, name_of
+from trilogue.cluster.ray_auth import installed_ray
+from trilogue.cluster.terminal import Progress
+
+RAY_WITH_TABLES: Final = (2, 61)
+HEAD_PORT: Final = 6379
+LOOK_S: Final = 1.0
+RESTART_S: Final = 2.0
+ISOLATED_S_MAX: Final = 6.0
+"""The GCS declares a node dead after five failed checks, which take at least 12 s."""
+RAY_USAGE_ERROR: Final = 2
+OWN_OPTIONS: Final = ("--head", "--address", "--port", "--block")
+GCS, RAYLET = "gcs_server", "raylet"
+
+
+def run_node(head: str, data: Path, ray_options: Sequence[str], say: Progress) -> None:
+    """Run the node until a signal raises `KeyboardInterrupt`. Raises `UsageError` or `LaunchError` if it can never start."""
+    host, port = _parse_head(head)
+    if own := [word for word in ray_options if word.partition("=")[0] in OWN_OPTIONS]:
+        raise UsageError(f"{own[0]}: `trilogue node` sets this option of Ray itself, from --head HOST:PORT")
+    if sys.platform != "linux" or installed_ray() < RAY_WITH_TABLES:
+        oldest = ".".join(map(str, RAY_WITH_TABLES))
+        raise LaunchError(f"a head that keeps its tables on disk needs Linux, and Ray {oldest} or newer on every machine")
+    _check_token()
+    node = _Node(host, port, data, ray_options, say)
+    with _only_node_of(node.address):
+        node.run()
+
+
+def _parse_head(head: str) -> tuple[str, int]:
+    host, colon, port = head.rpartition(":")
+    if not colon or (":" in host and not host.endswith("]")):  # A name, or an IPv6 address without a port.
+        host, port = head, str(HEAD_PORT)
+    if not host or "/" in host or not port.isdecimal() or not 0 < int(port) < 65_536:
+        raise UsageError(f"--head {head!r} is not an address: write the HOST or HOST:PORT of the head's machine")
+    try:
+        return str(socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)[0][4][0]), int(port)
+    except (OSError, UnicodeError):
+        raise LaunchError(f"--head {head}: this name has no address; write the IP address of the head's machine") from None
+
+
+def _check_token() -> None:
+    """No token is created automatically: after the loss of its disk, that would lock the other nodes out."""
+    path = Path(os.environ.get("RAY_AUTH_TOKEN_PATH") or Path.home() / ".ray" / "auth_token")
+    if not os.environ.get("RAY_AUTH_TOKEN") and not (os.access(path, os.R_OK) and path.stat().st_size):
+        raise LaunchError(
+            f"Ray's token is missing: run `ray get-auth-token --generate` on one machine, and copy it to {path} on the others"
+        )
+
+
+@contextlib.contextmanager
+def _only_node_of(head: str) -> Iterator[None]:
+    """Lock this machine's node with an abstract socket. A file in a home directory could be shared with other machines."""
+    with socket.socket(socket.AF_UNIX) as lock:
+        try:
+            lock.bind(f"\0trilogue node {head}")
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+            raise LaunchError(f"`trilogue node` is already running on this machine, for the head at {head}") from None
+        yield
+
+
+class _Node:
+    def __init__(self, host: str, port: int, data: Path, ray_options: Sequence[str], say: Progress) -> None:
+        self.address = join_address(host, port)
+        self._host, self._port, self._data, self._ray_options = host, port, data, ray_options
+        self._say, self._said = say, ""
+        self._is_head = False
+        # Tables belong to one address and one version of Ray and Python, like the nodes that they list.
+        python = "{}.{}".format(*sys.version_info)
+        self._tables = Path.home() / ".ray" / f"tables-{host}-{port}-ray{version('ray')}-python{python}"
+
+    def run(self) -> None:
+        while True:
+            self._is_head = is_own_host(self._host)  # The address may be missing just after a boot.
+            if obstacle := self._obstacle():
+                self._tell(f"waiting: {obstacle}")
+                time.sleep(LOOK_S)
+                continue
+            self._tell(f"starting Ray's head at {self.address}" if self._is_head else f"joining Ray at {self.address}")
+            self._tell(f"Ray was stopped, because {self._run_ray()}")
+            time.sleep(RESTART_S)
+
+    def _tell(self, text: str) -> None:
+        if text != self._said:
+            self._say(text)
+        self._said = text
+
+    def _obstacle(self) -> str:
+        """Return why Ray must not start now, or an empty string."""
+        if not self._is_head:
+            return "" if head_guards.is_listening(self._host, self._port) else f"Ray's head at {self.address} does not respond"
+        if not is_free(self._host, self._port):
+            return f"another program listens on {self.address}: if that is a Ray, stop it"
+        has_tables = self._tables.is_dir() and any(self._tables.iterdir())
+        return head_guards.isolation(self._data) or ("" if has_tables else head_guards.earlier_nodes(self._host, self._port))
+
+    def _run_ray(self) -> str:
+        """Run Ray until it fails or must be stopped, and return the reason."""
+        environment = {**QUIET, **NODE_ENVIRONMENT, **os.environ, "RAY_AUTH_MODE": "token", NODE_MARK: "1"}
+        where = [f"--address={self.address}"]
+        if self._is_head:
+            make_directory(self._tables)
+            environment |= {TABLES: "rocksdb", TABLES_PATH: str(self._tables)}
+            where = ["--head", f"--port={self._port}", f"--node-ip-address={self._host}"]
+        program = "trilogue.cluster.on_ray.node_process"
+        command = [sys.executable, "-m", program, "start", "--block", "--log-style=record", *where, *self._ray_options]
+        environment = {name: value for name, value in environment.items() if name not in NOT_FOR_RAY}
+        with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, start_new_session=True, cwd="/") as process:
+            # `members` recognises the session by a word of its leader's command line.
+            session = RayRun(self.address, temp_dir=program, session_id=process.pid, boot=boot_mark())
+            try:
+                return self._watch(process, session)
+            finally:
+                self._end(session)
+
+    def _watch(self, process: subprocess.Popen[bytes], session: RayRun) -> str:
+        servers: dict[str, psutil.Process] = {}
+        wanted = {GCS, RAYLET} if self._is_head else {RAYLET}
+        connected_s = time.monotonic()
+        while process.poll() is None:
+            if servers.keys() != wanted:
+                servers |= {name: one for one in members(session) if (name := name_of(one)) in wanted}
+            # `ray start --block` overlooks a server that exits with 0, as a raylet does when one of its agents dies.
+            if ended := [name for name, one in servers.items() if not one.is_running()]:
+                return f"its {ended[0]} has exited"
+            if not self._is_head or not (isolation := head_guards.isolation(self._data)):
+                connected_s = time.monotonic()
+            elif time.monotonic() - connected_s >= ISOLATED_S_MAX:
+                return isolation
+            time.sleep(LOOK_S)
+        if process.returncode == RAY_USAGE_ERROR and not servers:
+            raise UsageError(f"`ray start` does not accept these options: {' '.join(self._ray_options)}")
+        return f"`ray start` has exited with {process.returncode}"
+
+    def _end(self, session: RayRun) -> None:
+        """Stop Ray. A raylet signs off, so its actors restart elsewhere at once. A head could not finish those restarts."""
+        for one in sorted(members(session), key=lambda one: name_of(one) != GCS) if self._is_head else ():
+            with contextlib.suppress(psutil.Error):
+                one.kill()
+        end_session(session)

@@ -23,9 +23,10 @@ from trilogue.cluster.status import gather
 from trilogue.cluster.terminal import run, shell_command_line
 
 CONNECT_S_MAX: Final = 1.5
-LISTEN_S: Final = 5.0
-"""A raylet tries to reconnect to its head at least every 2 s."""
+LISTEN_S: Final = 10.0
+"""A running `trilogue node` connects to its head's address every few seconds."""
 NOT_A_HEAD: Final = b"trilogue node is waiting\n"
+HAS_RAY: Final = b"Ray is running here\n"
 GREETING_S_MAX: Final = 0.5
 
 
@@ -95,8 +96,8 @@ async def _callers_at(host: str, port: int) -> set[str]:
     async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(OSError):
             writer.write(NOT_A_HEAD)
-            async with asyncio.timeout(GREETING_S_MAX):
-                if await reader.read(1):  # gRPC speaks first. A check of the port sends nothing.
+            async with asyncio.timeout(CONNECT_S_MAX):
+                if await reader.read(1):  # This is gRPC or `HAS_RAY`. A mere check of the port sends nothing.
                     callers.add(writer.get_extra_info("peername")[0])
 
     with contextlib.closing(await asyncio.start_server(greet, host, port)):
@@ -104,13 +105,18 @@ async def _callers_at(host: str, port: int) -> set[str]:
     return callers
 
 
-def is_listening(host: str, port: int) -> bool:
-    """Return whether a head accepts connections, as opposed to nothing or to `earlier_nodes`."""
+def probe_head(host: str, port: int, *, has_ray: bool) -> bool:
+    """Return whether a head accepts connections. If `earlier_nodes` listens instead, tell it whether Ray runs here.
+
+    A raylet cannot be relied on for that: it takes minutes to give up its connection to a head that has lost power.
+    """
     try:
         with socket.create_connection((host, port), CONNECT_S_MAX) as connection:
             connection.settimeout(GREETING_S_MAX)
             with contextlib.suppress(TimeoutError):  # With TLS, a head waits for its client.
-                return not NOT_A_HEAD.startswith(connection.recv(len(NOT_A_HEAD)))
+                if NOT_A_HEAD.startswith(connection.recv(len(NOT_A_HEAD))):
+                    connection.sendall(HAS_RAY if has_ray else b"")
+                    return False
     except OSError:
         return False
     return True

@@ -120,7 +120,8 @@ class _Node:
     def _obstacle(self) -> str:
         """Return why Ray must not start now, or an empty string."""
         if not self._is_head:
-            return "" if head_guards.is_listening(self._host, self._port) else f"Ray's head at {self.address} does not respond"
+            responds = head_guards.probe_head(self._host, self._port, has_ray=False)
+            return "" if responds else f"Ray's head at {self.address} does not respond"
         if not is_free(self._host, self._port):
             return f"another program listens on {self.address}: if that is a Ray, stop it"
         has_tables = self._tables.is_dir() and any(self._tables.iterdir())
@@ -155,7 +156,9 @@ class _Node:
             # `ray start --block` overlooks a server that exits with 0, as a raylet does when one of its agents dies.
             if ended := [name for name, one in servers.items() if not one.is_running()]:
                 return f"its {ended[0]} has exited"
-            if not self._is_head or not (isolation := head_guards.isolation(self._data)):
+            if not self._is_head:
+                head_guards.probe_head(self._host, self._port, has_ray=RAYLET in servers)
+            elif not (isolation := head_guards.isolation(self._data)):
                 connected_s = time.monotonic()
             elif time.monotonic() - connected_s >= ISOLATED_S_MAX:
                 return isolation

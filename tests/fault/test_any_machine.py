@@ -108,6 +108,8 @@ def test_a_head_that_has_lost_its_disk_starts_only_when_the_other_nodes_have_res
     machines, others = cluster.machines, cluster.raylets(2, 3)
     machines.off(HEAD)
     machines.on(HEAD, is_new=True)
+    for machine in (2, 3):  # A test machine gets a new hardware address, and does not announce it.
+        assert machines.run(machine, "-c", "import os; exit(os.system('ip neighbour flush all'))").returncode == 0
     machines.start_node(HEAD)
     eventually(lambda: "Ray still runs on 10.99.0.2, 10.99.0.3" in machines.node_log(HEAD), COMMAND_TIMEOUT_S, "the head waits")
     cluster.user.until_acked()

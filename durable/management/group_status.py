@@ -162,7 +162,8 @@ class _PartitionSurvey:
                 entries += page_entries
                 found.update(session for session in sessions if session in self.parked)
                 if unread and parked_max and (len(found) >= parked_max or entries >= ENTRIES_PER_PARKED_MAX * parked_max):
-                    self.parked_more = max(1, unread * len(found) // entries)
+                    # The unread entries also list the parked sessions that were found among the unfinished ones.
+                    self.parked_more = max(1, unread * len(found) // entries - len(self.parked.keys() - found))
                     self.behind["exact"] = False
                     return
 

@@ -115,6 +115,19 @@ async def test_a_bounded_status_has_the_oldest_and_the_newest_and_counts_the_res
 
 
 @in_system
+async def test_sessions_that_were_parked_after_the_last_checkpoint_are_counted_once(system):
+    broken, recent = set(), [f"recent{k}" for k in range(20)]
+    async with system.working(failing(broken)):
+        await park(system, broken, [f"s{k}" for k in range(100)])
+        broken.update(recent)
+        await asyncio.gather(*(system.client.post(session, b"") for session in recent))
+        await asyncio.sleep(0.1)
+        found = await group_status.status(system.client, "g", parked_max=2)
+        assert len(found["parked"]) > 2 * PARTITIONS
+        assert len(found["parked"]) + found["parked_more"] == 120
+
+
+@in_system
 async def test_resumed_sessions_do_not_crowd_out_parked_ones(system):
     async def parked(most):
         found = await group_status.status(system.client, "g", parked_max=most)

@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+from collections.abc import Callable
+from functools import partial
+from typing import Final
 
 from trilogue.actors.net import in_memory
 from trilogue.actors.net.addresses import split_address
 from trilogue.actors.net.connection import Connection, OnClosed, OnMessage
+from trilogue.actors.net.request_strategies import first_response
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import NotAuthorized, Unavailable, VersionMismatch
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.runtime.forks import dialling
+
+NEXT_ADDRESS_S: Final = 0.25
+"""How long one address of a name may stay silent before the next one is tried too, as in RFC 8305."""
 
 
 async def connect(
@@ -36,29 +44,21 @@ async def _connect(
     address: str, trust: Trust, token: str, on_message: OnMessage, on_closed: OnClosed, limits: Limits
 ) -> Connection:
     host, port = split_address(address)
-    is_established = False
-    created: list[Connection] = []
+    established: Connection | None = None
 
     def closed(connection: Connection, reason: str) -> None:
-        if is_established:
+        if connection is established:
             on_closed(connection, reason)
 
     def new_connection() -> Connection:
-        created.append(Connection(trust, on_message, closed, limits, token=token))
-        return created[-1]
+        return Connection(trust, on_message, closed, limits, token=token)
 
     try:
         if host == in_memory.HOST:
             connection = in_memory.connect_in_memory(new_connection, port)
         else:
             async with asyncio.timeout(limits.handshake_timeout_ms / 1000):
-                try:
-                    with dialling(host, port):
-                        _, connection = await asyncio.get_running_loop().create_connection(new_connection, host, port)
-                except BaseException:
-                    for one in created:  # uvloop closes the socket of a cancelled attempt, but does not notify its protocol.
-                        one.connection_lost(None)
-                    raise
+                connection = await _dial_any(host, port, new_connection)
     except TimeoutError:
         raise Unavailable(f"{address} does not answer: is the system up? Check with `trilogue status`") from None
     except OSError as error:
@@ -69,7 +69,55 @@ async def _connect(
     except BaseException:
         connection.close()
         raise
-    is_established = True
+    established = connection
     if connection.closed:
         raise Unavailable(f"the connection to {address} was closed immediately: try again")
+    return connection
+
+
+async def _dial_any(host: str, port: int, new_connection: Callable[[], Connection]) -> Connection:
+    """Try all addresses of a name, without waiting for a silent one. uvloop lacks asyncio's `happy_eyeballs_delay`."""
+    if _is_ip_address(host):
+        return await _dial(host, port, new_connection)
+    found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    opened: list[Connection] = []
+
+    async def attempt(ip_address: str) -> Connection:
+        try:
+            opened.append(await _dial(ip_address, port, new_connection))
+        except OSError as error:
+            raise Unavailable(str(error)) from error
+        return opened[-1]
+
+    chosen = None
+    try:
+        ip_addresses = dict.fromkeys(str(address[0]) for *_, address in found)
+        chosen = await first_response((partial(attempt, one) for one in ip_addresses), NEXT_ADDRESS_S)
+    except Unavailable as error:
+        raise error.__cause__ or error from None
+    finally:
+        for connection in opened:
+            if connection is not chosen:
+                connection.close()
+    return chosen
+
+
+def _is_ip_address(host: str) -> bool:
+    return ":" in host or host.replace(".", "").isdecimal()
+
+
+async def _dial(host: str, port: int, new_connection: Callable[[], Connection]) -> Connection:
+    created: list[Connection] = []
+
+    def create() -> Connection:
+        created.append(new_connection())
+        return created[-1]
+
+    try:
+        with dialling(host, port):
+            _, connection = await asyncio.get_running_loop().create_connection(create, host, port)
+    except BaseException:
+        for one in created:  # uvloop closes the socket of a cancelled attempt, but does not notify its protocol.
+            one.connection_lost(None)
+        raise
     return connection

@@ -57,7 +57,7 @@ def keep_loop_from_children(loop: asyncio.AbstractEventLoop) -> None:
 
 @contextlib.contextmanager
 def dialling(host: str, port: int) -> Iterator[None]:
-    """During the block, keep the connections to this address from forked children. A host name matches no connection."""
+    """During the block, keep the connections to this address from forked children."""
     _dials[key := object()] = host, port
     try:
         yield

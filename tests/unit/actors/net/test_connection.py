@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import re
+import socket
 import struct
 import tracemalloc
 import weakref
@@ -738,3 +739,25 @@ def test_error_for_an_invalid_address_shows_the_expected_format(address: str) ->
 @pytest.mark.parametrize("address", ["127.0.0.1:80", "[::1]:65535", "name.example:1"])
 def test_splitting_and_joining_an_address_are_inverse_operations(address: str) -> None:
     assert join_address(*split_address(address)) == address
+
+
+def test_a_silent_address_does_not_hide_the_other_addresses_of_a_name() -> None:
+    async def work() -> None:
+        server = Server(TOKEN, {"name": "live"}, lambda *_: None, lambda _: None, lambda *_: None, DEFAULT_LIMITS)
+        await server.listen("127.0.0.1:0")
+        port = split_address(server.address)[1]
+
+        async def resolve(*_: Any, **__: Any) -> list[Any]:
+            return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (f"127.0.0.{k}", port)) for k in (2, 3, 1)]
+
+        asyncio.get_running_loop().getaddrinfo = resolve
+        # A listener whose backlog is full ignores further connections, like a machine without power.
+        with socket.create_server(("127.0.0.2", port), backlog=0), socket.create_connection(("127.0.0.2", port)):
+            connection = await connect(f"pods:{port}", TOKEN, on_message=lambda *_: None, on_closed=lambda *_: None)
+        assert (connection.peer_info["name"], connection.peer) == ("live", f"pods:{port}")
+        connection.close()
+        await server.close()
+        with pytest.raises(Unavailable, match=f"cannot reach pods:{port}"):
+            await connect(f"pods:{port}", TOKEN, on_message=lambda *_: None, on_closed=lambda *_: None)
+
+    run(work())

@@ -54,6 +54,7 @@ class StoreConfig:
     `data` is the system's data directory, which holds the token file and the logs. `system` is the system's name in logs and
     metrics. `tls` and `mutual` are passed to `Trust`. `layouts` has the `Layouts.numbers`, once a division has begun.
     `restore_id` identifies the last restore from a backup, if there was one. The actor reports it in each handshake.
+    `ray_moves` tells the actors of a former Ray cluster from those of the current one (`ClusterRecord`).
     """
 
     name: str
@@ -73,6 +74,7 @@ class StoreConfig:
     mutual: bool = False
     layouts: tuple[int, ...] = ()
     restore_id: str = ""
+    ray_moves: int = 0
     __reduce__ = by_name
 
 
@@ -90,7 +92,7 @@ class SessionConfig:
     than `keep_bytes`. For both limits, 0 means no limit. Neither limit applies to sessions that match one of `keep_rules`
     (`RetentionRule`).
 
-    The fields from `data` to `mutual`, `layouts` and `restore_id` are as in `StoreConfig`.
+    The fields from `data` to `mutual`, `layouts`, `restore_id` and `ray_moves` are as in `StoreConfig`.
     """
 
     name: str
@@ -114,6 +116,7 @@ class SessionConfig:
     keep_rules: tuple[tuple[str, int, int], ...] = ()  # plain tuples, which every release can unpickle
     layouts: tuple[int, ...] = ()
     restore_id: str = ""
+    ray_moves: int = 0
     __reduce__ = by_name
 
     def ensemble(self, partition: int) -> tuple[str, ...]:

@@ -45,6 +45,7 @@ class ProcessStatus(ServerStatus):
     name: str
     version: int  # the newest wire version that the actor speaks
     pid: int
+    ray_moves: NotRequired[int]  # how many moves to another Ray had begun when the actor was created
     niceness: int
     state: str
 

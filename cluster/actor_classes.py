@@ -33,6 +33,7 @@ from trilogue.cluster.config.ports import outward_address
 from trilogue.cluster.config.settings import ANY_HOST, LOOPBACK
 from trilogue.cluster.control.ray_deployment import RayDeployment
 from trilogue.cluster.files import NO_NAME, Desired
+from trilogue.cluster.former_ray import BookWithFormerRay, refuse_if_moved
 from trilogue.cluster.machines import this_host
 from trilogue.cluster.metrics.definitions import PARKED_COUNTED_MAX, MetricSample, RayExport, samples_of, samples_of_group
 from trilogue.cluster.status_types import AnyActorStatus
@@ -119,6 +120,7 @@ class StoreActor(_Remote):
     def __init__(self, config: StoreConfig) -> None:
         from trilogue.actors.store import actor as store_actor
 
+        refuse_if_moved(config.data, config.cluster_id, config.ray_moves)
         _start_logs_and_metrics(self, config.data, config.system, config.name)
         self._actor = store_actor.StoreActor(replace(config, listen=_listen_here(config.listen)))
 
@@ -129,8 +131,10 @@ class SessionActor(_Remote):
     def __init__(self, config: SessionConfig, book: RayAddressBook) -> None:
         from trilogue.actors.session import actor as session_actor
 
+        refuse_if_moved(config.data, config.cluster_id, config.ray_moves)
         _start_logs_and_metrics(self, config.data, config.system, config.name)
-        self._actor = session_actor.SessionActor(replace(config, listen=_listen_here(config.listen)), book)
+        own_book = BookWithFormerRay(book, config.data) if config.ray_moves else book
+        self._actor = session_actor.SessionActor(replace(config, listen=_listen_here(config.listen)), own_book)
         spawn(defer_collections(), "garbage collections")
 
 
@@ -142,6 +146,7 @@ class Supervisor(_Remote):
     def __init__(self, desired: Desired, here: str, name: str) -> None:
         from trilogue.cluster.control import supervisor
 
+        refuse_if_moved(desired.data, desired.record.cluster, desired.record.ray_moves)
         _start_logs_and_metrics(self, desired.data, desired.record.label, name)
         own, book = replace(desired, host=_host_here(desired.host)), RayAddressBook(desired.record.namespace)
         self._actor = supervisor.Supervisor(own, book, deployment_of(desired, here), name=name)

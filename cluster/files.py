@@ -68,6 +68,7 @@ PRIVATE_FILES: Final = (
     "/run.json",
     "/cluster.json",
     "/apps.json",
+    "/gateway.json",
     "/store-[0-9]*/",
     "/logs/",
 )
@@ -119,6 +120,7 @@ class ClusterRecord(NamedTuple):
         is_adding_copies: Set from the request to grow from one copy until all messages and the register have their copies.
         backed_up_ms: The Unix time of the state in the last complete backup, or 0 if there is none.
         restore_id: A random id for the last restore from a backup, by which clients notice it. Empty if there was none.
+        ray_moves: How many moves to another Ray cluster have begun. An actor that was created with fewer must not start.
         later: Fields added by a later version, preserved for that version.
     """
 
@@ -153,6 +155,7 @@ class ClusterRecord(NamedTuple):
     is_adding_copies: bool = False
     backed_up_ms: int = 0
     restore_id: str = ""
+    ray_moves: int = 0
     later: Mapping[str, Any] = MappingProxyType({})
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -207,7 +210,8 @@ class ClusterRecord(NamedTuple):
     def is_sound(self) -> bool:
         """Whether the fields are valid and consistent with each other."""
         numbers = (self.log_id, self.partitions, self.copies, self.stores, *self[6:11], self.changes, self.memory)
-        if not all(type(number) is int and number >= 0 for number in (*numbers, self.token_changes, self.backed_up_ms)):
+        later_numbers = self.token_changes, self.backed_up_ms, self.ray_moves
+        if not all(type(number) is int and number >= 0 for number in (*numbers, *later_numbers)):
             return False
         if self.stores > STORES_MAX or max(self.partitions, self.spare_sessions) > PARTITIONS_MAX:
             return False
@@ -317,14 +321,9 @@ def fields_of(record: ClusterRecord) -> dict[str, Any]:
     """
     fields = record._asdict()
     grace = fields.pop("keep_grace")
-    if not record.divisions:
-        del fields["divisions"]
-    if not record.is_adding_copies:
-        del fields["is_adding_copies"]
-    if not record.backed_up_ms:
-        del fields["backed_up_ms"]
-    if not record.restore_id:
-        del fields["restore_id"]
+    for name in ("divisions", "is_adding_copies", "backed_up_ms", "restore_id", "ray_moves"):
+        if not fields[name]:
+            del fields[name]
     if rules := fields.pop("keep_rules"):
         kept = {"rules": [*map(list, rules)], "keep_s": record.keep_s, "keep_bytes": record.keep_bytes}
         if grace is not None:
@@ -394,7 +393,8 @@ class RayRun:
 @dataclass(frozen=True, slots=True)
 class RunFile:
     """The last known location of a running system. `actors` and `processes` map actor names to addresses and process ids;
-    `actors` is empty during startup. `started_by` is "up" or "launch"."""
+    `actors` is empty during startup. `started_by` is "up" or "launch". During a move to another Ray, `former` has the
+    addresses of the actors that the new Ray does not know."""
 
     cluster: str
     data: str
@@ -405,6 +405,7 @@ class RunFile:
     actors: dict[str, str] = field(default_factory=dict)
     processes: dict[str, int] = field(default_factory=dict)
     tls: str = ""
+    former: dict[str, str] = field(default_factory=dict)
     __reduce__ = by_name
 
     @property
@@ -475,6 +476,7 @@ def read_run_file(path: Path) -> RunFile | None:
             actors={str(name): str(address) for name, address in fields["actors"].items()},
             processes={str(name): int(pid) for name, pid in fields["processes"].items()},
             tls=str(fields.get("tls", "")),
+            former={str(name): str(address) for name, address in fields.get("former", {}).items()},
         )
     raise Unavailable(f"{path} is damaged: remove it, then start again with `trilogue up`")
 

@@ -201,13 +201,16 @@ def system_in(data: str) -> System | None:
 
 
 def keep(data: str, system: System) -> None:
-    """Write the record and token to this machine's data directory, without overwriting a newer token."""
+    """Write the record and token to this machine's data directory, without undoing a newer token or a move."""
     make_directory(Path(data))
     with contextlib.suppress(DataError):
         own = system_in(data)
-        record = system.record
-        if own is not None and own.record.cluster == record.cluster and own.record.token_changes > record.token_changes:
-            system = System(record._replace(token_changes=own.record.token_changes), own.token)
+        if own is not None and own.record.cluster == system.record.cluster:
+            record = system.record._replace(
+                token_changes=max(own.record.token_changes, system.record.token_changes),
+                ray_moves=max(own.record.ray_moves, system.record.ray_moves),
+            )
+            system = System(record, own.token if own.record.token_changes > system.record.token_changes else system.token)
     write_whole(Path(data) / "token", system.token.encode() + b"\n", mode=0o600)
     write_record(Path(data), system.record)
 

@@ -158,6 +158,36 @@ def healthy(status: SystemStatus) -> bool:
     return all(state == "open" for state in states) and not status["missing"] and not is_headless
 
 
+def weakness(status: SystemStatus) -> str:
+    """Say why the loss of one machine could now stop a partition for longer than a failover. Return "" if it could not."""
+    if not healthy(status):
+        return "not all actors, partitions and stores are open, or Ray's head does not respond"
+    at = {name: one["address"].rpartition(":")[0] for name, one in status["actors"].items()}
+    for partition in status["partitions"]:
+        number, stores, writer = partition["partition"], partition["stores"], writer_of(partition, status["actors"])
+        if writer is None or writer.get("whole_copies", 0) < writer.get("copies_wanted", 0):
+            return f"partition {number} is still being copied"
+        if len({at[name] for name in stores if name in at}) < max(2, len(stores)):
+            return f"partition {number} does not have each copy on its own machine"
+        for machine in sorted({*at.values()}):
+            if sum(at.get(name, machine) != machine for name in (*stores, *partition["spares"])) < writer.get("min_copies", 0):
+                return f"partition {number} would have too few stores without {machine}"
+    voters, spares = status["register"]["stores"], status["spare_sessions"]
+    for machine in sorted({*at.values()}):
+        if 2 * sum(at.get(name) != machine for name in status["register"]["answering"]) <= len(voters):
+            return f"the metadata quorum would be unavailable without {machine}"
+        writers = sum(at.get(one["actor"] or "") == machine for one in status["partitions"])
+        if writers > sum(at[name] != machine for name in spares):
+            return f"too few spare SessionActors are outside {machine}"
+    return ""
+
+
+def former_actors(status: SystemStatus) -> list[str]:
+    """Return the actors that a move to another Ray has not reached yet."""
+    moves = {name: one["ray_moves"] for name, one in status["actors"].items() if "ray_moves" in one}
+    return [name for name, count in moves.items() if count < max(moves.values())]
+
+
 def is_change_complete(
     status: SystemStatus, new_stores: Collection[str], copies: int = 0, spares: Sequence[int] = (0, 0)
 ) -> bool:

@@ -123,6 +123,7 @@ class SupervisorStatus(ServerStatus):
     version: int  # the newest wire version that the actor speaks
     leads: bool
     pid: int
+    ray_moves: NotRequired[int]
     ray_has_token: bool
     state: str
     run: RunFacts | None

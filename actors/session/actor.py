@@ -138,6 +138,7 @@ class SessionActor:
             "name": self._config.name,
             "version": VERSION,
             "pid": os.getpid(),
+            "ray_moves": self._config.ray_moves,
             "niceness": os.nice(0),
             **self._server.status(),
             "state": self._state(),

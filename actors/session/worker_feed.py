@@ -56,6 +56,9 @@ class WorkerFeed:
             case [str(group), bool(alone)]:
                 self._respond(self._feeds.dismiss(group, connection if alone else None, self._partition.now_ms()))
                 connection.reply(request, None)
+            case [str(group), str(worker)]:  # Only sent to an actor whose status has `ray_moves`.
+                self._respond(self._feeds.dismiss_named(group, worker, self._partition.now_ms()))
+                connection.reply(request, None)
             case _:
                 raise UnknownShape
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -78,6 +79,9 @@ Listen = Annotated[
 ]
 RayAddress = Annotated[
     str | None, option("ADDR", "Join this Ray cluster (HOST:PORT of its head, or auto) instead of starting one.")
+]
+Move = Annotated[
+    bool, flag("Move the running system to the Ray at --ray-address, machine by machine. Repeat it to continue.", "--move")
 ]
 Spread = Annotated[bool | None, typer.Option("--spread/--no-spread", hidden=True)]
 SystemName = Annotated[str | None, option("NAME", "System name; needed for a second system on the same Ray cluster.")]
@@ -162,9 +166,10 @@ def up(
     json: Json = False,
     targets: Apps = None,
     workers: AppWorkers = None,
+    move: Move = False,
 ) -> None:
     from trilogue.cli.operations import gateway_launcher as gateway
-    from trilogue.cli.operations import project_records, remembered_apps, up_down
+    from trilogue.cli.operations import project_records, ray_move, remembered_apps, up_down
 
     if spread is not None:
         warn_deprecated("--spread" if spread else "--no-spread", spread_advice(spread))
@@ -195,30 +200,44 @@ def up(
         keep=keep or None,
         confirm_keep=confirm_keep,
     )
-
-    def state_left() -> str:
-        if (record := read_record(settings.data)) is not None and record.layouts.is_copying:
-            abandon = shell_command_line("up", "--data", settings.data, "--partitions", str(record.partitions))
-            return f"partitions are still being added in the background: `{abandon}` abandons that"
-        if data_run_file(settings.data).exists():
-            return f"it is at least partly running: `{shell_command_line('down', '--data', settings.data)}` stops it"
-        return f"nothing is running, and the data is kept in {settings.data}"
-
-    with reporting_interruption("starting the system", state_left), step_progress() as progress:
+    state_left = partial(_state_left, settings.data, move)
+    with (
+        reporting_interruption("moving the system" if move else "starting the system", state_left),
+        step_progress() as progress,
+    ):
         if apps:
             remembered_apps.check_deployable(settings.data)
+        moved = ray_move.move_actors_and_gateways(settings, ray_address, timeout, progress) if move else None
         result = up_down.up(settings, ray_address, timeout, progress)
         if http:
             result = result._replace(http=gateway.replace_gateway_actor(result.run, options))
-        started = remembered_apps.start_apps(result.run, apps, progress, was_running=result.was_running, timeout_s=timeout)
+        has_workers = result.was_running and moved is None
+        started = remembered_apps.start_apps(result.run, apps, progress, was_running=has_workers, timeout_s=timeout)
+        if moved is not None:
+            result = result._replace(changed=result.changed | ray_move.finish(moved, timeout, progress))
+    _warn_of(result, is_on_new_ray=ray_address is not None and not has_workers)
+    end_with(result.report | ({"apps": started} if started else {}), json, lambda _: _print_started(result, started))
+
+
+def _state_left(data: Path, is_moving: bool) -> str:
+    if is_moving:
+        return "it keeps running: repeat the command to continue the move"
+    if (record := read_record(data)) is not None and record.layouts.is_copying:
+        abandon = shell_command_line("up", "--data", data, "--partitions", str(record.partitions))
+        return f"partitions are still being added in the background: `{abandon}` abandons that"
+    if data_run_file(data).exists():
+        return f"it is at least partly running: `{shell_command_line('down', '--data', data)}` stops it"
+    return f"nothing is running, and the data is kept in {data}"
+
+
+def _warn_of(result: UpResult, *, is_on_new_ray: bool) -> None:
     if result.warning:
         warn(result.warning, SettingsWarning)
-    if ray_address is not None and not result.was_running:
+    if is_on_new_ray:
         from trilogue.cluster.health.doctor import examine_ray
 
         for lack in run(examine_ray(LocatedSystem.of(result.run))):
             warn(lack, SettingsWarning)
-    end_with(result.report | ({"apps": started} if started else {}), json, lambda _: _print_started(result, started))
 
 
 def _print_started(result: UpResult, apps: list[str]) -> None:

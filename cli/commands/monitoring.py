@@ -22,7 +22,7 @@ from trilogue.cluster.config.settings import split_listen
 from trilogue.cluster.health.groups import group_problems_in_words, with_group_problems
 from trilogue.cluster.health.problems import margins_in_words, register_in_words, warnings_in_words
 from trilogue.cluster.locate import locate
-from trilogue.cluster.status import gather, healthy
+from trilogue.cluster.status import gather, healthy, weakness
 from trilogue.cluster.status_types import GatewayStatus, PartitionSummary, RetentionStatus, StoreSummary, SystemStatus
 from trilogue.cluster.terminal import duration, json_text, reporting_interruption, run, size, write_lines
 
@@ -33,11 +33,18 @@ app = Commands()
     help="Show the state of every partition and store, and name hung and parked sessions. "
     "Exit code 1 unless all partitions and stores are open and every actor responds."
 )
-def status(address: Address = None, data: Data = None, json: Json = False) -> None:
+def status(
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+    strict: Annotated[bool, flag("Also exit with 1 unless any one machine may be switched off now.", "--strict")] = False,
+) -> None:
     with reporting_interruption("querying the actors' status"):
         system = locate(address, data)
         found = run(with_group_problems(system, run(gather(system))))
-    end_with(found, json, lambda _: _print_status(found, named_by(address, data)), healthy(found))
+    if why := weakness(found) if strict else "":
+        write_lines(f"trilogue: no machine should be switched off now: {why}", stderr=True)
+    end_with(found, json, lambda _: _print_status(found, named_by(address, data)), healthy(found) and not why)
 
 
 def _print_status(found: SystemStatus, named: Sequence[object]) -> None:

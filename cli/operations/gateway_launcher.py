@@ -13,7 +13,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.connection.ray_calls import call_ray
 from trilogue.client.extras import install_advice
 from trilogue.cluster.config.settings import LOOPBACK, split_listen
-from trilogue.cluster.files import GATEWAYS, RunFile, read_record
+from trilogue.cluster.files import GATEWAYS, ClusterRecord, RunFile, read_record
 from trilogue.cluster.locate import wait_for
 
 # The gateway's module needs the `http` extra. At run time it is imported only after a check that the extra is installed.
@@ -96,9 +96,6 @@ def replace_gateway_actor(run: RunFile, options: GatewayOptions | None) -> str:
         join(run.ray.address, head_environment(Path(run.ray.token_file)) if run.ray.token_file else None)
     import ray
 
-    from trilogue.cluster.control.ray_deployment import ACTOR_OPTIONS
-    from trilogue.gateway.ray_actor import Gateway
-
     record, node = read_record(Path(run.data)), ray.get_runtime_context().get_node_id()
     assert record is not None
     [machine] = (one["NodeManagerAddress"] for one in call_ray(ray.nodes) if one["NodeID"] == node)
@@ -108,13 +105,28 @@ def replace_gateway_actor(run: RunFile, options: GatewayOptions | None) -> str:
             wait_for(lambda: options is None or _is_free(options), DEFAULT_LIMITS.ray_restart_ms)
     if options is None:
         return ""
-    fields = options._replace(port=_free_port(options))
+    return url_of(create_gateway_actor(record, run.data, machine, options._replace(port=_free_port(options))))
+
+
+def create_gateway_actor(record: ClusterRecord, data: str, machine: str, options: GatewayOptions) -> Any:
+    """Create the machine's gateway on the connected Ray unless it exists, and return its handle."""
+    import ray
+
+    from trilogue.cluster.control.ray_deployment import ACTOR_OPTIONS
+    from trilogue.gateway.ray_actor import Gateway
+
     # Ray may run the actor with an earlier release, which lacks the certificate's fields.
-    arguments = record.label, run.data, *(fields if options.certificate else fields[: fields._fields.index("certificate")])
+    arguments = record.label, data, *(options if options.certificate else options[: options._fields.index("certificate")])
     # A node gets a new id at each start. With the resource of its address, Ray restarts the actor when the machine returns.
     placed = {"name": GATEWAYS + machine, "namespace": record.namespace, "resources": {f"node:{machine}": 0.001}}
     remote: Any = ray.remote(num_cpus=0)(Gateway)
-    actor = remote.options(**ACTOR_OPTIONS | placed).remote(*arguments)
+    return remote.options(**ACTOR_OPTIONS | placed).remote(*arguments)
+
+
+def url_of(actor: Any) -> str:
+    """Wait until the gateway serves, and return its URL. If it does not, kill it and raise `LaunchError`."""
+    import ray
+
     try:
         url: Any = ray.get(actor.ready.remote(), timeout=DEFAULT_LIMITS.ray_notice_ms / 1000)
     except ray.exceptions.RayError:

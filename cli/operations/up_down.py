@@ -36,6 +36,7 @@ from trilogue.cluster.files import (
     store_name,
     writable_user_run_file,
 )
+from trilogue.cluster.former_ray import move_advice
 from trilogue.cluster.locate import LocatedSystem, locate, run_file_behind, wait_for
 from trilogue.cluster.machines import adopt, living_nodes, note, on_each
 from trilogue.cluster.on_ray.head import (
@@ -51,6 +52,7 @@ from trilogue.cluster.on_ray.head import (
     start_head,
 )
 from trilogue.cluster.on_ray.launcher import find_running
+from trilogue.cluster.on_ray.moving import responding_system
 from trilogue.cluster.on_ray.startup import (
     NeedsRescue,
     check_free,
@@ -163,10 +165,13 @@ def _join(settings: Settings, ray_address: str | None, progress: Progress) -> Ru
     if ray_address is None:
         return None
     progress(f"joining Ray at {ray_address}")
-    join(ray_address)
+    if not is_connected():
+        join(ray_address)
     adopt(settings.data, living_nodes())
     running = find_running(settings_of(data=settings.data, name=settings.name), data_is_given=True)
     if running is None:
+        if responding_system(settings.data) is not None:
+            raise SettingsDiffer(f"the system is already running on another Ray: {move_advice(settings.data, ray_address)}")
         return None
     import ray
 
@@ -287,7 +292,9 @@ def check_same(settings: Settings, run_file: RunFile, ray_address: str | None) -
     stop_first = f"`{shell_command_line('down', '--data', settings.data)}` first"
     if ray_address not in (None, AUTO, run_file.ray.address):
         where = f"on the Ray at {run_file.ray.address}" if run_file.ray.address else "inside a program"
-        raise SettingsDiffer(f"the system is already running {where}: omit --ray-address, or {stop_first}")
+        can_move = run_file.ray.address and not run_file.ray.temp_dir and run_file.started_by == "up"
+        remedy = "add --move to move it" if can_move else stop_first
+        raise SettingsDiffer(f"the system is already running {where}: omit --ray-address, or {remedy}")
     record = read_record(settings.data)
     if record is not None:
         address = next(iter(run_file.addresses), "")

@@ -43,6 +43,7 @@ def _shared_config(desired: Desired, name: str) -> dict[str, Any]:
         "partitions": record.partitions,
         "layouts": record.divisions,
         "restore_id": record.restore_id,
+        "ray_moves": record.ray_moves,
         "token": desired.token,
         "listen": join_address(desired.host, desired.places.ports.get(name, 0)),
         "data": desired.data,

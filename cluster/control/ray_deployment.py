@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from trilogue.actors.config import AddressBook
 from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.runtime.process import end_process
 from trilogue.client.connection.ray_calls import call_ray
 from trilogue.cluster import files, machines
 from trilogue.cluster.config import placement
@@ -21,6 +22,7 @@ from trilogue.cluster.config.placement import RayNode, fitting
 from trilogue.cluster.config.ports import choose_ports
 from trilogue.cluster.control.actor_configs import session_config, store_config
 from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, Desired, Places, session_names, store_names
+from trilogue.cluster.former_ray import HAS_MOVED
 from trilogue.cluster.machines import System, living_nodes, on_each
 
 ACTOR_OPTIONS: Final[dict[str, Any]] = {
@@ -182,7 +184,9 @@ class RayDeployment:
         on_each(nodes, machines.renew, self._desired.data, system)
 
     def adopt(self, record: ClusterRecord) -> Desired:
-        """Adopt an already persisted record if it is newer than the current one."""
+        """Adopt an already persisted record if it is newer than the current one. Ends a Supervisor of a former Ray."""
+        if record.ray_moves > self._desired.record.ray_moves:
+            end_process(HAS_MOVED)
         if record.changes > self._desired.record.changes and record.places is not None:
             self._desired = replace(self._desired, record=record)
             self._hosts = dict(record.places.hosts)

@@ -31,6 +31,7 @@ from trilogue.cluster.control.run_files import RunFileUpdater
 from trilogue.cluster.control.state import Deployment, SupervisorState
 from trilogue.cluster.control.watcher import ActorWatcher
 from trilogue.cluster.files import SUPERVISOR, Desired, fields_of
+from trilogue.cluster.former_ray import former_addresses
 from trilogue.cluster.metrics.gateway_reports import GatewayList
 from trilogue.cluster.ray_auth import ray_has_token
 from trilogue.cluster.status_types import BackupStatus, SupervisorStatus
@@ -71,7 +72,9 @@ class Supervisor:
         self._listening.set()
         settle_process()
         self._run_files.record(state.name, state.address, os.getpid())
-        for name in state.watched:
+        former = former_addresses(desired.data)
+        for name, actor in state.watched.items():
+            actor.address = former.get(name, "")
             self._watcher.watch(name)
         spawn(self._reconfigurer.run(), "reconfiguration")
         spawn(self._divider.run(), "divisions")
@@ -135,6 +138,7 @@ class Supervisor:
             "version": VERSION,
             "leads": self._leadership.leads,
             "pid": os.getpid(),
+            "ray_moves": record.ray_moves,
             **self._server.status(),
             "ray_has_token": ray_has_token(),
             "state": state.problem or "open",

@@ -14,7 +14,7 @@ from trilogue.cluster.changes import balance_in_words, copies_in_words, division
 from trilogue.cluster.config.descriptions import grace_in_words
 from trilogue.cluster.config.placement import machine_of
 from trilogue.cluster.locate import restart_command
-from trilogue.cluster.status import backfilling_replicas, leading, record_in, session_actors_in
+from trilogue.cluster.status import backfilling_replicas, former_actors, leading, record_in, session_actors_in
 from trilogue.cluster.status_types import AnyActorStatus, Margin, Margins, RegisterStatus, RunFacts, SystemStatus
 from trilogue.cluster.terminal import shell_command_line
 
@@ -36,6 +36,7 @@ def warnings_in_words(found: SystemStatus) -> list[str]:
                 *retention,
                 *_full_partitions(found["actors"]),
                 *crowded_groups_in_words(found),
+                move_in_words(found),
                 copies_in_words(found),
                 division_in_words(found),
                 balance_in_words(found),
@@ -56,6 +57,8 @@ def problems_in_words(found: SystemStatus) -> list[str]:
     problems += (f"{one['name']}: {one['state']}" for one in found["stores"] if one["state"] != "open")
     if head := head_in_words(found):
         problems.append(head)
+    if move := move_in_words(found):
+        problems.append(move)
     if found["missing"]:
         problems.append(f"not responding: {', '.join(found['missing'])}")
     for name, actor in found["actors"].items():
@@ -134,8 +137,16 @@ def head_in_words(found: RunFacts) -> str:
         return f"{silent}, and Ray stops all actors a minute after losing it: `{restart_command(found)}`"
     return (
         f"{silent}, so no actor, worker or gateway can restart, and no setting can change. Bring it back with its tables, as "
-        "`trilogue node` does: an empty head stops all actors. `trilogue doctor` warns if the nodes do not wait for it"
+        "`trilogue node` does: an empty head stops all actors. `trilogue doctor` warns if the nodes do not wait for it. "
+        "If it is permanently lost, start another Ray beside the old nodes, and run `trilogue up --move --ray-address NEW`"
     )
+
+
+def move_in_words(found: SystemStatus) -> str:
+    """Return advice if a move to another Ray is unfinished, and an empty string otherwise."""
+    if not (former := former_actors(found)):
+        return ""
+    return f"the former Ray still runs {', '.join(former)}: `trilogue up --move --ray-address NEW` continues the move"
 
 
 def crowded_groups_in_words(found: SystemStatus) -> list[str]:

@@ -86,7 +86,8 @@ def earlier_nodes(host: str, port: int) -> str:
         return ""
     return (
         f"Ray still runs on {', '.join(sorted(callers))}, and this head does not have that cluster's tables, so it would stop "
-        "the actors there. At a suitable time, restart the nodes on those machines, and then run `trilogue up`"
+        "the actors there. Start a new Ray on another port, and move the system with `trilogue up --move`. Or accept a "
+        "downtime: restart the nodes on those machines, and then run `trilogue up`"
     )
 
 

@@ -367,11 +367,10 @@ def _start(settings: Settings, timeout_s: float, *, owns_ray: bool) -> Cluster:
     return cluster
 
 
-def find_running(settings: Settings, *, data_is_given: bool) -> Cluster | None:
-    """Return the system that runs on this process's Ray, or None.
+def find_desired(settings: Settings, *, data_is_given: bool) -> tuple[Desired, dict[str, Any]] | None:
+    """Return the desired state and the discovery record of the Supervisor on this process's Ray, or None if there is none.
 
-    Raises `SettingsDiffer` if that system has another data directory or other settings. A program must not reconfigure a system
-    that others may be using.
+    Raises `SettingsDiffer` if that system has another data directory.
     """
     import ray
 
@@ -403,6 +402,20 @@ def find_running(settings: Settings, *, data_is_given: bool) -> Cluster | None:
             f"this Ray already runs the system of {desired.data}: use that, end it first, "
             f"or launch {settings.data} on another Ray"
         )
+    return desired, where
+
+
+def find_running(settings: Settings, *, data_is_given: bool) -> Cluster | None:
+    """Return the system that runs on this process's Ray, or None.
+
+    Raises `SettingsDiffer` if that system has another data directory or other settings. A program must not reconfigure a system
+    that others may be using.
+    """
+    import ray
+
+    if (found := find_desired(settings, data_is_given=data_is_given)) is None:
+        return None
+    desired, where = found
     _check_settings(settings, desired)
     known = _run_file_of(desired)
     if known is None:

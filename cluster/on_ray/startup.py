@@ -16,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from trilogue.actors.config import NOBODY
+from trilogue.actors.config import NOBODY, Credentials
 from trilogue.actors.journal.identity import try_lock
 from trilogue.actors.journal.media.redis_address import WITNESS, parse_redis_url
 from trilogue.actors.protocol.errors import (
@@ -24,6 +24,7 @@ from trilogue.actors.protocol.errors import (
     DirectoryUnusable,
     LaunchError,
     NotAuthorized,
+    ServerUnusable,
     SettingsDiffer,
     TrilogueError,
     counted,
@@ -160,7 +161,7 @@ def sized_for_cluster(settings: Settings) -> Settings:
         return settings
     nodes = [node for node in living_nodes() if node.has.issuperset(settings.on or ())]
     machines, cores = len({node.host for node in nodes}), int(sum(node.cpus for node in nodes))
-    return replace(settings, partitions=partitions_for(machines, cores))
+    return replace(settings, partitions=partitions_for(machines, cores or machines))  # Nodes may offer Ray no CPU.
 
 
 def _advice_for(running: RunFile) -> str:
@@ -223,6 +224,24 @@ def _check_servers(settings: Settings, record: ClusterRecord) -> None:
         credentials = redis_credentials()
         for name, server in new.items():
             check_server(parse_redis_url(server), credentials, record.cluster, name)
+
+
+def credentials_for_running(settings: Settings, record: ClusterRecord) -> Credentials:
+    """Return the stores' Redis credentials. Raises a `DataError` if the stores could not restart with these settings."""
+    _check_disk(settings)
+    if not (servers := {name: server for name in store_names(record) if (server := record.server_of(name))}):
+        return NOBODY
+    from trilogue.actors.journal.media.redis import check_server
+
+    credentials, errors = redis_credentials(), []
+    for name, server in servers.items():
+        try:
+            check_server(parse_redis_url(server), credentials, record.cluster, name)
+        except ServerUnusable as error:
+            errors.append(error)
+    if len(errors) == len(servers):  # A single server may be down.
+        raise errors[0]
+    return credentials
 
 
 def _check_disk(settings: Settings) -> None:

@@ -4,77 +4,30 @@ import time
 
 import pytest
 
-from local_system.gateway import SECRET
-from local_system.machines import Machines, Sender, copies_are_apart
-from local_system.steady_user import GATEWAY_PORT
+from local_system.machines import Machines
+from local_system.node_cluster import HEAD, NODES, OUTSIDE, NodeCluster
 from local_system.system import COMMAND_TIMEOUT_S
 from local_system.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.guarantee("G1", "G2", "G3", "G5", "G11")]
 
-HEAD, NODES, OUTSIDE = 1, (1, 2, 3), 4
-OFF_S, CUT_S = 300, 120
-
-
-class Cluster:
-    """Three nodes, as the manual starts them, with two workers and three gateways. A fourth machine uses them."""
-
-    def __init__(self, machines):
-        self.machines = machines
-        for machine in NODES:
-            machines.start_node(machine)
-        eventually(lambda: all(map(machines.has_joined, NODES)), COMMAND_TIMEOUT_S, lambda: machines.node_log(HEAD))
-        self.up()
-        machines.copy_addresses(OUTSIDE, source=2)
-        self.user = Sender(machines, OUTSIDE, "steady_user")
-        self.until_whole("the start")
-
-    def up(self):
-        machines = self.machines
-        (key := machines.root / "key").write_text(SECRET)
-        http = "--http", f"0.0.0.0:{GATEWAY_PORT}", "--http-key", str(key)
-        app = "--app", "local_system.steady_caller:app", "--workers", "2"
-        started = self.command(
-            2, "up", "--ray-address", machines.ray_address, "--timeout", "600", "--partitions", "2", *http, *app
-        )
-        assert (started.returncode, "warning" in started.stderr) == (0, False), started.stderr
-        for machine in (1, 3):
-            machines.trilogue(machine, "up", *http)
-
-    def command(self, machine, *arguments):
-        return self.machines.run(machine, "-m", "trilogue.cluster", *arguments, "--data", str(self.machines.data))
-
-    def is_whole(self):
-        if not copies_are_apart(self.machines, OUTSIDE):
-            return False
-        if not (status := self.machines.status(OUTSIDE)):
-            return False
-        workers = {name for one in status["actors"].values() for name in one.get("workers", {}).get("steady", ())}
-        gateways = [one for one in status["gateways"] if one["state"] == "open"]
-        return status["ray"]["answers"] and len({name.partition(":")[0] for name in workers}) == 2 and len(gateways) == 3
-
-    def until_whole(self, after):
-        began_s = time.monotonic()
-        eventually(
-            self.is_whole, COMMAND_TIMEOUT_S, lambda: self.command(OUTSIDE, "status").stdout + self.machines.node_log(HEAD)
-        )
-        took_s = time.monotonic() - began_s
-        waits_s, late_s = self.user.waits()
-        waits = " ".join(f"{wait_s:.1f}" for wait_s in waits_s.values())
-        print(f"{after}: whole after {took_s:.0f} s; longest waits {waits} s; the user lagged {late_s:.1f} s")
-
-    def raylets(self, *machines):
-        return [self.machines.pids(machine, "raylet") for machine in machines]
-
-    def boot(self, machine):
-        self.machines.on(machine)
-        self.machines.start_node(machine)
+OFF_S, CUT_S, SLOW_S = 300, 120, 600
+MEASURE_LINK = """
+import socket, statistics, time
+def connect():
+    began_s = time.monotonic()
+    socket.create_connection(("10.99.0.1", 6379)).close()
+    return time.monotonic() - began_s
+tcp = dict(zip(*(line.split() for line in open("/proc/net/snmp") if line.startswith("Tcp:"))))
+print(1000 * statistics.median(connect() for _ in range(21)), 100 * int(tcp["RetransSegs"]) / int(tcp["OutSegs"]))
+"""
 
 
 @pytest.fixture
 def cluster():
     with Machines(OUTSIDE) as machines:
-        cluster = Cluster(machines)
+        cluster = NodeCluster(machines)
+        assert "warning" not in cluster.warnings
         yield cluster
         assert cluster.user.check()["wrong"] == []
 
@@ -156,3 +109,23 @@ def test_a_machine_is_switched_off_rebooted_cut_off_and_sent_sigterm(cluster, ma
     machines.start_node(machine)
     cluster.until_whole(f"SIGTERM on machine {machine}")
     assert cluster.raylets(*others) == raylets
+
+
+def test_a_slow_network_that_loses_packets_causes_no_failover():
+    with Machines(OUTSIDE) as machines:
+        for machine in (*NODES, OUTSIDE):
+            machines.slow(machine, delay_ms=15, loss_percent=0.5)  # A packet crosses two links.
+        cluster = NodeCluster(machines)
+
+        def roles():
+            status = machines.status(OUTSIDE)
+            return status["failovers"], [(one["actor"], one["epoch"], sorted(one["stores"])) for one in status["partitions"]]
+
+        before = roles()
+        time.sleep(SLOW_S)
+        round_trip_ms, resent_percent = map(float, machines.run(2, "-c", MEASURE_LINK).stdout.split())
+        print(f"a round trip takes {round_trip_ms:.0f} ms, and {resent_percent:.1f} % of the segments were sent again")
+        assert (round_trip_ms >= 60, resent_percent >= 0.3) == (True, True)
+        cluster.until_whole(f"{SLOW_S} s on a slow network")
+        assert roles() == before
+        assert cluster.user.check()["wrong"] == []

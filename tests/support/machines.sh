@@ -6,6 +6,7 @@
 #   machines.sh off 2             power off: peers are not notified, and the disk is kept
 #   machines.sh on 2 [ADDRESS]    power on, with the same disk; ADDRESS (10.99.0.N) gives it a new address
 #   machines.sh cut 2             disconnect it from the network; `heal 2` reconnects it
+#   machines.sh slow 2 MS PERCENT delay and lose packets in both directions of its link. Needs vde-switch and vde-wirefilter
 #   machines.sh down              stop all machines and remove their disks
 #
 # Each machine's disk is at $MACHINES/disk, the same path on every machine. The rest of the file system is shared.
@@ -48,6 +49,17 @@ off() { # K
   for _ in $(seq 600); do [ -z "$(ip netns pids "$ns-$1")" ] && break; sleep 0.1; done
   ip netns del "$ns-$1"; ip -n "$ns-net" link del "$ns-c$1" 2>/dev/null || true
 }
+slow() { # K MS PERCENT. Not every kernel has netem, so the packets pass through a program between two tap devices.
+  local k=$1 net=(ip netns exec "$ns-net") tap
+  "${net[@]}" ip link add "slow$k" type bridge
+  for tap in "a$k" "b$k"; do "${net[@]}" ip tuntap add "$tap" mode tap; done
+  "${net[@]}" ip link set "a$k" master "slow$k" up
+  "${net[@]}" ip link set "b$k" master net up
+  "${net[@]}" ip link set "slow$k" up
+  "${net[@]}" vde_switch --daemon --hub --tap "a$k" --sock "$MACHINES/hub-$k"
+  "${net[@]}" setsid -f sh -c "sleep infinity | wirefilter -v $MACHINES/hub-$k:tap://b$k -d $2 -l $3"
+  "${net[@]}" ip link set "$ns-c$k" master "slow$k"
+}
 case ${1:-} in
   up) mkdir -p "$MACHINES"
       ip netns add "$ns-net"; ip -n "$ns-net" link add net type bridge; ip -n "$ns-net" link set net up
@@ -57,7 +69,9 @@ case ${1:-} in
   off) off "$2" ;;
   cut) ip -n "$ns-net" link set "$ns-c$2" down ;;
   heal) ip -n "$ns-net" link set "$ns-c$2" up ;;
+  slow) slow "$2" "$3" "$4" </dev/null >>"$MACHINES/log-slow" 2>&1 ;;
   down) for p in "$MACHINES"/pid-*; do [ -e "$p" ] && off "${p##*-}"; done
+        ip netns pids "$ns-net" 2>/dev/null | xargs -r kill -9 || true
         ip netns del "$ns-net" 2>/dev/null || true; rm -rf "${MACHINES:?}" ;;
-  *) sed -n '2,11p' "$0"; exit 2 ;;
+  *) sed -n '2,12p' "$0"; exit 2 ;;
 esac

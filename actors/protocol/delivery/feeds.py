@@ -299,6 +299,12 @@ class Feeds:
             one.ends |= only in (None, one.source)
         return self.tick(now_ms)
 
+    def dismiss_named(self, group: str, worker: str, now_ms: int) -> list[FeedResponse]:
+        """Instruct the group's worker with this name to exit."""
+        for one in self.groups.get(group, {}).values():
+            one.ends |= one.slot.worker == worker
+        return self.tick(now_ms)
+
     def tick(self, now_ms: int) -> list[FeedResponse]:
         """Return the responses that are due at `now_ms`, and release the feed if nobody uses it any more."""
         self._reviews.clear()

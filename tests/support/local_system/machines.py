@@ -106,6 +106,12 @@ class Machines:
         """Reconnect the machine to the network."""
         self._script("heal", str(machine))
 
+    def slow(self, machine: int, delay_ms: float, loss_percent: float) -> None:
+        """Delay and lose the packets to and from the machine."""
+        if not all(map(shutil.which, ("vde_switch", "wirefilter"))):
+            pytest.skip("NOT TESTED: a slow network. It requires vde-switch and vde-wirefilter")
+        self._script("slow", str(machine), str(delay_ms), str(loss_percent))
+
     def _script(self, *words: str) -> None:
         done = subprocess.run([SCRIPT, *words], env=self.environment, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S)
         assert done.returncode == 0, f"machines.sh {' '.join(words)}: {done.stdout}{done.stderr}"
@@ -136,36 +142,39 @@ class Machines:
             self.run(machine, "-m", "ray.scripts.scripts", "stop", "--force")  # A raylet gives its agents only 15 s to start.
         raise AssertionError(f"ray start on machine {machine}: {done.stdout}{done.stderr}")
 
-    def start_node(self, machine: int) -> None:
-        """Start `trilogue node` in the background, as its service would. Ray's token is in the home, and no variable is set."""
+    def start_node(self, machine: int, head: str = "") -> None:
+        """Start `trilogue node` in the background, as its service would. Ray's token is in the home, and no variable is set.
+
+        `head` is the HOST:PORT of a second Ray, whose node has its own log.
+        """
         home = self.root / "disks" / str(machine) / "home"
         (home / ".ray").mkdir(exist_ok=True)
         (home / ".ray" / "auth_token").write_text(self.environment["RAY_AUTH_TOKEN"])
         quiet_home(home)
         small = ["--num-cpus=1", f"--object-store-memory={OBJECT_STORE_BYTES}", "--include-log-monitor=false"]
-        if machine == 1:
+        if self.addresses[machine] == (head or self.ray_address).partition(":")[0]:
             small += ["--include-dashboard=false", "--no-monitor", f"--temp-dir={self.root}/disk/ray"]
-        node = [sys.executable, "-m", "trilogue.cluster", "node", "--head", self.addresses[1], "--data", str(self.data)]
-        script = f"setsid {shlex.join([*node, '--', *small])} >>{self.root}/node-{machine}.log 2>&1 </dev/null &"
+        node = [sys.executable, "-m", "trilogue.cluster", "node", "--head", head or self.addresses[1], "--data", str(self.data)]
+        script = f"setsid {shlex.join([*node, '--', *small])} >>{self.root}/node-{machine}{head}.log 2>&1 </dev/null &"
         environment = {name: value for name, value in self.environment.items() if not name.startswith("RAY_")}
         subprocess.run([SCRIPT, "run", str(machine), "sh", "-c", script], env=environment, check=True)
 
     def stop_node(self, machine: int) -> None:
-        """Send SIGTERM to `trilogue node`, and wait until it has exited."""
-        command = [SCRIPT, "run", str(machine), "pkill", "-f", "[t]rilogue.cluster node "]
+        """Send SIGTERM to the first Ray's `trilogue node`, and wait until it has exited."""
+        command = [SCRIPT, "run", str(machine), "pkill", "-f", f"[t]rilogue.cluster node --head {self.addresses[1]} "]
         subprocess.run(command, env=self.environment, check=True)
         command[3] = "pgrep"
         eventually(
             lambda: subprocess.run(command, env=self.environment, capture_output=True).returncode, UP_TIMEOUT_S, "it exits"
         )
 
-    def node_log(self, machine: int) -> str:
+    def node_log(self, machine: int, head: str = "") -> str:
         """Return the output of all runs of `trilogue node` on the machine."""
-        return (self.root / f"node-{machine}.log").read_text()
+        return (self.root / f"node-{machine}{head}.log").read_text()
 
-    def has_joined(self, machine: int) -> bool:
+    def has_joined(self, machine: int, head: str = "") -> bool:
         """Return whether `trilogue node` has ever started Ray on the machine."""
-        return (self.root / f"node-{machine}.log").exists() and "Ray runtime started" in self.node_log(machine)
+        return (self.root / f"node-{machine}{head}.log").exists() and "Ray runtime started" in self.node_log(machine, head)
 
     def pids(self, machine: int, name: str) -> list[int]:
         """Return the machine's live processes whose name matches this regular expression."""

@@ -1,11 +1,12 @@
 """Send messages, call actors and post over HTTP continuously, as a program outside the cluster. It runs no worker.
 
 Run it as ``python -m local_system.steady_user DATA``. It has the commands of ``steady_sender``. Each machine with stores must
-have a gateway on `GATEWAY_PORT`.
+have a gateway on `GATEWAY_PORT`, unless STEADY_GATEWAYS names other hosts.
 """
 
 import asyncio
 import contextlib
+import os
 import sys
 from collections import defaultdict, deque
 from pathlib import Path
@@ -17,7 +18,7 @@ from local_system.steady_caller import Counter
 from local_system.steady_sender import SESSIONS, Steady, serve
 
 GATEWAY_PORT = 4437
-HOSTS = ("10.99.0.1", "10.99.0.2", "10.99.0.3")
+HOSTS = os.environ.get("STEADY_GATEWAYS", "10.99.0.1 10.99.0.2 10.99.0.3").split()
 POST_TIMEOUT_S = 2.0
 SENT, CALLED, POSTED = SESSIONS[:3], SESSIONS[3:5], SESSIONS[5:]
 

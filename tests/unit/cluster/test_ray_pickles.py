@@ -34,6 +34,10 @@ CROSSES_RAY = {
     "cluster.machines": """
         system_in(data) keep(data,system) renew(data,system) check_tls(record) note(known) stores_in(directories,cluster) System
     """,
+    "cluster.on_ray.former_processes": """
+        unseen(actors) end(actor) former_workers(names) former_gateway(data) note_everywhere(run) content_of(path)
+        ActorProcess(pid,port,options)
+    """,
     "cluster.export.datasource": "read_in_task SessionsDatasource",
     "cluster.export.datasets": "Part(address,token,partition,ranges,host,tls)",
     # The tasks of `write_sessions`.

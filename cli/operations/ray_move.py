@@ -1,0 +1,111 @@
+"""`trilogue up --move`: moves a system's actors, then its gateways, and then its workers to another Ray cluster.
+
+Between the two functions, `up` starts the remembered apps on the new Ray. Only then are their former workers stopped.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import defaultdict
+from pathlib import Path
+from typing import Any
+
+from trilogue.actors.config import made_of
+from trilogue.actors.protocol.errors import LaunchError, Unavailable, UsageError
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.cli.operations import remembered_apps
+from trilogue.cli.operations.gateway_launcher import create_gateway_actor, url_of
+from trilogue.cluster.config.quantities import SettingsWarning, warn
+from trilogue.cluster.config.settings import Settings
+from trilogue.cluster.files import make_directory, write_whole
+from trilogue.cluster.locate import LocatedSystem, ask, wait_for
+from trilogue.cluster.machines import adopt, living_nodes, on_each
+from trilogue.cluster.on_ray import former_processes
+from trilogue.cluster.on_ray.head import AUTO, join
+from trilogue.cluster.on_ray.moving import RayMove, responding_system
+from trilogue.cluster.on_ray.startup import start_lock
+from trilogue.cluster.status import gather_running, session_actors_in
+from trilogue.cluster.terminal import Progress, run
+
+
+def move_actors_and_gateways(
+    settings: Settings, ray_address: str | None, timeout_s: float, progress: Progress
+) -> RayMove | None:
+    """Begin or continue the move. Return None if the system is not running. Raises `UsageError` or `LaunchError`."""
+    if ray_address is None or ray_address == AUTO:
+        raise UsageError("--move needs the address of the new Ray's head: also pass --ray-address HOST:PORT")
+    make_directory(settings.data)
+    with start_lock(settings.data):
+        progress(f"joining Ray at {ray_address}")
+        join(ray_address)
+        adopt(settings.data, living_nodes())
+        if not (settings.data / "cluster.json").exists():
+            raise UsageError(f"no node of the Ray at {ray_address} has a system in {settings.data}: check --data")
+        if (known := responding_system(settings.data)) is None:
+            return None
+        move = RayMove(settings, known, ray_address, timeout_s, progress)
+        _fetch_apps(move, settings.data / remembered_apps.FILE)
+        move.move_actors()
+        for host, gateway in sorted(on_each(move.nodes, former_processes.former_gateway, known.data).items()):
+            if gateway is not None:
+                progress(f"moving the gateway on {host}")
+                _move_gateway(move, host, gateway, timeout_s)
+        return move
+
+
+def _fetch_apps(move: RayMove, path: Path) -> None:
+    """This machine may be a new one, which does not know the remembered apps."""
+    if not path.exists() and (found := [*filter(None, on_each(move.nodes, former_processes.content_of, path).values())]):
+        write_whole(path, found[0])
+
+
+def _move_gateway(move: RayMove, host: str, gateway: former_processes.ActorProcess, timeout_s: float) -> None:
+    import ray
+
+    from trilogue.gateway.standalone import GatewayOptions
+
+    options = made_of(GatewayOptions, gateway.options or {})
+    actor = create_gateway_actor(move.record, move.run_file.data, host, options)
+    try:
+        ray.get(actor.__ray_ready__.remote(), timeout=timeout_s)
+    except ray.exceptions.RayError as error:
+        ray.kill(actor, no_restart=True)
+        raise LaunchError(f"the new gateway on {host} does not start: {str(error).strip().splitlines()[-1]}") from None
+    on_each([node for node in move.nodes if node.host == host], former_processes.end, gateway)
+    url_of(actor)
+
+
+def finish(move: RayMove, timeout_s: float, progress: Progress) -> dict[str, tuple[Any, Any]]:
+    """Stop the former Ray's workers after their running calls, and return the change for `UpResult`. Raises `LaunchError`.
+
+    A group that has no other workers keeps them, with a warning.
+    """
+    system = LocatedSystem.of(move.run_file)
+    unreplaced = set[str]()
+
+    def are_dismissed() -> bool:
+        writers = session_actors_in(run(gather_running(system))["actors"]).values()
+        groups = defaultdict[str, set[str]](set)
+        for writer in writers:
+            for group, workers in writer.get("workers", {}).items():
+                groups[group].update(workers)
+        found = on_each(move.nodes, former_processes.former_workers, [name for names in groups.values() for name in names])
+        former = {name for names in found.values() for name in names}
+        unreplaced.clear()
+        unreplaced.update(group for group, names in groups.items() if names and names <= former)
+        leaving = [(group, name) for group, names in groups.items() if group not in unreplaced for name in names & former]
+        for address in (writer["address"] for writer in writers if writer["state"] == "open"):
+            for group, name in leaving:
+                with contextlib.suppress(Unavailable):  # The next round finds the new writer.
+                    run(ask(address, system.trust, MessageType.DISMISS, group, name))
+        return not leaving
+
+    progress("stopping the former workers")
+    if not wait_for(are_dismissed, int(1000 * timeout_s) + DEFAULT_LIMITS.worker_end_ms):
+        raise LaunchError("the system has moved, but some former workers do not exit: stop the former Ray's nodes")
+    for group in sorted(unreplaced):
+        advice = "start its workers on the new Ray before you stop the former nodes"
+        warn(f"{group} runs only on the former Ray, because `up --app` did not start it: {advice}", SettingsWarning)
+    address = move.run_file.ray.address
+    return {"ray_address": (move.former_ray, address)} if move.former_ray != address else {}

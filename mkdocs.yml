@@ -85,6 +85,7 @@ nav:
       - Command line: command-line.md
   - Operating:
       - Operations: operations.md
+      - Kubernetes: kubernetes.md
       - Backups: backups.md
       - Upgrading: upgrading.md
       - Sizing: sizing.md

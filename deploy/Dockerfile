@@ -13,4 +13,10 @@ COPY --chown=ray:users testing /tmp/trilogue/testing
 COPY --chown=ray:users bench /tmp/trilogue/bench
 
 # All nodes of a cluster need the same Ray version, so pip must keep the image's Ray or fail.
-RUN pip install --no-cache-dir /tmp/trilogue "ray==2.61.0"
+RUN cd /tmp/trilogue && pip install --no-cache-dir ".[http]" "ray==2.61.0"
+
+# Your code: a folder with app.py, and optionally requirements.txt.
+ARG APP=deploy/app
+COPY --chown=ray:users ${APP} /home/ray/app
+WORKDIR /home/ray/app
+RUN [ ! -e requirements.txt ] || pip install --no-cache-dir -r requirements.txt "ray==2.61.0"

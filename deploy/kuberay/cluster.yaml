@@ -1,86 +1,132 @@
-# Runs trilogue on a Ray cluster of three pods with one disk each. See docs/operations.md, "Kubernetes".
+# Runs trilogue's stores on three pods with one disk each, beside Ray's head. See docs/kubernetes.md.
 #
-# Each worker has its own group, because KubeRay's workers are not a StatefulSet: all pods of a group share one claim, and a
-# per-pod volume is deleted with its pod. A group's only pod gets the same claim whenever it is replaced. Its new address is
-# harmless, because trilogue finds a store by its directory. To add a machine, copy a group and a claim.
+# Each store pod has its own group, because KubeRay's workers are not a StatefulSet: all pods of a group share one claim. A
+# group's only pod gets the same claim whenever it is replaced, and trilogue finds a store by its directory.
 apiVersion: ray.io/v1
 kind: RayCluster
 metadata: {name: trilogue}
 spec:
   rayVersion: 2.61.0
-  authOptions: {mode: token} # the token in the Secret "trilogue"
-  gcsFaultToleranceOptions: # without this, losing the head pod stops all of Ray, and `trilogue up` must be run again
-    redisAddress: trilogue-redis:6379
-    redisPassword: {valueFrom: {secretKeyRef: {name: trilogue, key: auth_token}}}
+  authOptions: {mode: token} # `auth_token` in the Secret "trilogue"
   headGroupSpec:
-    rayStartParams: {}
+    rayStartParams: &no-other-work # Without fixed ports, a raylet aborts if its agents start slowly.
+      {num-cpus: "0", object-store-memory: "100000000", dashboard-agent-grpc-port: "9101", runtime-env-agent-port: "9102"}
     template:
       spec:
-        affinity: &apart # trilogue treats each pod as a machine, so two pods must not share a node
+        securityContext: &user {fsGroup: 100, fsGroupChangePolicy: OnRootMismatch} # the group of the image's user
+        containers:
+        - name: ray
+          image: &image trilogue:0.4.0 # deploy/Dockerfile
+          # KubeRay starts Ray after this script. The background part starts the system, or applies these options to it.
+          # A head that is cut off would declare the other pods dead, so it runs only while it reaches Kubernetes' API server.
+          args:
+          - |-
+            mkdir -p $RAY_gcs_storage_path
+            test -e /var/lib/trilogue/token || install -m 600 /var/run/secrets/trilogue/token /var/lib/trilogue/token
+            (
+              stores="sum(one['Alive'] and one['Labels'].get('trilogue') == 'store' for one in ray.nodes())"
+              until python -c "import ray; ray.init(); exit($stores < 3)" 2>/dev/null; do echo 'waiting for 3 store pods'; sleep 10; done
+              until trilogue up --ray-address trilogue-head-svc:6379 --data /var/lib/trilogue --on trilogue=store --listen 0.0.0.0:20000; do sleep 10; done
+            ) &
+            until timeout 2 bash -c '</dev/tcp/$KUBERNETES_SERVICE_HOST/$KUBERNETES_SERVICE_PORT'; do echo 'waiting for the API server'; sleep 1; done
+          livenessProbe: # Ray declares a node dead after 12 s at the earliest
+            exec: {command: [bash, -c, "</dev/tcp/$KUBERNETES_SERVICE_HOST/$KUBERNETES_SERVICE_PORT"]}
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 3
+            terminationGracePeriodSeconds: 1
+          env:
+          - {name: RAY_gcs_storage, value: rocksdb} # with its tables, a new head pod is accepted by the running pods
+          - {name: RAY_gcs_storage_path, value: /var/lib/trilogue/ray-tables}
+          - &no-drain {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "0"} # the next pod gets the same disk, so copy nothing
+          - &wait {name: RAY_gcs_rpc_server_reconnect_timeout_s, value: "604800"} # wait a week for a lost head
+          resources: {requests: {cpu: 500m, memory: 4Gi}, limits: {memory: 4Gi}}
+          volumeMounts:
+          - &data {name: data, mountPath: /var/lib/trilogue}
+          - {name: secrets, mountPath: /var/run/secrets/trilogue, readOnly: true}
+        volumes:
+        - {name: data, persistentVolumeClaim: {claimName: trilogue-head}}
+        - {name: secrets, secret: {secretName: trilogue, items: [{key: token, path: token}]}}
+  workerGroupSpecs:
+  - groupName: store-1
+    replicas: 1
+    minReplicas: 1
+    maxReplicas: 1
+    labels: {trilogue: store, ray.io/availability-zone: &zone-1 zone-a} # write your zones here
+    rayStartParams: *no-other-work
+    template:
+      spec:
+        nodeSelector: {topology.kubernetes.io/zone: *zone-1} # if you have spot nodes, also select the others here
+        affinity: &apart # trilogue treats each pod as a machine, so two store pods must not share a node
           podAntiAffinity:
             requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
-              labelSelector: {matchLabels: {ray.io/cluster: trilogue}}
-        securityContext: &user {fsGroup: 100, fsGroupChangePolicy: OnRootMismatch} # the group of the image's user
+              labelSelector: {matchLabels: {ray.io/cluster: trilogue, trilogue: store}}
+        securityContext: *user
         containers:
-        - &ray
+        - &store
           name: ray
-          image: trilogue:0.4.0 # deploy/Dockerfile
+          image: *image
           env:
-          - {name: RAY_worker_niceness, value: "0"} # at Ray's default of 15, any busy program starves the workers
+          - {name: RAY_worker_niceness, value: "0"} # at Ray's default of 15, any busy program starves the actors
           - {name: RAY_memory_monitor_refresh_ms, value: "0"} # these two keep the actors from being killed first
           - {name: RAY_worker_oom_score_adjustment, value: "0"}
-          - {name: RAY_gcs_rpc_server_reconnect_timeout_s, value: "604800"} # wait a week for a lost head, not ten minutes
+          - *no-drain
+          - *wait
+          - {name: RAY_grpc_client_keepalive_time_ms, value: "60000"} # find a new head pod in 80 s, not seven minutes
+          - {name: RAY_grpc_client_keepalive_timeout_ms, value: "20000"}
+          - {name: TRILOGUE_ADDRESS, value: "trilogue:20000,trilogue:20001,trilogue:20002"}
+          - {name: TRILOGUE_TOKEN_FILE, value: /var/lib/trilogue/token}
+          readinessProbe: # "ready" means that a store pod may be evicted now
+            exec: {command: [trilogue, status, --strict]}
+            periodSeconds: 20
+            timeoutSeconds: 20
+            failureThreshold: 1
           resources: {requests: {cpu: "1", memory: 4Gi}, limits: {memory: 4Gi}}
-          volumeMounts: [{name: data, mountPath: /var/lib/trilogue}]
+          volumeMounts: [*data]
         volumes: [{name: data, persistentVolumeClaim: {claimName: trilogue-1}}]
-  workerGroupSpecs:
-  - groupName: second
+  - groupName: store-2
     replicas: 1
     minReplicas: 1
     maxReplicas: 1
-    rayStartParams: {}
+    labels: {trilogue: store, ray.io/availability-zone: &zone-2 zone-b}
+    rayStartParams: *no-other-work
     template:
       spec:
+        nodeSelector: {topology.kubernetes.io/zone: *zone-2}
         affinity: *apart
         securityContext: *user
-        containers: [*ray]
+        containers: [*store]
         volumes: [{name: data, persistentVolumeClaim: {claimName: trilogue-2}}]
-  - groupName: third
+  - groupName: store-3
     replicas: 1
     minReplicas: 1
     maxReplicas: 1
-    rayStartParams: {}
+    labels: {trilogue: store, ray.io/availability-zone: &zone-3 zone-c}
+    rayStartParams: *no-other-work
     template:
       spec:
+        nodeSelector: {topology.kubernetes.io/zone: *zone-3}
         affinity: *apart
         securityContext: *user
-        containers: [*ray]
+        containers: [*store]
         volumes: [{name: data, persistentVolumeClaim: {claimName: trilogue-3}}]
 ---
-# The name for clients. Each actor has its own port on one pod, so the Service is headless: the name resolves to all ready pods,
-# and a client tries each of them. The first three stores are on different pods.
+# The name for clients. Each actor has its own port on one pod, so the Service is headless: the name resolves to all store
+# pods, and a client tries each of them. The first three stores are on different pods. A pod that is not ready still serves.
 apiVersion: v1
 kind: Service
 metadata: {name: trilogue}
 spec:
   clusterIP: None
-  selector: {ray.io/cluster: trilogue, ray.io/is-ray-node: "yes"}
+  publishNotReadyAddresses: true
+  selector: {ray.io/cluster: trilogue, trilogue: store}
   ports: [{name: store-1, port: 20000}, {name: store-2, port: 20001}, {name: store-3, port: 20002}]
 ---
-# Lets Kubernetes drain only one node at a time.
+# Allows one eviction of a store pod, and the next one when the copies are apart again.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {name: trilogue}
 spec:
-  minAvailable: 2
-  selector: {matchLabels: {ray.io/cluster: trilogue}}
----
-# Starts the system once all pods are ready. Does nothing if the system is already running.
-# The command repeats itself until it succeeds, because KubeRay refuses `backoffLimit` together with `clusterSelector`.
-apiVersion: ray.io/v1
-kind: RayJob
-metadata: {name: trilogue-up}
-spec:
-  clusterSelector: {ray.io/cluster: trilogue}
-  entrypoint: sh -c 'until trilogue up --ray-address auto --data /var/lib/trilogue --listen 0.0.0.0:20000; do sleep 10; done'
+  minAvailable: 2 # one fewer than there are store pods. KubeRay's pods cannot have `maxUnavailable`
+  selector: {matchLabels: {ray.io/cluster: trilogue, trilogue: store}}

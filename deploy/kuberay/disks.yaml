@@ -1,4 +1,4 @@
-# One disk for each pod with stores. They hold all messages: deleting these claims deletes the messages.
+# One disk for each store pod. They hold all messages: deleting these claims deletes the messages.
 apiVersion: v1
 kind: List
 items:
@@ -12,3 +12,10 @@ items:
     # may be provisioned where its pod cannot run.
 - {apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: trilogue-2}, spec: *disk}
 - {apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: trilogue-3}, spec: *disk}
+# Ray's tables, and no messages. Choose a network disk, so that the head can start on another node.
+- apiVersion: v1
+  kind: PersistentVolumeClaim
+  metadata: {name: trilogue-head}
+  spec:
+    accessModes: [ReadWriteOnce]
+    resources: {requests: {storage: 2Gi}}

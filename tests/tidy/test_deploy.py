@@ -1,12 +1,13 @@
 """The files in `deploy/` are consistent with the project and each other: versions, commands, paths, disks and names.
 
-`tests/fault/test_kuberay.py` checks them against KubeRay's schema, and runs their commands.
+`tests/fault/test_kuberay.py` applies them to a real API server, and runs their pods.
 """
 
 from __future__ import annotations
 
 import json
 import re
+import runpy
 import shlex
 import tomllib
 from collections.abc import Iterator
@@ -20,12 +21,13 @@ import yaml
 from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 
+from trilogue import App
 from trilogue.actors.release import RELEASE
 from trilogue.cli.main import app
 
 ROOT = Path(__file__).resolve().parents[2]
 DEPLOY = ROOT / "deploy"
-TEXT = "\n".join(path.read_text() for path in sorted(DEPLOY.rglob("*")) if path.is_file())
+TEXT = "\n".join(path.read_text() for path in sorted(DEPLOY.rglob("*")) if path.is_file() and path.suffix != ".pyc")
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
 
@@ -53,14 +55,16 @@ def test_versions_in_the_deployment_files_match_the_project() -> None:
     assert needed.specifier.contains(ray)
     [(major, minor)] = set(re.findall(r"rayproject/ray:[\d.]+-py(\d)(\d+)", TEXT))
     assert SpecifierSet(PROJECT["requires-python"]).contains(f"{major}.{minor}")
-    assert set(re.findall(r"trilogue[:-](\d[\d.]*\d)", TEXT + (ROOT / "README.md").read_text())) == {RELEASE}
+    assert set(re.findall(r"trilogue[:-](\d+\.[\d.]*\d)", TEXT + (ROOT / "README.md").read_text())) == {RELEASE}
 
 
 def test_container_file_copies_all_sources_of_the_package() -> None:
     text = (DEPLOY / "Dockerfile").read_text()
     copied = {name for line in re.findall(r"^COPY (?:--\S+ )*(.+) \S+$", text, re.MULTILINE) for name in line.split()}
     folders = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["package-dir"].values()
-    assert copied == {"pyproject.toml", PROJECT["readme"], *PROJECT["license-files"], *folders}
+    assert copied == {"pyproject.toml", PROJECT["readme"], *PROJECT["license-files"], *folders, "${APP}"}
+    [folder] = re.findall(r"^ARG APP=(.+)$", text, re.MULTILINE)
+    assert isinstance(runpy.run_path(str(ROOT / folder / "app.py"))["app"], App)
 
 
 def test_the_ray_up_cluster_file_matches_the_ray_schema() -> None:
@@ -73,31 +77,31 @@ def test_the_ray_up_cluster_file_matches_the_ray_schema() -> None:
 
 def test_trilogue_commands_in_the_deployment_files_use_only_existing_options() -> None:
     commands = typer.main.get_command(app).commands  # type: ignore[attr-defined]
-    lines = re.findall(r"^(?:Exec\w+=\S+/|\s*entrypoint: .*?)trilogue ([^;\n]+)", TEXT, re.MULTILINE)
+    lines = re.findall(r"^(?:Exec\w+=\S+/|\s*until )trilogue ([^;\n]+)", TEXT, re.MULTILINE)
     for name, *arguments in map(shlex.split, lines):
         commands[name].make_context(name, arguments)  # This raises for an unknown option.
     assert sorted(line.split()[0] for line in lines) == ["backup", "down", "node", "up", "up", "up"]
 
 
-def test_each_store_pod_has_its_own_worker_group_disk_and_node() -> None:
+def test_each_store_pod_has_its_own_group_disk_and_zone_and_only_one_may_be_evicted() -> None:
     groups = named("RayCluster")["trilogue"]["spec"]["workerGroupSpecs"]
     assert {group[number] for group in groups for number in ("replicas", "minReplicas", "maxReplicas")} == {1}
-    claims = [volume["persistentVolumeClaim"]["claimName"] for pod in pods() for volume in pod["volumes"]]
+    claims = [pod["volumes"][0]["persistentVolumeClaim"]["claimName"] for pod in pods()]
     assert sorted(claims) == sorted(named("PersistentVolumeClaim"))
-    for pod in pods():
+    zones = [group["labels"]["ray.io/availability-zone"] for group in groups]
+    assert [*dict.fromkeys(pod["nodeSelector"]["topology.kubernetes.io/zone"] for pod in pods()[1:])] == zones
+    assert named("PodDisruptionBudget")["trilogue"]["spec"]["minAvailable"] == len(groups) - 1
+
+
+def test_other_worker_groups_get_no_stores_clients_or_disruption_budget() -> None:
+    stores = {"ray.io/cluster": "trilogue", "trilogue": "store"}
+    head, *others = pods()
+    assert " --on trilogue=store " in head["containers"][0]["args"][0]
+    assert named("Service")["trilogue"]["spec"]["selector"] == stores
+    assert named("PodDisruptionBudget")["trilogue"]["spec"]["selector"] == {"matchLabels": stores}
+    for pod in others:
         [apart] = pod["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
-        assert apart["labelSelector"]["matchLabels"] == {"ray.io/cluster": "trilogue"}
-        [mount] = pod["containers"][0]["volumeMounts"]
-        assert f"--data {mount['mountPath']} " in named("RayJob")["trilogue-up"]["spec"]["entrypoint"]
-        assert {"name": "RAY_worker_niceness", "value": "0"} in pod["containers"][0]["env"]
-
-
-def test_the_ray_head_points_to_its_redis_server() -> None:
-    address = named("RayCluster")["trilogue"]["spec"]["gcsFaultToleranceOptions"]["redisAddress"]
-    name = address.partition(":")[0]
-    service = named("Service")[name]
-    assert address == f"{name}:{service['spec']['ports'][0]['port']}"
-    assert service["spec"]["selector"] == named("StatefulSet")[name]["spec"]["template"]["metadata"]["labels"]
+        assert apart["labelSelector"] == {"matchLabels": stores}
 
 
 def test_the_manual_gives_clients_the_ports_of_a_name_that_resolves_to_every_pod() -> None:
@@ -105,14 +109,7 @@ def test_the_manual_gives_clients_the_ports_of_a_name_that_resolves_to_every_pod
     assert service["clusterIP"] == "None"
     assert "ray.io/node-type" not in service["selector"]
     address = ",".join(f"trilogue:{one['port']}" for one in service["ports"])
-    assert f"`TRILOGUE_ADDRESS={address}`" in (ROOT / "docs/operations.md").read_text()
-
-
-def test_the_manual_deletes_redis_only_after_the_ray_cluster() -> None:
-    """One `kubectl delete` would remove all its files' objects at once."""
-    commands = re.findall(r"kubectl delete ([^`#\n]+)", (ROOT / "docs/operations.md").read_text())
-    files = [names for command in commands if (names := re.findall(r"kuberay/(\S*)", command))]
-    assert files == [["cluster.yaml"], ["redis.yaml"]]
+    assert f"`TRILOGUE_ADDRESS={address}`" in (ROOT / "docs/kubernetes.md").read_text()
 
 
 def test_the_service_restarts_after_a_clean_exit_of_the_raylet():

@@ -68,7 +68,7 @@ PRIVATE_FILES: Final = (
     "/run.json",
     "/cluster.json",
     "/apps.json",
-    "/gateway.json",
+    "/gateway-*.json",
     "/store-[0-9]*/",
     "/logs/",
 )

@@ -207,7 +207,7 @@ def up(
     ):
         if apps:
             remembered_apps.check_deployable(settings.data)
-        moved = ray_move.move_actors_and_gateways(settings, ray_address, timeout, progress) if move else None
+        moved = ray_move.move_actors_and_gateways(settings, ray_address, apps, timeout, progress) if move else None
         result = up_down.up(settings, ray_address, timeout, progress)
         if http:
             result = result._replace(http=gateway.replace_gateway_actor(result.run, options))

@@ -15,7 +15,9 @@ from trilogue.actors.protocol.errors import LaunchError, Unavailable, UsageError
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cli.operations import remembered_apps
-from trilogue.cli.operations.gateway_launcher import create_gateway_actor, url_of
+from trilogue.cli.operations.gateway_launcher import create_gateway_actor, is_installed, url_of
+from trilogue.cli.operations.remembered_apps import RememberedApp
+from trilogue.client.extras import install_advice
 from trilogue.cluster.config.quantities import SettingsWarning, warn
 from trilogue.cluster.config.settings import Settings
 from trilogue.cluster.files import make_directory, write_whole
@@ -23,14 +25,14 @@ from trilogue.cluster.locate import LocatedSystem, ask, wait_for
 from trilogue.cluster.machines import adopt, living_nodes, on_each
 from trilogue.cluster.on_ray import former_processes
 from trilogue.cluster.on_ray.head import AUTO, join
-from trilogue.cluster.on_ray.moving import RayMove, responding_system
+from trilogue.cluster.on_ray.moving import RayMove, leave_former_ray, responding_system
 from trilogue.cluster.on_ray.startup import start_lock
 from trilogue.cluster.status import gather_running, session_actors_in
 from trilogue.cluster.terminal import Progress, run
 
 
 def move_actors_and_gateways(
-    settings: Settings, ray_address: str | None, timeout_s: float, progress: Progress
+    settings: Settings, ray_address: str | None, apps: list[RememberedApp] | None, timeout_s: float, progress: Progress
 ) -> RayMove | None:
     """Begin or continue the move. Return None if the system is not running. Raises `UsageError` or `LaunchError`."""
     if ray_address is None or ray_address == AUTO:
@@ -42,21 +44,30 @@ def move_actors_and_gateways(
         adopt(settings.data, living_nodes())
         if not (settings.data / "cluster.json").exists():
             raise UsageError(f"no node of the Ray at {ray_address} has a system in {settings.data}: check --data")
+        _fetch_apps(settings.data / remembered_apps.FILE)
         if (known := responding_system(settings.data)) is None:
+            leave_former_ray(settings.data)
             return None
         move = RayMove(settings, known, ray_address, timeout_s, progress)
-        _fetch_apps(move, settings.data / remembered_apps.FILE)
+        if apps is None:
+            remembered_apps.check_directories(settings.data)
+        if _former_gateways(move) and not is_installed():
+            raise UsageError(f"the system's gateways need more packages: {install_advice('http')}")
         move.move_actors()
-        for host, gateway in sorted(on_each(move.nodes, former_processes.former_gateway, known.data).items()):
-            if gateway is not None:
-                progress(f"moving the gateway on {host}")
-                _move_gateway(move, host, gateway, timeout_s)
+        for host, gateway in _former_gateways(move):
+            progress(f"moving the gateway on {host}")
+            _move_gateway(move, host, gateway, timeout_s)
         return move
 
 
-def _fetch_apps(move: RayMove, path: Path) -> None:
+def _former_gateways(move: RayMove) -> list[tuple[str, former_processes.ActorProcess]]:
+    found = on_each(move.nodes, former_processes.former_gateway, move.run_file.data)
+    return [(host, gateway) for host, gateway in sorted(found.items()) if gateway is not None]
+
+
+def _fetch_apps(path: Path) -> None:
     """This machine may be a new one, which does not know the remembered apps."""
-    if not path.exists() and (found := [*filter(None, on_each(move.nodes, former_processes.content_of, path).values())]):
+    if not path.exists() and (found := [*filter(None, on_each(living_nodes(), former_processes.content_of, path).values())]):
         write_whole(path, found[0])
 
 

@@ -54,6 +54,15 @@ def check_deployable(data: Path) -> None:
         _check_ray(run)
 
 
+def check_directories(data: Path) -> None:
+    """Raise `LaunchError` if this machine lacks the directory of a remembered app."""
+    for app in _read(data):
+        if not os.access(app.directory, os.R_OK | os.X_OK):
+            raise LaunchError(
+                f"{app.target} was started in {app.directory}, which cannot be read here: use another machine, or pass --app"
+            )
+
+
 def _check_ray(run: RunFile) -> None:
     if not (run.ray.address and (run.ray.session_id or not run.ray.temp_dir)):
         raise LaunchError(

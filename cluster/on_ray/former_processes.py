@@ -21,7 +21,6 @@ from trilogue.actors.text_files import read_text
 from trilogue.client.connection.projects import run_file as user_run_file
 from trilogue.cluster.files import RunFile, data_run_file, read_run_file, write_whole
 
-GATEWAY_FILE: Final = "gateway.json"
 EXIT_S_MAX: Final = 10.0
 WORKER_TITLE: Final = "ray::Worker"
 
@@ -77,16 +76,20 @@ def former_workers(names: Sequence[str]) -> list[str]:
     return found
 
 
+def _gateway_file(data: str) -> Path:
+    return Path(data, f"gateway-{socket.gethostname()}.json")  # Machines may share the data directory.
+
+
 def note_gateway(data: str, port: int, options: Mapping[str, Any]) -> None:
     """Record that this process is the machine's gateway, so that a move can start it again with the same options."""
     with contextlib.suppress(DirectoryUnusable):  # A gateway must also start on a full disk.
-        write_whole(Path(data, GATEWAY_FILE), json.dumps(ActorProcess(os.getpid(), port, options)._asdict()).encode())
+        write_whole(_gateway_file(data), json.dumps(ActorProcess(os.getpid(), port, options)._asdict()).encode())
 
 
 def noted_gateway(data: str) -> ActorProcess | None:
     """Return the gateway that was last started on this machine. It may have exited."""
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-        fields = json.loads(read_text(Path(data, GATEWAY_FILE)))
+        fields = json.loads(read_text(_gateway_file(data)))
         return ActorProcess(int(fields["pid"]), int(fields["port"]), dict(fields["options"]))
     return None
 

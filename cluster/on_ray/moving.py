@@ -20,7 +20,7 @@ from trilogue.actors.net.addresses import join_address, split_address
 from trilogue.actors.protocol.errors import LaunchError, Unavailable
 from trilogue.client.connection.discovery import SUPERVISORS
 from trilogue.cluster import files, machines
-from trilogue.cluster.config.placement import RayNode, machine_of
+from trilogue.cluster.config.placement import RayNode, fitting, machine_of
 from trilogue.cluster.config.settings import ANY_HOST, Settings, settings_of
 from trilogue.cluster.files import SUPERVISOR, ClusterRecord, Desired, RayRun, RunFile
 from trilogue.cluster.locate import LocatedSystem
@@ -50,6 +50,22 @@ def responding_system(data: Path) -> RunFile | None:
     stores = {name: join_address(host, places.ports.get(name, 0)) for name, host in places.hosts.items()}
     known = replace(known, actors=stores | known.actors)
     return known if is_responding(known) else None
+
+
+def leave_former_ray(data: Path) -> None:
+    """Keep a former Ray from restarting a system that is down, and is about to be started on the connected Ray."""
+    record = _read_record(data)
+    if record.places is not None and not record.unmigrated and _record_on_this_ray(data, record.name) is None:
+        files.write_record(data, _with_one_more_move(record))
+
+
+def _with_one_more_move(record: ClusterRecord) -> ClusterRecord:
+    return record._replace(ray_moves=record.ray_moves + 1, changes=record.changes + 1)
+
+
+def _record_on_this_ray(data: Path, name: str) -> ClusterRecord | None:
+    found = find_desired(settings_of(data=data, name=name), data_is_given=True)
+    return found[0].record if found is not None else None
 
 
 def unsettled(status: SystemStatus, hosts: set[str]) -> str:
@@ -122,6 +138,10 @@ class RayMove:
                 f"the Ray at {self.run_file.ray.address} has no node on {', '.join(absent)}: start one beside the old node, "
                 "which must keep running"
             )
+        homes = {self._host_of(one) for one in stores_in(actors).values()} - {*self.record.drained}
+        if unfit := sorted(homes - {node.host for node in fitting(self.record, self.nodes)}):
+            labels = " and ".join(self.record.on)
+            raise LaunchError(f"the new nodes on {', '.join(unfit)} lack {labels}: give them the options of the old nodes")
         on_each(self._nodes_on(*hosts), machines.check_tls, self.record)
         for host in sorted(hosts):
             own = {name: _process_of(one) for name, one in actors.items() if self._host_of(one) == host}
@@ -134,8 +154,8 @@ class RayMove:
 
     def _has_supervisor(self) -> bool:
         """Return whether this Ray has a Supervisor of the latest move, which then only has to be continued."""
-        found = find_desired(settings_of(data=self._settings.data, name=self.record.name), data_is_given=True)
-        return found is not None and found[0].record.ray_moves >= self.record.ray_moves
+        found = _record_on_this_ray(self._settings.data, self.record.name)
+        return found is not None and found.ray_moves >= self.record.ray_moves
 
     def _begin(self) -> None:
         """Take step 1, and create the first new Supervisor."""
@@ -146,8 +166,7 @@ class RayMove:
         settings, actors = self._settings, self._first["actors"]
         credentials = credentials_for_running(settings, self.record)
         machines.adopt(settings.data, self.nodes)
-        record = _read_record(settings.data)
-        self.record = record = record._replace(ray_moves=record.ray_moves + 1, changes=record.changes + 1)
+        self.record = record = _with_one_more_move(_read_record(settings.data))
         token = self.run_file.token()
         own = next(iter(stores_in(actors).values()), next(iter(actors.values())))
         host = ANY_HOST[0] if self._host_of(own) == machine_of(own["address"]) else split_address(own["address"])[0]

@@ -74,7 +74,8 @@ def _check_token() -> None:
     path = Path(os.environ.get("RAY_AUTH_TOKEN_PATH") or Path.home() / ".ray" / "auth_token")
     if not os.environ.get("RAY_AUTH_TOKEN") and not (os.access(path, os.R_OK) and path.stat().st_size):
         raise LaunchError(
-            f"Ray's token is missing: run `ray get-auth-token --generate` on one machine, and copy it to {path} on the others"
+            f"Ray's token is missing, or this user cannot read it: run `ray get-auth-token --generate` on one machine, and "
+            f"copy it to {path} on the others"
         )
 
 

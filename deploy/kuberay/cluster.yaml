@@ -7,10 +7,9 @@ kind: RayCluster
 metadata: {name: trilogue}
 spec:
   rayVersion: 2.61.0
-  authOptions: {mode: token} # `auth_token` in the Secret "trilogue"
+  authOptions: {mode: token, secretName: trilogue} # its key `auth_token`
   headGroupSpec:
-    rayStartParams: &no-other-work # Without fixed ports, a raylet aborts if its agents start slowly.
-      {num-cpus: "0", object-store-memory: "100000000", dashboard-agent-grpc-port: "9101", runtime-env-agent-port: "9102"}
+    rayStartParams: {num-cpus: "0", include-dashboard: "false"} # only Ray jobs need the dashboard
     template:
       spec:
         securityContext: &user {fsGroup: 100, fsGroupChangePolicy: OnRootMismatch} # the group of the image's user
@@ -53,7 +52,7 @@ spec:
     minReplicas: 1
     maxReplicas: 1
     labels: {trilogue: store, ray.io/availability-zone: &zone-1 zone-a} # write your zones here
-    rayStartParams: *no-other-work
+    rayStartParams: &stores-only {num-cpus: "0", object-store-memory: "100000000"} # keeps other work of Ray out of this pod
     template:
       spec:
         nodeSelector: {topology.kubernetes.io/zone: *zone-1} # if you have spot nodes, also select the others here
@@ -90,7 +89,7 @@ spec:
     minReplicas: 1
     maxReplicas: 1
     labels: {trilogue: store, ray.io/availability-zone: &zone-2 zone-b}
-    rayStartParams: *no-other-work
+    rayStartParams: *stores-only
     template:
       spec:
         nodeSelector: {topology.kubernetes.io/zone: *zone-2}
@@ -103,7 +102,7 @@ spec:
     minReplicas: 1
     maxReplicas: 1
     labels: {trilogue: store, ray.io/availability-zone: &zone-3 zone-c}
-    rayStartParams: *no-other-work
+    rayStartParams: *stores-only
     template:
       spec:
         nodeSelector: {topology.kubernetes.io/zone: *zone-3}

@@ -6,7 +6,7 @@ pods=$(kubectl get pods -l ray.io/cluster=trilogue,trilogue=store -o jsonpath='{
 namespace=$(kubectl get raycluster trilogue -o jsonpath='{.metadata.namespace}')
 
 until_whole() {
-    echo "waiting until a store pod may be evicted"
+    echo "waiting until the copies are apart. If a new pod does not start, correct and apply the files, and delete that pod"
     kubectl wait pdb/trilogue --for=jsonpath='{.status.disruptionsAllowed}'=1 --timeout=24h >/dev/null
 }
 

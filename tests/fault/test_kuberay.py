@@ -87,13 +87,14 @@ class Cluster:
         return "\n".join([self.plane.kubectl("get", "pods", "-o", "wide"), *logs])
 
 
-@pytest.fixture
-def cluster(tmp_path):
-    (tmp_path / "app.py").write_text("from local_system.steady_caller import app\n")
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    app = tmp_path_factory.mktemp("app")
+    (app / "app.py").write_text("from local_system.steady_caller import app\n")
     with contextlib.ExitStack() as stack:
         machines = stack.enter_context(Machines(CLIENTS))
         plane = stack.enter_context(ControlPlane(machines.root))
-        cluster = Cluster(plane, machines, stack.enter_context(Kubelets(plane, machines, tmp_path)))
+        cluster = Cluster(plane, machines, stack.enter_context(Kubelets(plane, machines, app)))
         yield cluster
         assert cluster.user.check()["wrong"] == []
 

@@ -85,7 +85,7 @@ class Kubelets:
         self._off.remove(node)
 
     def _run(self):
-        while not self._is_over.wait(2 * LOOK_S):
+        while not self._is_over.wait(4 * LOOK_S):
             with self._lock:
                 for one in self.plane.items(PODS):
                     self._follow(one)

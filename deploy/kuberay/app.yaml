@@ -4,6 +4,7 @@ kind: Deployment
 metadata: {name: trilogue-app}
 spec:
   replicas: 2
+  minReadySeconds: 30 # a worker has no readiness probe, so give a new one time to start before an old one stops
   selector: {matchLabels: {app: trilogue-app}}
   template:
     metadata: {labels: {app: trilogue-app}}

@@ -80,6 +80,9 @@ async def _dial_any(host: str, port: int, new_connection: Callable[[], Connectio
     if _is_ip_address(host):
         return await _dial(host, port, new_connection)
     found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    ip_addresses = [*dict.fromkeys(str(address[0]) for *_, address in found)]
+    if len(ip_addresses) == 1:
+        return await _dial(ip_addresses[0], port, new_connection)
     opened: list[Connection] = []
 
     async def attempt(ip_address: str) -> Connection:
@@ -91,7 +94,6 @@ async def _dial_any(host: str, port: int, new_connection: Callable[[], Connectio
 
     chosen = None
     try:
-        ip_addresses = dict.fromkeys(str(address[0]) for *_, address in found)
         chosen = await first_response((partial(attempt, one) for one in ip_addresses), NEXT_ADDRESS_S)
     except Unavailable as error:
         raise error.__cause__ or error from None

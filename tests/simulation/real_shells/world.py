@@ -331,6 +331,9 @@ class Process(asyncio.AbstractEventLoop):
     async def create_server(self, protocol_factory: Any, host: Any = None, port: Any = None, **_: Any) -> Any:
         return self._network.listen(self, protocol_factory, host, port)
 
+    async def getaddrinfo(self, host: Any, port: Any, **_: Any) -> Any:
+        return [(None, None, 0, "", (host, port))]  # The simulated network uses a machine's name as its address.
+
     async def create_connection(self, protocol_factory: Any, host: Any = None, port: Any = None, **_: Any) -> Any:
         transport = await self._network.connect(self, host, port)
         protocol = protocol_factory()

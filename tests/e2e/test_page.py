@@ -546,7 +546,8 @@ def test_hostile_html_and_odd_values_are_shown_as_text(device: Device, room: Roo
     expect(page.locator(".sender").first).to_have_text(html)
     page.goto(device.address(session=html))
     expect(page.get_by_role("heading", name=html)).to_be_visible()
-    expect(page.get_by_role("link", name=html)).to_be_visible()
+    # Each link has the text: one as the session's name, and the other as the preview of its last message.
+    expect(page.get_by_role("link", name=html)).to_have_count(2)
     expect(page.locator("b, img[src=x]")).to_have_count(0)
 
 

@@ -182,6 +182,7 @@ class StoredPartitionStatus(TypedDict):
     last_index: int
     committed_upto: int
     certain: bool
+    bytes: NotRequired[int]  # an estimate
 
 
 class StoreStatus(ProcessStatus):

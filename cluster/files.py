@@ -27,7 +27,7 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.config import NOBODY, Credentials, by_name, made_of
 from trilogue.actors.journal.media.redis_address import is_redis
-from trilogue.actors.journal.media.reserve_file import make_room_in
+from trilogue.actors.journal.media.reserve_file import NO_SPACE, make_room_in
 from trilogue.actors.net.tokens import read_token
 from trilogue.actors.protocol.errors import (
     DirectoryUnusable,
@@ -175,10 +175,14 @@ class ClusterRecord(NamedTuple):
     def layouts(self) -> Layouts:
         return Layouts.of(self.divisions, self.partitions)
 
+    @property
+    def is_from_backup(self) -> bool:
+        """Whether this is a backup, or restored data that has not started yet. Only these have changes and no places."""
+        return self.places is None and self.changes > 0
+
     def started_at(self, places: Places) -> ClusterRecord:
-        """Return the record for a start at these places. Only a backup has been started before and yet has no places."""
-        is_backup = self.places is None and self.changes > 0
-        restore_id = secrets.token_hex(8) if is_backup else self.restore_id
+        """Return the record for a start at these places."""
+        restore_id = secrets.token_hex(8) if self.is_from_backup else self.restore_id
         return self._replace(places=places, changes=self.changes + 1, restore_id=restore_id)
 
     def with_layouts(self, layouts: Layouts) -> ClusterRecord:
@@ -510,7 +514,8 @@ def write_whole(path: Path, content: bytes, mode: int = 0o644) -> None:
             raise
         sync(path.parent)
     except OSError as error:
-        raise DirectoryUnusable(f"cannot write {path}: {error.strerror}; make {path.parent} writable") from None
+        advice = "free some space or inodes there" if error.errno in NO_SPACE else f"make {path.parent} writable"
+        raise DirectoryUnusable(f"cannot write {path}: {error.strerror}; {advice}") from None
 
 
 def sync(path: str | os.PathLike[str]) -> None:

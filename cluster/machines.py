@@ -17,12 +17,12 @@ import os
 import sys
 import tempfile
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from trilogue.actors.config import by_name
+from trilogue.actors.config import Credentials, by_name
 from trilogue.actors.net.tls import check_actors_files
 from trilogue.actors.protocol.errors import (
     DataError,
@@ -35,10 +35,12 @@ from trilogue.actors.protocol.errors import (
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.text_files import read_text
 from trilogue.client.connection.ray_calls import call_ray
+from trilogue.cluster.backups import first_start
 from trilogue.cluster.backups.manifest import FOLDER
 from trilogue.cluster.backups.places import Directory
 from trilogue.cluster.backups.restoring import restore_in_place
 from trilogue.cluster.config.placement import RayNode, homes_for, machine_name, own_directory
+from trilogue.cluster.config.settings import Settings
 from trilogue.cluster.files import (
     ClusterRecord,
     RunFile,
@@ -165,33 +167,45 @@ def adopt(data: Path, nodes: Sequence[RayNode]) -> None:
     if not known:
         return
     host = max(known, key=lambda host: known[host].rank)
-    newest = known[host]
     for other, system in known.items():
-        if system.record.cluster != newest.record.cluster:
+        if system.record.cluster != known[host].record.cluster:
             raise SettingsDiffer(
                 f"{data} on {other} and on {host} hold different systems: name another directory with --data, or move one away"
             )
-    _check_backup_is_alone(data, known, nodes)
+    candidates = _of_the_copy_with_stores(data, known, nodes)
+    newest = max(candidates, key=lambda system: system.rank)
     own = system_in(str(data))
-    if own is None or own.rank < newest.rank:
+    if own is None or own.rank < newest.rank or _copy_of(own.record) != _copy_of(newest.record):
         restore_in_place(data)  # A backup's files must not change before they are checked.
         keep(str(data), newest)
 
 
-def _check_backup_is_alone(data: Path, known: Mapping[str, System], nodes: Sequence[RayNode]) -> None:
-    """Raise `SettingsDiffer` if one machine has a backup or its restored data, and another one has the original's stores.
+def _copy_of(record: ClusterRecord) -> str | None:
+    """Return what tells a restored system from its original: the restore id, or None before its first start."""
+    return None if record.is_from_backup else record.restore_id
 
-    Those stores have compacted their frames on the strength of later ones, which the restored logs will not have.
+
+def _of_the_copy_with_stores(data: Path, known: Mapping[str, System], nodes: Sequence[RayNode]) -> list[System]:
+    """Return the records of the copy of the system that has stores. Raises `SettingsDiffer` if two copies have some.
+
+    Former stores have compacted their frames on the strength of later ones, which the restored logs will not have. A former
+    record would name the wrong stores.
     """
-    backups = [host for host, system in known.items() if system.record.places is None and system.record.changes]
-    for host, system in known.items():
-        if backups and system.record.places is not None:
-            stores = stores_on(system.record, data, nodes)
-            if stores.get(host) and (holder := next((one for one in backups if FOLDER in stores.get(one, ())), None)):
-                raise SettingsDiffer(
-                    f"{data} on {holder} is from a backup, and {data} on {host} still has the system's former stores: "
-                    "to restore the backup, move the former data away on all machines; otherwise move the backup away"
-                )
+    if len({_copy_of(system.record) for system in known.values()}) == 1:
+        return list(known.values())
+    holders = {
+        _copy_of(system.record): host
+        for host, system in known.items()
+        if stores_on(system.record, data, [node for node in nodes if node.host == host]).get(host)
+    }
+    if len(holders) > 1:
+        # A backup comes first, and a system that was never restored last.
+        restored, *_, former = (holders[copy] for copy in sorted(holders, key=lambda copy: (copy is not None, copy == "")))
+        raise SettingsDiffer(
+            f"{data} on {restored} is from a backup, and {data} on {former} still has the system's former stores, or those of "
+            "another restore: move the data that you do not want away, on all machines"
+        )
+    return [system for system in known.values() if not holders or _copy_of(system.record) in holders]
 
 
 def system_in(data: str) -> System | None:
@@ -236,15 +250,39 @@ def note(known: RunFile) -> None:
     known.write(data_run_file(Path(known.data)))
 
 
+@contextlib.contextmanager
+def placing_restored_store(
+    record: ClusterRecord, settings: Settings, credentials: Credentials, nodes: Sequence[RayNode]
+) -> Iterator[None]:
+    """At the first start of a backup, take its store to where the record says (``first_start``). The block writes the record.
+
+    Raises `DataError`, or `LaunchError` if no machine has that store.
+    """
+    if not record.is_from_backup:
+        yield
+        return
+    data = str(settings.data)
+    has_store = on_each(nodes, first_start.check_directories, data, record)
+    holder = sorted(
+        (node for node in nodes if has_store.get(node.host)), key=lambda node: node.host != machine_name(this_host())
+    )
+    if not holder:
+        raise LaunchError(f"{data} is from a backup, but no machine that responds has its {FOLDER}: restore the backup again")
+    if not (settings.data / FOLDER).exists():  # The backup is on another machine.
+        on_each(holder[:1], restore_backup_in, data, timeout_ms=RESTORE_WAIT_MS)
+    arguments = data, record, credentials, settings.allow_tmpfs
+    if not on_each(holder[:1], first_start.copy_restored_store, *arguments, timeout_ms=RESTORE_WAIT_MS):
+        raise LaunchError(f"{holder[0].host}, which has the restored store, does not respond: start the system again")
+    yield
+    on_each(holder[:1], first_start.remove_restored_store, data, record)
+
+
 def find_stores(record: ClusterRecord, data: Path, nodes: Sequence[RayNode]) -> dict[str, str]:
     """Return {store: machine that has its directory}. Raises `LaunchError` if a store has two directories.
 
     A store on a shared file system stays on its machine, or else goes to the one with the fewest stores.
     """
     results = stores_on(record, data, nodes)
-    if record.places is None and record.changes and not (data / FOLDER).exists():  # The backup is on another machine.
-        holders = [node for node in nodes if FOLDER in results.get(node.host, ())]
-        on_each(holders[:1], restore_backup_in, str(data), timeout_ms=RESTORE_WAIT_MS)
     before = record.places.hosts if record.places is not None else {}
     shared_with = functools.cache(lambda directory: sharing(directory, nodes))
     usable = {node.host for node in homes_for(record, nodes)}

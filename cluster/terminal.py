@@ -153,6 +153,11 @@ def stop_once() -> None:
     sys.unraisablehook = _on_unraisable
 
 
+def is_stopping() -> bool:
+    """Return whether a signal has stopped the command. A thread that blocks for long must poll this."""
+    return _Stop.first_s is not None
+
+
 def _on_unraisable(unraisable: Any) -> None:
     """Repeat a signal whose exception Python had to discard, as it does in `__del__` and in the imports of some extensions."""
     if unraisable.exc_type is not KeyboardInterrupt or _Stop.first_s is None:

@@ -185,6 +185,7 @@ class StoreActor:
                     "last_index": state.last_index,
                     "committed_upto": state.committed_upto,
                     "certain": state.certain,
+                    "bytes": places.estimated_bytes() if (places := self._held.places.get(partition)) is not None else 0,
                 }
                 for partition, state in sorted(self._held.state.partitions.items())
                 if partition in self._logs
@@ -197,6 +198,8 @@ class StoreActor:
         if self._journal is None:
             return "opening its journal"
         what = "memory of its server" if self._config.url else "disk space"
+        if self._space is not None and self._space.lacks_inodes:
+            return "full: it takes no new messages, because its disk has no inodes left; delete some files there"
         if self._full:
             return f"full: it serves reads only; free some {what}"
         if self._space is not None and self._space.is_full:

@@ -35,6 +35,7 @@ _MOVED_AT_ONCE = 1024
 _ROW_FRAMES_MAX = 128
 _ROW_GAP_BYTES_MAX = 32 * 1024  # Reading across a gap of this size is cheaper than another system call.
 _SUMMED_AT_ONCE = 4096  # Frame sizes are summed and cached in groups of this many. Must be a power of two.
+_SAMPLED_FRAMES_MAX: Final = 8192
 _new = tuple.__new__
 
 
@@ -65,6 +66,11 @@ class PackedPositions(FrameTable):
     def segments(self) -> set[int]:
         """Return the segments in which the positions lie."""
         return {where >> _OFFSET_BITS for where in self._where.plain()}
+
+    def estimated_bytes(self) -> int:
+        """Return the frames' total size. For a long log it comes from a sample, so that the event loop is not delayed."""
+        stride = len(self._sizes) // _SAMPLED_FRAMES_MAX | 1
+        return sum(self._sizes.sample(stride)) * stride * ALIGNMENT
 
     def positions(self) -> Iterator[Position]:
         """Yield the position of each frame or span, in order."""
@@ -216,6 +222,11 @@ class FramePositions:
     def segments(self) -> set[int]:
         """Return the segments that have any of the frames."""
         return self._chain.segments().union(*(places.segments() for _, places in self._older))
+
+    def estimated_bytes(self) -> int:
+        """Return the approximate size of the frames."""
+        with self._lock:
+            return self._chain.estimated_bytes() + sum(places.estimated_bytes() for _, places in self._older)
 
     def in_segment(self, segment: int) -> Iterator[int]:
         """Yield the indexes of the chain's frames in this segment. Slow: scans all frames."""

@@ -9,7 +9,7 @@ from trilogue.actors.config import StoreConfig
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.format.wire_messages import SPACE_SINCE, MessageType
-from trilogue.actors.protocol.replication.disk_space import SpaceReport, is_full, window_bytes
+from trilogue.actors.protocol.replication.disk_space import SpaceReport, is_full, lacks_inodes, window_bytes
 from trilogue.actors.protocol.storage.store_state import BackfillRequestEvent, Event
 from trilogue.actors.store.compactor import Compactor
 from trilogue.actors.store.contents import StoreContents
@@ -22,6 +22,7 @@ class SpaceKeeper:
 
     def __init__(self, config: StoreConfig, journal: Journal, held: StoreContents, compactor: Compactor) -> None:
         self.is_full = False
+        self.lacks_inodes = False
         self.total_bytes: int | None = None  # None if space is unlimited.
         self._config = config
         self._journal = journal
@@ -83,11 +84,13 @@ class SpaceKeeper:
         if usage is None:
             return SpaceReport(used_bytes=used_bytes)
         self._disk = min(usage.stores, default=None)
-        full_disk = self._describe() if is_full(usage, was_full=self.is_full) else ""
+        self.lacks_inodes = lacks_inodes(usage.free_inodes, was_full=self.lacks_inodes)
+        full_disk = self._describe() if self.lacks_inodes or is_full(usage, was_full=self.is_full) else ""
         return SpaceReport(full_disk, window_bytes(usage, logs), used_bytes, max(0, usage.free_bytes))
 
     def _describe(self) -> str:
         config = self._config
         if config.url:
             return f"the Redis server of {config.name} is full ({self._journal.status().get('url')})"
-        return f"the disk of {config.name} is full ({config.directory} on {socket.gethostname()})"
+        cause = "no inodes are left for " if self.lacks_inodes else ""
+        return f"the disk of {config.name} is full ({cause}{config.directory} on {socket.gethostname()})"

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta
+from fractions import Fraction
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -11,9 +14,11 @@ import typer
 
 from trilogue.actors.protocol.errors import Unavailable, UsageError, counted
 from trilogue.cli.commands.declaring import Commands
-from trilogue.cli.commands.options import Address, Data, Json, flag, named_by, named_path, option, warn_deprecated
+from trilogue.cli.commands.options import Address, Data, Json, flag, named_by, named_path, option, time_option, warn_deprecated
 from trilogue.cli.commands.output import PROBLEMS_SHOWN, console, end_with, print_lines, progress_bars, steps_with_bar
 from trilogue.client.paths import absolute_data_path
+from trilogue.cluster.config.keep_rules import NONE
+from trilogue.cluster.config.quantities import KEEP_S_MAX, parse_duration, time_text
 from trilogue.cluster.locate import locate
 from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, size
 from trilogue.cluster.urls import shown_url
@@ -80,14 +85,31 @@ def backup(
     address: Address = None,
     data: Data = None,
     json: Json = False,
+    keep_for: Annotated[
+        str | None,
+        option("TIME", "Keep each run's state for TIME (7d, 36h). Stays in force for the place until changed or `none`."),
+    ] = None,
 ) -> None:
     from trilogue.cluster.backups.writing import open_place, write_backup
 
+    keep_s = None if keep_for is None else _kept_seconds(keep_for)
     state = f"any earlier backup in {shown_url(to)} is intact: repeat the command"
     with reporting_interruption("copying", state), progress_bars() as bars:
-        report = run(write_backup(locate(address, data), open_place(to), bars))
+        report = run(write_backup(locate(address, data), open_place(to), bars, keep_s))
     _print_warnings(report)
     end_with(report, json, _print_backed_up)
+
+
+def _kept_seconds(text: str) -> int:
+    if text.strip().lower() == NONE:
+        return 0
+    try:
+        seconds, cause = parse_duration(text), "that is out of range"
+    except ValueError as error:
+        seconds, cause = Fraction(0), str(error)
+    if not 1 <= seconds <= KEEP_S_MAX:
+        raise UsageError(f"--keep-for {text!r}: write how long, as in 7d or 36h, or `{NONE}` to keep only one state ({cause})")
+    return math.ceil(seconds)
 
 
 def _print_warnings(report: dict[str, Any]) -> None:
@@ -97,6 +119,11 @@ def _print_warnings(report: dict[str, Any]) -> None:
 def _print_backed_up(report: dict[str, Any]) -> None:
     frames = counted(sum(report["partitions"].values()), "frame")
     print_lines(f"{frames} ({size(report['bytes_in_all'])}) are in {report['to']}; this run wrote {size(report['bytes'])}")
+    if report["keep_s"]:
+        held = f"{counted(len(report['states']), 'state')}, from {report['states'][0]} on"
+        print_lines(f"the place keeps each state for {time_text(report['keep_s'])}, and holds {held}")
+    else:
+        print_lines("the place keeps only one state, which each run replaces: to keep earlier ones, pass --keep-for 7d")
     print_lines(f"to restore, run `{shell_command_line('restore', report['to'], '--data', 'DIR')}`")
 
 
@@ -105,12 +132,14 @@ def restore(
     source: Annotated[str, typer.Argument(metavar="FROM", help="The backup: a directory or a URL.", parser=_named_place)],
     data: Annotated[Path, option("DIR", "An empty or new directory for the data.", "--data", parser=named_path)],
     json: Json = False,
+    at: Annotated[Any, time_option("Restore the newest state up to TIME: 2030-01-31T09:30Z, or an age such as 2h.")] = None,
 ) -> None:
     from trilogue.cluster.backups.restore import restore_backup
     from trilogue.cluster.backups.writing import open_place
 
+    until = datetime.now(UTC) - at if isinstance(at, timedelta) else at
     with reporting_interruption("restoring", "the backup is intact: repeat the command"), progress_bars() as bars:
-        report = restore_backup(open_place(source), absolute_data_path(data), bars)
+        report = restore_backup(open_place(source), absolute_data_path(data), bars, until)
     _print_warnings(report)
     end_with(report, json, _print_restored)
 
@@ -180,6 +209,8 @@ def _print_verified(report: dict[str, Any]) -> None:
     _print_problems(report)
     print_lines("verified: nothing damaged, lost, duplicated or out of order" if report["ok"] else "NOT OK: see above")
     if "backup" in report:
+        for state in report["states"] if len(report["states"]) > 1 else ():
+            print_lines(f"  state of {state['at']}: {size(state['bytes'])}, {'whole' if state['ok'] else 'NOT WHOLE'}")
         whole = f"this is a whole backup of {report['backup']}"
         print_lines(whole if report["ok"] else "copy the backup again, or use another one")
     elif report.get("offline") and not report["ok"]:

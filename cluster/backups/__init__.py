@@ -2,8 +2,10 @@
 
 ``manifest`` defines the files, ``places`` and ``remote_place`` read and write them, and ``pieces`` checks their frames.
 
-``writing`` copies the logs in rounds, each up to a ``cut``. ``log_source`` reads a log from its stores, ``planning`` selects
-the pieces to copy again, ``destination`` replaces the previous backup, and ``last_backup`` tells the system.
+``writing`` makes one run. ``succession`` decides whether the system may continue the place, and ``copying`` copies the logs in
+rounds, each up to a ``cut``. ``log_source`` reads a log from its stores, and ``planning`` selects the pieces to copy again.
+``destination`` adds the new state, ``history`` selects the earlier ones that stay, and ``last_backup`` tells the system.
 
-``checking`` verifies a backup. ``restore`` reads one, and ``restoring`` builds a store from it.
+``checking`` verifies a backup. ``restore`` reads one state, ``restoring`` builds a store from it, and ``first_start`` takes
+that store to the system's own disks or servers.
 """

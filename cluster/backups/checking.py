@@ -1,4 +1,4 @@
-"""`trilogue verify` for a backup: check each file against the manifest, and the logs like those of a store."""
+"""`trilogue verify` for a backup: check the files of all states against their manifests, and the newest logs like a store's."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from typing import Any, Final
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.layout import partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.cluster.backups.manifest import FOLDER, BackupManifest
-from trilogue.cluster.backups.pieces import evident_problems, read_piece
+from trilogue.cluster.backups.history import is_expired
+from trilogue.cluster.backups.manifest import FOLDER, BackupManifest, Piece, manifests_in, time_of
+from trilogue.cluster.backups.pieces import bad_copies, bad_pieces, read_piece
 from trilogue.cluster.backups.places import BackupPlace, read_manifest
 from trilogue.cluster.terminal import Bars
 from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
@@ -18,44 +19,88 @@ THE_BACKUP: Final = "the backup"
 
 
 def verify_backup(place: BackupPlace, bars: Bars) -> dict[str, Any]:
-    """Return a report with the keys of that for a stopped system, and `backup`: its time, or "" if that is unknown."""
+    """Return a report with the keys of that for a stopped system, and two more.
+
+    `backup` is the time of the newest state, or "" if that is unknown. `states` lists all readable states, the oldest first.
+    """
     started = time.monotonic()
-    findings = Findings()
+    check = _BackupCheck(place, bars)
+    findings = check.findings
     facts = {"cluster": "", "data": place.name, "partitions": 0, "stores": [FOLDER], "backup": ""}
-    files = place.files()
-    try:
-        manifest = read_manifest(place, files)
-    except Corrupt as error:
-        findings.add("damaged", THE_BACKUP, str(error))
-    else:
-        facts |= {"cluster": manifest.record.cluster, "partitions": len(manifest.logs), "backup": manifest.made_at}
-        findings.notes += filter(None, [manifest.doubt])
-        named = dict(evident_problems(place, manifest, files))
-        for path, problem in named.items():
-            findings.add("damaged" if path in files else "missing", THE_BACKUP, f"{path} {problem}")
-        _check_logs(place, manifest, set(named), findings, bars)
+    states = []
+    paths = manifests_in(check.files)
+    for number, path in enumerate(paths or [""]):
+        try:
+            manifest = read_manifest(place, path)
+        except Corrupt as error:
+            findings.add("damaged", THE_BACKUP, str(error))
+            continue
+        if number == 0:
+            facts |= {"cluster": manifest.record.cluster, "partitions": len(manifest.logs), "backup": manifest.made_at}
+            check.newest(manifest)
+        else:
+            bars.advance("earlier states", number, len(paths) - 1)
+        states.append({"at": manifest.made_at, "bytes": manifest.size, "ok": check.is_whole(manifest)})
     counts = {key: getattr(findings, key) for key in ("frames", "bytes", "messages", "skips", "sessions", "senders")}
     report = findings.report(time.monotonic() - started, **facts, counts=counts)
-    return report | {"offline": True, "damaged_files": {}, "mendable": False, "repairs": []}
+    return report | {"offline": True, "damaged_files": {}, "mendable": False, "repairs": [], "states": states[::-1]}
 
 
-def _check_logs(place: BackupPlace, manifest: BackupManifest, named: set[str], findings: Findings, bars: Bars) -> None:
-    """Check each log up to its first bad piece, and the checksums of the rest. The files in `named` are known to be bad."""
-    record = manifest.record
-    for log in manifest.logs:
-        checker = PartitionChecker(
-            log.log, record.partitions, {THE_BACKUP: 1}, record.log_id, DEFAULT_LIMITS.frame_bytes_max, findings
-        )
-        is_whole = True
-        for piece in log.pieces:
-            try:
-                frames = read_piece(place, piece)
-            except Corrupt as error:
-                is_whole = False
-                if piece.path not in named:
-                    findings.add("damaged", THE_BACKUP, str(error))
-            if is_whole:
+class _BackupCheck:
+    """Reads each piece once, however many states share it."""
+
+    def __init__(self, place: BackupPlace, bars: Bars) -> None:
+        self.findings = Findings()
+        self.files = place.files()
+        self._place = place
+        self._bars = bars
+        self._is_sound: dict[str, bool] = {}  # by the path of a piece
+
+    def newest(self, manifest: BackupManifest) -> None:
+        """Check the copies, the list of earlier states, and each log up to its first bad piece."""
+        self.findings.notes += filter(None, [manifest.doubt])
+        for path, problem in bad_copies(self._place, manifest):
+            self._add(path, problem)
+        for state in manifest.earlier:
+            # A run removes the expired states before it writes its manifest.
+            if state.manifest not in self.files and not is_expired(state, manifest.keep_s, int(1000 * time.time())):
+                self._add(state.manifest, f"is missing, and with it the state of {time_of(state.made_ms)}")
+        self._check_sizes(manifest)
+        record = manifest.record
+        for log in manifest.logs:
+            checker = PartitionChecker(
+                log.log, record.partitions, {THE_BACKUP: 1}, record.log_id, DEFAULT_LIMITS.frame_bytes_max, self.findings
+            )
+            for piece in log.pieces:
+                if (frames := self._read(piece)) is None:
+                    break
                 checker.take(THE_BACKUP, frames)
-            bars.advance(f"partition {partition_number(log.log)}", piece.end.frame, log.end.frame)
-        if is_whole:
-            checker.finish(log.end.frame)
+                self._bars.advance(f"partition {partition_number(log.log)}", piece.end.frame, log.end.frame)
+            else:
+                checker.finish(log.end.frame)
+
+    def is_whole(self, manifest: BackupManifest) -> bool:
+        """Check the pieces that have not been read yet, and return whether the state can be restored."""
+        self._check_sizes(manifest)
+        for piece in manifest.pieces:
+            if piece.path not in self._is_sound:
+                self._read(piece)
+        return all(self._is_sound[piece.path] for piece in manifest.pieces)
+
+    def _check_sizes(self, manifest: BackupManifest) -> None:
+        for path, problem in bad_pieces(manifest, self.files):
+            if path not in self._is_sound:
+                self._is_sound[path] = False
+                self._add(path, problem)
+
+    def _read(self, piece: Piece) -> list[bytes] | None:
+        if self._is_sound.setdefault(piece.path, True):
+            try:
+                return read_piece(self._place, piece)
+            except Corrupt as error:
+                self._is_sound[piece.path] = False
+                self.findings.add("damaged", THE_BACKUP, str(error))
+        return None
+
+    def _add(self, path: str, problem: str) -> None:
+        self.findings.add("damaged" if path in self.files else "missing", THE_BACKUP, f"{path} {problem}")

@@ -1,11 +1,15 @@
-"""Replaces the backup in a place by a newer one, without renames, appends or locks. Rules:
+"""Adds a state to a place, and removes what no kept state needs, without renames, appends or locks. Rules:
 
-1. A run first writes its *claim*, under a name that is higher than all that it sees. Only then does it read the valid manifest.
+1. A run first writes its *claim*, under a name that is higher than all that it sees. Only then does it read the newest
+   manifest.
 2. It adds pieces under its own name, and then its manifest. A run that is killed earlier has changed nothing that is in use.
 3. Then it lists the place. Unless a higher run has begun, it removes the files of all runs that its manifest does not list.
    A run that begins after that listing builds on this manifest or on a later one (rule 1), so it needs none of those files.
 4. So concurrent runs leave the highest manifest whole. Where there is a lock, the second run is refused instead, and a run can
-   remove the files of interrupted runs before it needs their space.
+   remove the files of interrupted runs and of expired states before it needs their space.
+5. Without a lock, an unfinished run leaves its pieces, and the next run uses those that have the right content. It takes only
+   those of runs above the newest manifest, because by rule 3 nobody is removing these.
+6. A run whose pieces do not fit continues without writing, so that its error can say how much space is missing.
 """
 
 from __future__ import annotations
@@ -13,26 +17,27 @@ from __future__ import annotations
 import contextlib
 import re
 import secrets
-from collections.abc import Iterator
-from itertools import count
+from collections.abc import Iterator, Sequence
 from typing import Final
 
-from trilogue.actors.protocol.errors import Corrupt, DirectoryInUse, TrilogueError, WrongCluster
+from trilogue.actors.protocol.errors import Corrupt, DirectoryInUse, DirectoryUnusable, TrilogueError, WrongCluster
 from trilogue.cluster.backups import manifest as names
-from trilogue.cluster.backups.manifest import APPS, RECORD, TOKEN, BackupManifest, ChainEnd, Piece, checksum, run_of
+from trilogue.cluster.backups.history import files_of
+from trilogue.cluster.backups.manifest import APPS, RECORD, TOKEN, BackupManifest, ChainEnd, KeptState, Piece, checksum, run_of
 from trilogue.cluster.backups.places import BackupPlace, is_backup, read_file, read_manifest
-from trilogue.cluster.backups.restoring import BUILDING, BUILT
+from trilogue.cluster.backups.restoring import BUILT, OF_A_REFUSED_START
 from trilogue.cluster.files import PRIVATE_FILES, ClusterRecord, record_text
+from trilogue.cluster.terminal import size
 
 IGNORE_FILES: Final = ".gitignore", ".rayignore"
-OF_A_FILE_SYSTEM: Final = frozenset({"lost+found", ".lock"})
+SMALL_FILES_BYTES: Final = 256 << 10
+"""The space that a run needs besides its pieces and the growth of its manifest."""
 _OWN: Final = frozenset({RECORD, TOKEN, APPS, *IGNORE_FILES})
-_OF_A_REFUSED_START: Final = frozenset({BUILDING, "logs"})
 _TEMPORARY: Final = re.compile(r"(.*/|)(?:\.(.+)\.[0-9a-f]{8}|_writing-(.+))")
 
 
 class Destination:
-    """One run's access to a place. All methods block, and raise `DataError`."""
+    """One run's access to a place. All methods block, and raise `DataError`. `previous` is the newest manifest."""
 
     def __init__(self, place: BackupPlace, record: ClusterRecord, *, is_locked: bool) -> None:
         """Claim the place for a backup of the system with this record."""
@@ -40,8 +45,8 @@ class Destination:
         self.bytes_written = 0
         self._cluster = record.cluster
         self._is_locked = is_locked
-        self._numbers = count(1)
         self._unlisted: list[str] = []  # This run's files, until a manifest may list them.
+        self._unwritten_bytes = 0
         self.files = place.files()
         self._check_ownership()
         self._read_previous()  # A place that is refused gets no claim.
@@ -51,17 +56,18 @@ class Destination:
         self._add(names.claim_path(self._run), b"")
         self.files = place.files()
         self.previous = self._read_previous()
-        if is_locked:
-            kept = {names.claim_path(self._run), names.valid_manifest(self.files)}
-            self._remove_all_but(self.files, kept, self.previous)
+        self.previous_path = names.newest_manifest(self.files)
+        unfinished = [] if is_locked else sorted(path for path in self.files if run_of(path) > run_of(self.previous_path))
+        self.leftovers = {end: path for path in unfinished if (end := names.piece_end(path)) is not None}
+        """The pieces of rule 5, by their log and last frame."""
 
     def _check_ownership(self) -> None:
         name = self.place.name
-        present = [path for path in self.files if path not in OF_A_FILE_SYSTEM and not _is_temporary(path)]
+        present = [path for path in self.files if not _is_temporary(path)]
         if present and (BUILT in present or not is_backup(self.place, self.files)):
             what = "a system's data, or a backup of an earlier release" if RECORD in present else min(present)
             raise DirectoryInUse(f"{name} is not empty: it holds {what}, and a backup needs a place of its own")
-        if foreign := [path for path in present if not (run_of(path) or path in _OWN or path in _OF_A_REFUSED_START)]:
+        if foreign := [path for path in present if not (run_of(path) or path in _OWN or path in OF_A_REFUSED_START)]:
             raise DirectoryInUse(f"{name} holds {min(foreign)}, which is no part of a backup: move it, or use another place")
         if RECORD in present:
             self._check_cluster(names.backed_up_cluster(read_file(self.place, RECORD)) or self._cluster)
@@ -71,33 +77,62 @@ class Destination:
             raise WrongCluster(f"{self.place.name} holds the backup of another system: use another place")
 
     def _read_previous(self) -> BackupManifest | None:
-        if (path := names.valid_manifest(self.files)) is None:
+        if not (path := names.newest_manifest(self.files)):
             return None
         try:
-            previous = read_manifest(self.place, self.files)
+            previous = read_manifest(self.place, path)
         except Corrupt as error:
             self.files = self.place.files()
-            if names.valid_manifest(self.files) != path:  # A concurrent run has replaced it.
+            if names.newest_manifest(self.files) != path:  # A concurrent run has replaced it.
                 return self._read_previous()
-            raise Corrupt(f"the backup in {self.place.name} cannot be continued: {error}; use another place") from None
+            advice = "remove that file, or use another place" if names.manifests_in(self.files)[1:] else "use another place"
+            raise Corrupt(f"the backup in {self.place.name} cannot be continued: {error}; {advice}") from None
         self._check_cluster(previous.record.cluster)
         return previous
+
+    def make_room(self, earlier: Sequence[KeptState]) -> None:
+        """Remove all but the newest state and `earlier`, if that is safe before the new manifest (rule 4)."""
+        if self._is_locked:
+            pieces = {piece.path for piece in self.previous.pieces} if self.previous is not None else set()
+            self._remove_all_but(self.files, {names.claim_path(self._run), self.previous_path} | pieces | files_of(earlier))
+
+    def room_bytes(self) -> int | None:
+        """Return the space for more pieces, or None if it is unknown. It is negative if some did not fit."""
+        if (free_bytes := self.place.free_bytes()) is None:
+            return None
+        return free_bytes - self._unwritten_bytes - SMALL_FILES_BYTES - 2 * self.files.get(self.previous_path, 0)
 
     def has(self, piece: Piece) -> bool:
         """Return whether the file of a previous piece is still there."""
         return self.files.get(piece.path) == piece.size
 
-    def add_piece(self, content: bytes, end: ChainEnd, replaced: Piece | None = None) -> Piece:
-        """Write a piece, unless it equals the one that it replaces."""
+    def add_piece(self, log: int, content: bytes, end: ChainEnd, replaced: Piece | None = None) -> Piece:
+        """Write a piece, unless it equals the one that it replaces, or one that an unfinished run has left."""
         digest = checksum(content)
-        if replaced is not None and replaced.sha256 == digest and self.has(replaced):
+        if replaced is not None and replaced.sha256 == digest:
+            if not self.has(replaced) and self._fits(content):
+                self._write(replaced.path, content)  # With the same name, it repairs the earlier states too.
             return replaced
-        path = names.piece_path(self._run, next(self._numbers))
-        self._add(path, content)
-        return Piece(path, len(content), digest, end)
+        leftover_run = run_of(self.leftovers.get((log, end.frame), ""))
+        piece = Piece(names.piece_path(leftover_run, log, end.frame, digest), len(content), digest, end)
+        if not self.has(piece):
+            piece = piece._replace(path=names.piece_path(self._run, log, end.frame, digest))
+            if self._fits(content):
+                self._add(piece.path, content)
+        return piece
+
+    def _fits(self, content: bytes) -> bool:
+        room_bytes = self.room_bytes()
+        if room_bytes is not None and (self._unwritten_bytes or room_bytes < len(content)):
+            self._unwritten_bytes += len(content)
+        return not self._unwritten_bytes
 
     def commit(self, manifest: BackupManifest) -> str:
-        """Make `manifest` the valid one, and remove what it replaces. Return a warning, or ""."""
+        """Make `manifest` the newest one, and remove what it does not list. Return a warning, or ""."""
+        if self._unwritten_bytes:
+            missing = size(max(SMALL_FILES_BYTES, -(self.room_bytes() or 0)))
+            advice = ", or shorten --keep-for" if manifest.earlier else ""
+            raise DirectoryUnusable(f"{self.place.name} has no space for this backup: free another {missing} there{advice}")
         copies = names.copies_of(manifest)
         found = {path: read_file(self.place, path) for path in copies}
         is_first = self._is_locked and self.previous is None
@@ -119,24 +154,26 @@ class Destination:
             self._write(path, copies[path])
         if APPS in files and APPS not in copies:
             self.place.remove(APPS)
-        self._remove_all_but(files, {names.manifest_path(self._run)}, manifest)
+        pieces = {piece.path for piece in manifest.pieces}
+        self._remove_all_but(files, {names.manifest_path(self._run)} | pieces | files_of(manifest.earlier))
         return ""
 
-    def _remove_all_but(self, files: dict[str, int], kept: set[str | None], manifest: BackupManifest | None) -> None:
-        kept = kept | {piece.path for piece in (manifest.pieces if manifest is not None else ())}
+    def _remove_all_but(self, files: dict[str, int], kept: set[str]) -> None:
         for path in sorted(files, reverse=True):  # Manifests go before their pieces.
             if path not in kept and (run_of(path) or (self._is_locked and _is_temporary(path))):
                 self.place.remove(path)
+                del files[path]
 
     @contextlib.contextmanager
     def cleaning_up(self) -> Iterator[None]:
-        """Remove this run's files if the block fails before its manifest."""
+        """Remove this run's files if the block fails before its manifest. Without a lock, only a refused run's claim goes."""
         try:
             yield
-        except BaseException:
-            with contextlib.suppress(TrilogueError):
-                for path in reversed(self._unlisted.copy()):
-                    self.place.remove(path)
+        except BaseException as error:
+            if self._is_locked or (isinstance(error, DirectoryInUse) and len(self._unlisted) == 1):
+                with contextlib.suppress(TrilogueError):
+                    for path in reversed(self._unlisted.copy()):
+                        self.place.remove(path)
             raise
 
     def _add(self, path: str, content: bytes) -> None:

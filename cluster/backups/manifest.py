@@ -2,13 +2,13 @@
 
 ::
 
-    store-1/manifest-RUN.json     the manifest. If there are several, that of the highest run is valid
-    store-1/journal-RUN-N.frames  a *piece*: consecutive frames of one log. It never changes
-    store-1/claim-RUN             empty: this run has begun (``destination``)
-    cluster.json, token, apps.json   *copies* of what the manifest contains, for commands that read a data directory
+    store-1/manifest-RUN.json                the manifest of one *state*. That of the highest run is the newest
+    store-1/journal-RUN-LOG-END-HASH.frames  a *piece*: one log's consecutive frames up to END. It never changes
+    store-1/claim-RUN                        empty: this run has begun (``destination``)
+    cluster.json, token, apps.json           *copies* from the newest manifest, for commands that read a data directory
 
 RUN is a counter and a random suffix, so no two runs write the same piece or manifest. Writing the manifest is the one step
-that replaces the previous backup.
+that adds a state. In format 1, a piece has a number in place of LOG-END-HASH.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import json
 import re
+import time
 from collections.abc import Iterable
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
@@ -24,10 +25,13 @@ from trilogue.actors.protocol.errors import Corrupt, NewerFormat
 from trilogue.actors.release import RELEASE
 from trilogue.cluster.files import BACKUP_FORMAT, ClusterRecord, record_of, record_text, store_name
 
-FORMAT: Final = 1
+FORMAT: Final = 2
 FOLDER: Final = store_name(1)
 RECORD, TOKEN, APPS = "cluster.json", "token", "apps.json"
-_OF_A_RUN: Final = re.compile(rf"{FOLDER}/(manifest|journal|claim)-([0-9]{{10}}-[0-9a-f]{{8}})(\.json|-[0-9]+\.frames|)")
+_CONTENT: Final = r"-([0-9]+)-([0-9]+)-[0-9a-f]{32}\.frames"
+_OF_A_RUN: Final = re.compile(
+    rf"{FOLDER}/(manifest|journal|claim)-([0-9]{{10}}-[0-9a-f]{{8}})(\.json|-[0-9]+\.frames|{_CONTENT}|)"
+)
 
 
 class ChainEnd(NamedTuple):
@@ -51,7 +55,8 @@ class LogCopy(NamedTuple):
     """One log's pieces, in order.
 
     `writer_epoch` is the epoch of the log's writer during the backup. The pieces have all changes that `store` had made to its
-    frames as of `rewrites`, which only that store interprets (``store.rewrites``).
+    frames as of `rewrites`, which only that store interprets (``store.rewrites``). Only the pieces in `stale` may lack some,
+    because the place had no room to replace them.
     """
 
     log: int
@@ -59,20 +64,34 @@ class LogCopy(NamedTuple):
     writer_epoch: int = 0
     store: str = ""
     rewrites: str = ""
+    stale: tuple[str, ...] = ()
 
     @property
     def end(self) -> ChainEnd:
         return self.pieces[-1].end if self.pieces else ChainEnd()
 
 
+class KeptState(NamedTuple):
+    """An earlier state that the place keeps (``history``). `pieces` are those that no later state has. Times are Unix times."""
+
+    manifest: str
+    made_ms: int
+    held_until_ms: int
+    pieces: tuple[str, ...]
+
+
 class BackupManifest(NamedTuple):
-    """A whole backup.
+    """One state of the system.
 
     Attributes:
         files: The text of the data directory's record, token and apps.
         copies: The checksums that each copy may have: a run that is killed after its manifest leaves the previous copies.
         voter_set: The number of the system's voter set.
         doubt: Why the logs may end at different moments, or "".
+        keep_s: How long the place keeps earlier states, or 0 if it keeps none.
+        earlier: Those states, the oldest first.
+        store_urls: Where the system kept its stores, or () for its data directory.
+        addresses, home, taken_from: Which copy of the system has written the state (``succession``).
     """
 
     made_at: str
@@ -81,6 +100,12 @@ class BackupManifest(NamedTuple):
     voter_set: int
     doubt: str
     logs: tuple[LogCopy, ...]
+    keep_s: int = 0
+    earlier: tuple[KeptState, ...] = ()
+    store_urls: tuple[str, ...] = ()
+    addresses: tuple[str, ...] = ()
+    home: str = ""
+    taken_from: str | None = None
 
     @property
     def record(self) -> ClusterRecord:
@@ -91,6 +116,11 @@ class BackupManifest(NamedTuple):
         return record
 
     @property
+    def made_ms(self) -> int:
+        """The Unix time of the state."""
+        return self.record.backed_up_ms
+
+    @property
     def pieces(self) -> list[Piece]:
         return [piece for log in self.logs for piece in log.pieces]
 
@@ -98,6 +128,11 @@ class BackupManifest(NamedTuple):
     def size(self) -> int:
         """The total size of the pieces, in bytes."""
         return sum(piece.size for piece in self.pieces)
+
+
+def time_of(unix_ms: int) -> str:
+    """Format the time of a state."""
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(unix_ms // 1000))
 
 
 def checksum(content: bytes) -> str:
@@ -117,8 +152,9 @@ def decode_manifest(content: bytes, name: str) -> BackupManifest:
             raise Corrupt(f"{name} is damaged: its checksum is wrong")
         if fields["format"] > FORMAT:
             raise NewerFormat(f"{name} has format {fields['format']}: upgrade trilogue to {fields['written_by']}")
-        logs = tuple(map(_log_of, fields["logs"]))
-        return BackupManifest(**{**{key: fields[key] for key in BackupManifest._fields}, "logs": logs})
+        earlier = tuple(KeptState(*map(_frozen, state)) for state in fields.get("earlier", ()))
+        known = {key: _frozen(fields[key]) for key in BackupManifest._fields if key in fields}
+        return BackupManifest(**known)._replace(logs=tuple(map(_log_of, fields["logs"])), earlier=earlier)
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         raise Corrupt(f"{name} is damaged: it is not a whole manifest") from None
 
@@ -127,7 +163,11 @@ def _log_of(fields: dict[str, Any]) -> LogCopy:
     pieces = tuple(Piece(path, size, digest, ChainEnd(*end)) for path, size, digest, end in fields["pieces"])
     if any(_kind_of(piece.path) != "journal" for piece in pieces):
         raise ValueError("a piece lies outside the backup")
-    return LogCopy(**{**{key: fields[key] for key in LogCopy._fields}, "pieces": pieces})
+    return LogCopy(**{key: _frozen(fields[key]) for key in LogCopy._fields if key in fields})._replace(pieces=pieces)
+
+
+def _frozen(value: Any) -> Any:
+    return tuple(value) if isinstance(value, list) else value
 
 
 def copies_of(manifest: BackupManifest) -> dict[str, bytes]:
@@ -165,9 +205,14 @@ def _kind_of(path: str) -> str:
     return found[1] if found else ""
 
 
-def valid_manifest(paths: Iterable[str]) -> str | None:
-    """Return the path of the valid manifest, or None if there is none."""
-    return max((path for path in paths if _kind_of(path) == "manifest"), default=None)
+def manifests_in(paths: Iterable[str]) -> list[str]:
+    """Return the paths of the manifests, the newest first."""
+    return sorted((path for path in paths if _kind_of(path) == "manifest"), reverse=True)
+
+
+def newest_manifest(paths: Iterable[str]) -> str:
+    """Return the path of the newest manifest, or "" if there is none."""
+    return max(manifests_in(paths), default="")
 
 
 def manifest_path(run: str) -> str:
@@ -178,5 +223,12 @@ def claim_path(run: str) -> str:
     return f"{FOLDER}/claim-{run}"
 
 
-def piece_path(run: str, number: int) -> str:
-    return f"{FOLDER}/journal-{run}-{number:06d}.frames"
+def piece_path(run: str, log: int, last_frame: int, digest: str) -> str:
+    """Return a piece's path. It describes the content, so that a later run can use the pieces of an unfinished one."""
+    return f"{FOLDER}/journal-{run}-{log}-{last_frame}-{digest[:32]}.frames"
+
+
+def piece_end(path: str) -> tuple[int, int] | None:
+    """Return the log and the last frame that a path names, or None if it does not come from `piece_path`."""
+    found = _OF_A_RUN.fullmatch(path)
+    return (int(found[4]), int(found[5])) if found and found[4] else None

@@ -44,13 +44,17 @@ def read_piece(place: BackupPlace, piece: Piece) -> list[bytes]:
     return frames
 
 
-def evident_problems(place: BackupPlace, manifest: BackupManifest, files: dict[str, int]) -> Iterator[tuple[str, str]]:
-    """Yield (path, problem) for each missing or damaged file that can be found without reading the pieces."""
+def bad_copies(place: BackupPlace, manifest: BackupManifest) -> Iterator[tuple[str, str]]:
+    """Yield (path, problem) for each missing or damaged copy. `manifest` is the newest one."""
     for path, checksums in manifest.copies.items():
         if (content := read_file(place, path)) is None:
             yield path, "is missing"
         elif checksum(content) not in checksums:
             yield path, "is damaged: its checksum is wrong"
+
+
+def bad_pieces(manifest: BackupManifest, files: dict[str, int]) -> Iterator[tuple[str, str]]:
+    """Yield (path, problem) for each piece that is missing or has the wrong size."""
     for piece in manifest.pieces:
         if problem := _size_problem(piece, files.get(piece.path)):
             yield piece.path, problem

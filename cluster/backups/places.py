@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import re
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, Protocol
@@ -18,12 +20,13 @@ from trilogue.cluster.backups.manifest import (
     backed_up_cluster,
     decode_manifest,
     run_of,
-    valid_manifest,
 )
 from trilogue.cluster.files import make_directory, write_whole
 
 BLOCK_BYTES: Final = 4 << 20
 _NO_LOCKS: Final = errno.ENOLCK, errno.ENOTSUP, errno.EINVAL, errno.ENOSYS, errno.EROFS
+_OF_A_FILE_SYSTEM: Final = re.compile(r"lost\+found|\.lock|\.snapshots?|\.zfs|\.nfs\w+|@eaDir|#recycle|#snapshot|\.DS_Store")
+"""What file systems, file servers and their clients add to a directory."""
 
 
 class BackupPlace(Protocol):
@@ -33,7 +36,10 @@ class BackupPlace(Protocol):
     """The place's name for messages, without credentials."""
 
     def files(self) -> dict[str, int]:
-        """Return {path: size in bytes} for the entries of the place and of its `FOLDER`. Other folders have size 0."""
+        """Return {path: size in bytes} for the content of the place and of its `FOLDER`. Other folders have size 0."""
+
+    def free_bytes(self) -> int | None:
+        """Return the free space, or None if it is unknown."""
 
     def blocks(self, path: str) -> Iterator[bytes]:
         """Yield the content of a file. Raises `FileNotFoundError`."""
@@ -62,8 +68,12 @@ class Directory:
                 for entry in list(os.scandir(self.path / prefix)):
                     with contextlib.suppress(FileNotFoundError):
                         found[prefix + entry.name] = 0 if entry.is_dir() else entry.stat().st_size
-        found.pop(FOLDER, None)
-        return found
+        return {path: size for path, size in found.items() if is_content(path)}
+
+    def free_bytes(self) -> int | None:
+        with self._reporting("measure", ""):
+            disk = shutil.disk_usage(self.path)
+        return disk.free if disk.total else None
 
     def blocks(self, path: str) -> Iterator[bytes]:
         with self._reporting("read", path), open(self.path / path, "rb") as file:
@@ -103,6 +113,11 @@ class Directory:
             raise DirectoryUnusable(f"cannot {verb} {self.path / path}: {error.strerror}") from None
 
 
+def is_content(path: str) -> bool:
+    """Return whether `BackupPlace.files` lists this entry."""
+    return path != FOLDER and not _OF_A_FILE_SYSTEM.fullmatch(path.rpartition("/")[2])
+
+
 def read_file(place: BackupPlace, path: str) -> bytes | None:
     """Return the content of a file, or None if it is missing."""
     try:
@@ -116,12 +131,12 @@ def is_backup(place: BackupPlace, files: dict[str, int]) -> bool:
     return any(map(run_of, files)) or (RECORD in files and backed_up_cluster(read_file(place, RECORD)) is not None)
 
 
-def read_manifest(place: BackupPlace, files: dict[str, int]) -> BackupManifest:
-    """Read the valid manifest among `files`. Raises `Corrupt` or `NewerFormat`."""
-    path = valid_manifest(files)
-    content = read_file(place, path) if path is not None else None
-    if content is None:
+def read_manifest(place: BackupPlace, path: str) -> BackupManifest:
+    """Read a manifest. `path` is empty if the place has none. Raises `Corrupt` or `NewerFormat`."""
+    if not path:
         raise Corrupt(
             f"{FOLDER}/manifest-*.json is missing: the first backup to {place.name} did not finish, or this copy is incomplete"
         )
-    return decode_manifest(content, str(path))
+    if (content := read_file(place, path)) is None:
+        raise Corrupt(f"{path} is missing")
+    return decode_manifest(content, path)

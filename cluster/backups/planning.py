@@ -15,7 +15,8 @@ from typing import Final, NamedTuple
 from trilogue.cluster.backups.manifest import Piece
 
 PIECE_BYTES_MIN: Final = 1 << 20
-PIECE_BYTES_MAX: Final = 16 << 20
+PIECE_BYTES_MAX: Final = 8 << 20
+"""A piece must fit into one request to an object store (``object_stores``)."""
 PIECE_SHARE: Final = 256
 MERGED_PIECES_MIN: Final = 4
 MERGE_SHARE: Final = 64

@@ -7,11 +7,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pyarrow as pa
-from pyarrow import fs
 
 from trilogue.actors.protocol.errors import DirectoryUnusable
 from trilogue.cluster.backups.manifest import FOLDER
-from trilogue.cluster.backups.places import BLOCK_BYTES, BackupPlace, Directory
+from trilogue.cluster.backups.places import BLOCK_BYTES, BackupPlace, Directory, is_content
 from trilogue.cluster.file_trees import FileTree
 from trilogue.cluster.urls import without_secrets
 
@@ -36,13 +35,12 @@ class RemotePlace:
         self._url = url
 
     def files(self) -> dict[str, int]:
-        found: dict[str, int] = {}
         with self._reporting("list"):
-            for folder in (self._root, f"{self._root}/{FOLDER}"):
-                for info in self._system.get_file_info(fs.FileSelector(folder, allow_not_found=True)):
-                    found[info.path.removeprefix(self._root).lstrip("/")] = info.size or 0
-        found.pop(FOLDER, None)
-        return found
+            found = self._target.entries("") | self._target.entries(FOLDER)
+        return {path: info.size or 0 for path, info in found.items() if is_content(path)}
+
+    def free_bytes(self) -> int | None:
+        return None
 
     def blocks(self, path: str) -> Iterator[bytes]:
         with self._reporting(f"read {path} in", FileNotFoundError), self._target.open_input(path) as file:
@@ -52,15 +50,18 @@ class RemotePlace:
     def write(self, path: str, content: bytes) -> None:
         with self._reporting(f"write {path} to"):
             if self._system.type_name in _ATOMIC_WRITES:  # There, a rename would copy the file.
-                opened = self._system.open_output_stream(f"{self._root}/{path}", compression=None)
+                self._target.request(lambda: self._put(path, content))
             else:
-                opened = self._target.writing(path)
-            with opened as stream:
-                stream.write(content)
+                with self._target.writing(path) as stream:
+                    stream.write(content)
+
+    def _put(self, path: str, content: bytes) -> None:
+        with self._system.open_output_stream(f"{self._root}/{path}", compression=None) as stream:
+            stream.write(content)
 
     def remove(self, path: str) -> None:
-        with self._reporting(f"remove {path} from"), contextlib.suppress(FileNotFoundError):
-            self._system.delete_file(f"{self._root}/{path}")
+        with self._reporting(f"remove {path} from"):
+            self._target.delete(path)
 
     def lock(self) -> contextlib.AbstractContextManager[bool]:
         return contextlib.nullcontext(False)

@@ -2,50 +2,126 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from trilogue.actors.protocol.errors import Corrupt, DirectoryInUse, DirectoryUnusable, UsageError
+from trilogue.actors.protocol.errors import Corrupt, DataError, DirectoryInUse, DirectoryUnusable, UsageError
 from trilogue.cluster.backups.checking import verify_backup
-from trilogue.cluster.backups.destination import OF_A_FILE_SYSTEM
-from trilogue.cluster.backups.manifest import APPS, FOLDER, RECORD, TOKEN, valid_manifest
-from trilogue.cluster.backups.places import BackupPlace, Directory, is_backup
-from trilogue.cluster.backups.restoring import BUILDING, building, unpack, whole_manifest
-from trilogue.cluster.files import make_directory, read_record, sync
-from trilogue.cluster.terminal import Bars, shell_command_line
+from trilogue.cluster.backups.first_start import retention_warning
+from trilogue.cluster.backups.manifest import APPS, FOLDER, RECORD, TOKEN, BackupManifest, manifests_in, time_of
+from trilogue.cluster.backups.pieces import bad_copies, bad_pieces
+from trilogue.cluster.backups.places import BackupPlace, Directory, is_backup, read_file, read_manifest
+from trilogue.cluster.backups.restoring import OF_A_REFUSED_START, building, finish_move, not_whole, unpack
+from trilogue.cluster.config.settings import FILE
+from trilogue.cluster.files import make_directory, read_record, store_name, sync
+from trilogue.cluster.terminal import Bars, shell_command_line, shell_word
 from trilogue.cluster.verify.stopped_system import verify_down
 
 
-def restore_backup(place: BackupPlace, data: Path, bars: Bars) -> dict[str, Any]:
-    """Restore the backup into the new or empty directory `data`. Return the `--json` report. Raises `DataError`."""
+def restore_backup(place: BackupPlace, data: Path, bars: Bars, at: datetime | None = None) -> dict[str, Any]:
+    """Restore the newest state up to `at` into the new or empty directory `data`. Return the `--json` report.
+
+    If `data` has just that state, from an attempt that was killed at its end, this succeeds too. Raises `DataError`.
+    """
     files = place.files()
     has_manifest = _has_manifest(place, files)
     if isinstance(place, Directory) and data.resolve().is_relative_to(place.path.resolve()):
         raise UsageError(f"{data} is in the backup itself: name another directory with --data")
-    manifest = whole_manifest(place, files) if has_manifest else None
+    if at is not None and not has_manifest:
+        raise UsageError(f"the backup in {place.name} is from an earlier release, and records no time: leave out --at")
+    warnings: list[str] = []
+    path, manifest = _chosen_state(place, files, at, warnings) if has_manifest else ("", None)
+    size = manifest.size if manifest is not None else sum(files[one] for one in _files_of_earlier(files))
     target = Directory(data)
     with target.lock():
-        if present := sorted(target.files().keys() - OF_A_FILE_SYSTEM - {BUILDING}):
-            raise DirectoryInUse(f"{data} is not empty (it holds {present[0]}): move it away, or name another with --data")
-        with building(data) as directory:
-            if manifest is None:
-                size = _copy_earlier(place, files, directory, bars)
-            else:
-                size = manifest.size
-                try:
-                    unpack(place, manifest, directory, lambda done, total: bars.advance("restoring", done, total))
-                except Corrupt:
-                    if valid_manifest(place.files()) != valid_manifest(files):
-                        raise DirectoryInUse(f"a newer backup has replaced the one in {place.name}: restore again") from None
-                    raise
+        finish_move(data)
+        if not _is_restored(target, manifest.files[RECORD].encode() if manifest is not None else read_file(place, RECORD)):
+            _check_empty(target)
+            with building(data) as directory:
+                if manifest is None:
+                    _copy_earlier(place, files, directory, bars)
+                else:
+                    _unpack(place, path, manifest, directory, bars)
+    if (record := read_record(data)) is not None:
+        warnings.append(retention_warning(record))
+    if manifest is not None:
+        warnings += [manifest.doubt, _stores_warning(manifest, data)]
     return {
         "from": place.name,
         "data": str(data),
         "made_at": manifest.made_at if manifest is not None else None,
         "bytes": size,
-        "warnings": [manifest.doubt] if manifest is not None and manifest.doubt else [],
+        "warnings": [*filter(None, warnings)],
     }
+
+
+def _chosen_state(
+    place: BackupPlace, files: dict[str, int], at: datetime | None, warnings: list[str]
+) -> tuple[str, BackupManifest]:
+    """Return the path and the manifest of the newest state up to `at`, if all its pieces exist. Raises `DataError`."""
+    paths = manifests_in(files)
+    made_ms: dict[str, int] = {}
+    # States are listed in whole seconds, and a listed time must select its state.
+    until_ms = None if at is None else int(1000 * at.timestamp()) + (0 if at.microsecond else 999)
+    for path in paths or [""]:
+        if until_ms is not None and path in made_ms and made_ms[path] > until_ms:
+            continue
+        try:
+            manifest = read_manifest(place, path)
+        except Corrupt as error:
+            if until_ms is None or path in made_ms or not path:
+                advice = ["--at selects an earlier state"] if len(paths) > 1 else []
+                raise not_whole(place, [str(error), *advice]) from None
+            warnings.append(f"a later state was passed over: {error}")
+            continue
+        made_ms |= {state.manifest: state.made_ms for state in manifest.earlier} | {path: manifest.made_ms}
+        if until_ms is None or manifest.made_ms <= until_ms:
+            if problems := [f"{one} {problem}" for one, problem in bad_pieces(manifest, files)]:
+                raise not_whole(place, problems)
+            if path == paths[0]:
+                warnings += [f"{one} {problem}, but the manifest has it too" for one, problem in bad_copies(place, manifest)]
+            return path, manifest
+    times = [made_ms[path] for path in paths if path in made_ms]
+    oldest = f"its oldest is of {time_of(min(times))}" if times else "its manifests are damaged"
+    raise DirectoryUnusable(f"{place.name} has no state up to {time_of(until_ms or 0)}: {oldest}")
+
+
+def _is_restored(target: Directory, record: bytes | None) -> bool:
+    """Return whether the directory has the restored data with this record, which moves in last, and changes at a start."""
+    files = target.files()
+    if f"{FOLDER}/store.json" not in files or read_file(target, RECORD) != record:
+        return False
+    found = read_record(target.path)
+    return found is not None and found.places is None
+
+
+def _check_empty(target: Directory) -> None:
+    if present := sorted(target.files().keys() - OF_A_REFUSED_START):
+        what = present[0]
+        with contextlib.suppress(DataError):
+            if (record := read_record(target.path)) is not None and record.is_from_backup and record.backed_up_ms:
+                what = f"the state of {time_of(record.backed_up_ms)}"
+        raise DirectoryInUse(f"{target.name} is not empty (it holds {what}): move it away, or name another with --data")
+
+
+def _unpack(place: BackupPlace, path: str, manifest: BackupManifest, directory: Path, bars: Bars) -> None:
+    try:
+        unpack(place, manifest, directory, lambda done, total: bars.advance("restoring", done, total))
+    except Corrupt:
+        if path not in place.files():
+            raise DirectoryInUse(f"a newer backup has replaced the one in {place.name}: restore again") from None
+        raise
+
+
+def _stores_warning(manifest: BackupManifest, data: Path) -> str:
+    if not manifest.store_urls:
+        return ""
+    urls = (url or f"{FILE}{data / store_name(number)}" for number, url in enumerate(manifest.store_urls, 1))
+    options = " ".join(f"--store {shell_word(url)}" for url in urls)
+    return f"the original system ran with `{options}`: give the first start empty stores, or all copies go into {data}"
 
 
 def verify_place(place: BackupPlace, bars: Bars) -> dict[str, Any]:
@@ -66,8 +142,12 @@ def _has_manifest(place: BackupPlace, files: dict[str, int]) -> bool:
     return False
 
 
-def _copy_earlier(place: BackupPlace, files: dict[str, int], data: Path, bars: Bars) -> int:
-    """Copy and check the backup of a release that wrote no manifest, which is a plain data directory. Return its size."""
+def _files_of_earlier(files: dict[str, int]) -> list[str]:
+    return [path for path in files if path in (TOKEN, APPS) or path.startswith(f"{FOLDER}/")]
+
+
+def _copy_earlier(place: BackupPlace, files: dict[str, int], data: Path, bars: Bars) -> None:
+    """Copy and check the backup of a release that wrote no manifest, which is a plain data directory."""
     _copy_file(place, RECORD, data)
     record = read_record(data)
     if record is None or record.places is not None:
@@ -76,7 +156,7 @@ def _copy_earlier(place: BackupPlace, files: dict[str, int], data: Path, bars: B
     if missing := [path for path in (TOKEN, f"{FOLDER}/store.json", f"{FOLDER}/register.db") if path not in files]:
         raise Corrupt(f"the backup in {place.name} is not whole: {missing[0]} is missing")
     make_directory(data / FOLDER)
-    paths = [path for path in files if path in (TOKEN, APPS) or path.startswith(f"{FOLDER}/")]
+    paths = _files_of_earlier(files)
     done, total = 0, sum(files[path] for path in paths)
     for path in paths:
         _copy_file(place, path, data)
@@ -89,7 +169,6 @@ def _copy_earlier(place: BackupPlace, files: dict[str, int], data: Path, bars: B
         problems = [f"{one['where']}: {one['text']}" for one in report["problems"] if one["kind"] != "lost"]
         if problems or not report["stores"] or not any(path.endswith(".trl") for path in paths):
             raise Corrupt(f"the backup in {place.name} is not whole: {problems[0] if problems else 'its journal is missing'}")
-    return total
 
 
 def _copy_file(place: BackupPlace, path: str, data: Path) -> None:

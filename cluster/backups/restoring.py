@@ -36,13 +36,14 @@ from trilogue.actors.protocol.replication.partition_record import (
     record_key,
 )
 from trilogue.actors.store.acceptor import Acceptor
-from trilogue.cluster.backups.manifest import APPS, FOLDER, RECORD, TOKEN, BackupManifest
-from trilogue.cluster.backups.pieces import evident_problems, read_piece
+from trilogue.cluster.backups.manifest import APPS, FOLDER, RECORD, TOKEN, BackupManifest, newest_manifest
+from trilogue.cluster.backups.pieces import bad_copies, bad_pieces, read_piece
 from trilogue.cluster.backups.places import BackupPlace, Directory, is_backup, read_manifest
 from trilogue.cluster.files import ClusterRecord, make_directory, store_name, sync, write_whole
 from trilogue.cluster.terminal import run, shell_command_line
 
 BUILDING, BUILT = ".restoring", ".restored"
+OF_A_REFUSED_START: Final = frozenset({BUILDING, "logs"})
 PROBLEMS_NAMED_MAX: Final = 10
 OnBytes = Callable[[int, int], None]
 """Called with the number of bytes that are done, and the total."""
@@ -57,7 +58,15 @@ def restore_in_place(data: Path, check: Callable[[ClusterRecord], object] = lamb
     place = Directory(data)
     files = place.files()
     if is_backup(place, files):
-        manifest = whole_manifest(place, files)
+        try:
+            manifest = read_manifest(place, newest_manifest(files))
+        except Corrupt as error:
+            raise not_whole(place, [str(error)]) from None
+        if manifest.keep_s or manifest.earlier:
+            command = shell_command_line("restore", data, "--data", "DIR")
+            raise DirectoryUnusable(f"{data} keeps earlier states, which a start there would destroy: run `{command}`")
+        if problems := [*bad_copies(place, manifest), *bad_pieces(manifest, files)]:
+            raise not_whole(place, [f"{path} {problem}" for path, problem in problems])
         check(manifest.record)
         with building(data) as directory:
             unpack(place, manifest, directory, lambda *_: None)
@@ -66,18 +75,8 @@ def restore_in_place(data: Path, check: Callable[[ClusterRecord], object] = lamb
         raise DirectoryUnusable(f"the restore into {data} was interrupted: repeat `{command}`")
 
 
-def whole_manifest(place: BackupPlace, files: dict[str, int]) -> BackupManifest:
-    """Return the manifest, if all files that it lists exist. Raises `Corrupt`, which names the others."""
-    try:
-        manifest = read_manifest(place, files)
-    except Corrupt as error:
-        raise _not_whole(place, [str(error)]) from None
-    if problems := [f"{path} {problem}" for path, problem in evident_problems(place, manifest, files)]:
-        raise _not_whole(place, problems)
-    return manifest
-
-
-def _not_whole(place: BackupPlace, problems: list[str]) -> Corrupt:
+def not_whole(place: BackupPlace, problems: list[str]) -> Corrupt:
+    """Return the error for a backup with these problems."""
     more = [f"{len(problems) - PROBLEMS_NAMED_MAX} more files"] if len(problems) > PROBLEMS_NAMED_MAX else []
     named = "; ".join([*problems[:PROBLEMS_NAMED_MAX], *more])
     return Corrupt(f"the backup in {place.name} is not whole: {named}; copy it again, or use another backup")
@@ -153,7 +152,7 @@ def unpack(place: BackupPlace, manifest: BackupManifest, data: Path, on_bytes: O
             done += piece.size
             on_bytes(done, total)
     if problems:
-        raise _not_whole(place, problems)
+        raise not_whole(place, problems)
     run(_create_register(directory, manifest, Replica(FOLDER, identity.store, journal.incarnation)))
     for name in (RECORD, TOKEN, APPS):
         if name in manifest.files:

@@ -1,39 +1,34 @@
-"""`trilogue backup`: copy the logs while the system runs, or add what is new to the previous backup. Rules:
+"""`trilogue backup`: add the state of a running system to a place. Rules:
 
-1. The logs are copied in *rounds*, each up to a fresh cut (``cut``). Each frame must continue the CRC chain.
-2. A compacted frame may lack what a frame after the cut has superseded or restated, such as an actor's state. So a round that
-   has read one, in any log, is followed by another round.
-3. The previous backup is continued only if the system still has its last frames. Otherwise the system was set back, and the
-   backup has messages that exist nowhere else.
-4. The logs that a division creates are copied from their start. A run that meets the switch begins again.
+1. A run that meets the switch of a division begins again.
+2. A run that has no room to replace all stale pieces proceeds in *passes*. Each writes a whole state, and so frees the pieces
+   that it has replaced. If the place keeps them for earlier states, later runs replace the rest as space becomes free.
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from trilogue.actors.net.connection import Refused
-from trilogue.actors.protocol.errors import DirectoryInUse, Unavailable, WrongCluster
-from trilogue.actors.protocol.format.compacted_frame import is_compacted
+from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
 from trilogue.actors.protocol.layout import partition_number
+from trilogue.cluster.backups import history
+from trilogue.cluster.backups.copying import SPARED_SHARE, LogCopier
 from trilogue.cluster.backups.cut import Cut, read_cut
 from trilogue.cluster.backups.destination import Destination
 from trilogue.cluster.backups.last_backup import note_backup
-from trilogue.cluster.backups.log_source import LogDivided, LogSource
-from trilogue.cluster.backups.manifest import APPS, RECORD, TOKEN, BackupManifest, ChainEnd, LogCopy, Piece
+from trilogue.cluster.backups.log_source import LogDivided
+from trilogue.cluster.backups.manifest import APPS, RECORD, TOKEN, BackupManifest, KeptState, LogCopy, Piece, time_of
 from trilogue.cluster.backups.places import BackupPlace, Directory, read_file
-from trilogue.cluster.backups.planning import PIECE_BYTES_MAX, merges, piece_bytes, touched
+from trilogue.cluster.backups.succession import HOLD_S, Succession, home_of, succession_of
 from trilogue.cluster.files import MEMORY_DEFAULT, ClusterRecord, record_text
 from trilogue.cluster.locate import LocatedSystem, connection_to
-from trilogue.cluster.terminal import Bars
-
-ROUNDS_MAX: Final = 32
+from trilogue.cluster.terminal import Bars, duration, size
 
 
 def open_place(where: str) -> BackupPlace:
@@ -45,145 +40,125 @@ def open_place(where: str) -> BackupPlace:
     return place_at(where)
 
 
-async def write_backup(system: LocatedSystem, place: BackupPlace, bars: Bars) -> dict[str, Any]:
-    """Write a backup to `place`. Return the `--json` report. Raises `Unavailable` or `DataError`."""
-    cut = await read_cut(system)
+async def write_backup(system: LocatedSystem, place: BackupPlace, bars: Bars, keep_s: int | None = None) -> dict[str, Any]:
+    """Write a backup to `place`. Return the `--json` report. Raises `Unavailable` or `DataError`.
+
+    The place keeps earlier states for `keep_s` seconds. With None, it keeps them as long as it did before.
+    """
+    run = _BackupRun(system, await read_cut(system), bars, keep_s)
     with place.lock() as is_locked:
-        # Only pieces are written in a thread. Any other step would continue there after a cancellation, beside the cleanup.
-        destination = Destination(place, _record_of(cut), is_locked=is_locked)
-        with destination.cleaning_up():
-            while True:
-                # This cut is later than the previous manifest, even if a concurrent run has just written that.
-                copy = _Copy(system, await read_cut(system), destination, bars)
-                with contextlib.suppress(LogDivided):
-                    await copy.run()
-                    break
-            manifest = await _manifest_of(copy, system)
-            copy.warnings.append(destination.commit(manifest))
-    copy.warnings.append(await note_backup(system, copy.cut))
+        manifest = await run.make_pass(place, None, is_locked=is_locked)
+        owed = {piece.path for piece in _stale_pieces(manifest)}
+        while owed and not manifest.keep_s:
+            manifest = await run.make_pass(place, owed, is_locked=is_locked)
+            left = owed & {piece.path for piece in _stale_pieces(manifest)}
+            if left == owed:
+                break
+            owed = left
+    if owed:
+        run.warnings.append(_shortage(manifest, place))
+    if len(manifest.earlier) == history.STATES_MAX:
+        run.warnings.append(f"a place keeps only {history.STATES_MAX:,} earlier states: back up less often to keep older ones")
+    run.warnings.append(await note_backup(system, run.cut))
     return {
         "to": place.name,
         "partitions": {partition_number(log.log): log.end.frame for log in manifest.logs},
-        "bytes": destination.bytes_written,
+        "bytes": run.bytes_written,
         "bytes_in_all": manifest.size,
-        "warnings": [*filter(None, (manifest.doubt, *copy.warnings))],
+        "keep_s": manifest.keep_s,
+        "states": [*(time_of(state.made_ms) for state in manifest.earlier), manifest.made_at],
+        "warnings": [*dict.fromkeys(filter(None, (manifest.doubt, *run.warnings)))],
     }
 
 
-class _Copy:
-    """Copies the logs of one layout. `pieces` then ends at `cut`."""
+def _stale_pieces(manifest: BackupManifest) -> list[Piece]:
+    stale = {path for log in manifest.logs for path in log.stale}
+    return [piece for piece in manifest.pieces if piece.path in stale]
 
-    def __init__(self, system: LocatedSystem, cut: Cut, destination: Destination, bars: Bars) -> None:
+
+def _shortage(manifest: BackupManifest, place: BackupPlace) -> str:
+    sizes = [piece.size for piece in _stale_pieces(manifest)]
+    needed_bytes = sum(sizes) + manifest.size // SPARED_SHARE if manifest.keep_s else 3 * max(sizes)
+    return (
+        f"{place.name} has the new messages, but no room to rewrite {size(sum(sizes))} that may hold erased or expired ones: "
+        f"free another {size(max(max(sizes), needed_bytes - (place.free_bytes() or 0)))} there"
+    )
+
+
+class _BackupRun:
+    """One execution of `trilogue backup`. `cut` is that of the last pass."""
+
+    def __init__(self, system: LocatedSystem, cut: Cut, bars: Bars, keep_s: int | None) -> None:
         self.cut = cut
+        self.bytes_written = 0
         self.warnings: list[str] = []
-        previous = {log.log: log for log in destination.previous.logs} if destination.previous is not None else {}
-        logs = [previous.get(log, LogCopy(log)) for log in cut.layout.logs]
-        self.pieces = {log.log: list(log.pieces) for log in logs}
-        self.sources = {log.log: LogSource(system, cut, log) for log in logs}
         self._system = system
-        self._destination = destination
         self._bars = bars
-        self._previous_bytes = destination.previous.size if destination.previous is not None else 0
-        self._has_read_compacted = False
+        self._keep_s = keep_s
 
-    async def run(self) -> None:
-        """Raises `LogDivided`."""
-        async with contextlib.AsyncExitStack() as stack:
-            for source in self.sources.values():
-                stack.push_async_callback(source.close)
-            # Ask all stores at once, so that their waits for erasures overlap.
-            asking = {log: asyncio.create_task(source.rewritten()) for log, source in self.sources.items()}
-            for task in asking.values():
-                stack.callback(task.cancel)
-            rewritten = dict(zip(asking, await asyncio.gather(*asking.values()), strict=True))
-            await self._check_previous()
-            merged = merges(self.pieces)
-            for log, pieces in self.pieces.items():
-                missing = {at for at, piece in enumerate(pieces) if not self._destination.has(piece)}
-                groups = [merge.positions for merge in merged if merge.log == log]
-                await self._copy_again(log, touched(pieces, rewritten[log]) | missing, groups)
-            await self._copy_rounds()
-        if late := sorted({source.store for source in self.sources.values() if source.may_have_erased}):
+    async def make_pass(self, place: BackupPlace, only: set[str] | None, *, is_locked: bool) -> BackupManifest:
+        """Add one state, and return its manifest. A later pass replaces `only` these pieces."""
+        # Only pieces are written in a thread. Any other step would continue there after a cancellation, beside the cleanup.
+        destination = Destination(place, _record_of(self.cut), is_locked=is_locked)
+        with destination.cleaning_up():
+            succession = await succession_of(destination.previous, self._system, self.cut, place.name)
+            while True:
+                with contextlib.suppress(LogDivided):
+                    manifest = await self._copy(destination, succession, only)
+                    break
+            self.warnings.append(destination.commit(manifest))
+        if succession.holds_previous:
             self.warnings.append(
-                f"the backup may still hold erased messages, which {' and '.join(late)} did not remove in time: repeat it later"
+                f"another copy of this system wrote the previous state in {place.name}, which is therefore kept for "
+                f"{duration(HOLD_S)}: if this copy is only a test, give it another place"
             )
+        self.bytes_written += destination.bytes_written
+        return manifest
 
-    async def _check_previous(self) -> None:
-        """Raise `DirectoryInUse` if the system was set back (rule 3)."""
-        if (previous := self._destination.previous) is None:
-            return
-        earlier, now = previous.record.layouts.serving, self.cut.layout
-        for log, source in self.sources.items():
-            if earlier == now:
-                is_continued = await source.has(previous.logs[partition_number(log)].end)
-            elif earlier.generation < now.generation and earlier < now:
-                ancestor = now.ancestor(partition_number(log), earlier.partitions)
-                is_continued = await source.has_inherited(previous.logs[ancestor].end)
-            else:
-                is_continued = False
-            if not is_continued:
-                raise self._set_back(log)
-
-    def _set_back(self, log: int) -> DirectoryInUse:
-        return DirectoryInUse(
-            f"the backup in {self._destination.place.name} has messages that partition {partition_number(log)} lacks, "
-            "as after a restore from an older backup or a rescue: keep that backup, and use another place"
+    async def _copy(self, destination: Destination, succession: Succession, only: set[str] | None) -> BackupManifest:
+        previous = destination.previous
+        keep_s = self._keep_s if self._keep_s is not None else previous.keep_s if previous is not None else 0
+        # This cut is later than the previous manifest, even if a concurrent run has just written that.
+        cut = await read_cut(self._system)
+        async with LogCopier(self._system, cut, destination, previous if succession.shares_pieces else None, self._bars) as one:
+            await one.compare()
+            destination.make_room(_earlier_states(destination, succession, _record_of(cut).backed_up_ms, keep_s))
+            await one.copy(keeps_replaced=keep_s > 0, only=only)
+        if late := " and ".join(one.late_stores):
+            self.warnings.append(
+                f"the backup may still hold erased messages, which {late} did not remove in time: repeat it later"
+            )
+        self.cut = cut = one.cut
+        record = _record_of(cut)
+        files = {RECORD: record_text(record), TOKEN: "\n".join(self._system.trust.tokens()) + "\n"}
+        if apps := await _read_apps(self._system, cut, self.warnings):
+            files[APPS] = apps
+        return BackupManifest(
+            made_at=time_of(record.backed_up_ms),
+            files=files,
+            copies={},
+            voter_set=cut.status["register"]["charter"],
+            doubt=cut.doubt,
+            logs=one.logs,
+            keep_s=keep_s,
+            earlier=_earlier_states(destination, succession, record.backed_up_ms, keep_s, one.logs),
+            store_urls=cut.record.urls,
+            addresses=tuple(cut.status["addresses"]),
+            home=home_of(cut),
+            taken_from=succession.taken_from,
         )
 
-    async def _copy_again(self, log: int, changed: set[int], groups: list[range]) -> None:
-        """Replace the pieces at the positions `changed`, and merge each of `groups` into one piece."""
-        old = self.pieces[log]
-        changed = changed.difference(*groups)
-        new: list[Piece] = []
-        kept_from = 0
-        for group in sorted([*groups, *(range(at, at + 1) for at in changed)], key=lambda group: group.start):
-            new += old[kept_from : group.start]
-            last = old[group.stop - 1]
-            new += await self._copy(log, _end_of(new), last)
-            if _end_of(new) != last.end:
-                raise self._set_back(log)
-            kept_from = group.stop
-        self.pieces[log] = new + old[kept_from:]
 
-    async def _copy_rounds(self) -> None:
-        for _ in range(ROUNDS_MAX):
-            for log, pieces in self.pieces.items():
-                pieces += await self._copy(log, _end_of(pieces))
-            if not self._has_read_compacted:
-                return
-            self._has_read_compacted = False
-            before, self.cut = self.cut, await read_cut(self._system)
-            if self.cut.record.cluster != before.record.cluster:
-                raise WrongCluster("another system has replaced the one that was being backed up")
-            if self.cut.layout != before.layout:
-                raise LogDivided
-            if any(self.cut.ends[log] < _end_of(pieces).frame for log, pieces in self.pieces.items()):
-                raise Unavailable("the system was set back during the backup: make it again")
-        raise Unavailable("the logs are compacted faster than they can be copied: try again under less load")
-
-    async def _copy(self, log: int, after: ChainEnd, replaced: Piece | None = None) -> list[Piece]:
-        """Return new pieces with the frames after `after`, up to the end of `replaced`, or else up to the cut."""
-        stop = replaced.end if replaced is not None else None
-        upto = stop.frame if stop is not None else self.cut.ends[log]
-        pieces: list[Piece] = []
-        content = bytearray()
-        async for end, frame in self.sources[log].frames(after, upto, stop):
-            self._has_read_compacted |= is_compacted(frame)
-            content += frame
-            if end.frame >= upto or len(content) >= self._piece_bytes(replaced):
-                pieces.append(await asyncio.to_thread(self._destination.add_piece, bytes(content), end, replaced))
-                content.clear()
-                self._bars.advance(f"partition {partition_number(log)}", end.frame, self.cut.ends[log])
-        return pieces
-
-    def _piece_bytes(self, replaced: Piece | None) -> int:
-        if replaced is not None:  # An unchanged piece must keep its ends.
-            return max(replaced.size, PIECE_BYTES_MAX)
-        return piece_bytes(max(self._previous_bytes, self._destination.bytes_written))
-
-
-def _end_of(pieces: Sequence[Piece]) -> ChainEnd:
-    return pieces[-1].end if pieces else ChainEnd()
+def _earlier_states(
+    destination: Destination, succession: Succession, now_ms: int, keep_s: int, logs: Sequence[LogCopy] = ()
+) -> tuple[KeptState, ...]:
+    """Return the states that stay beside a new one with these logs."""
+    if destination.previous is None:
+        return ()
+    shared = {piece.path for log in logs for piece in log.pieces}
+    held_until_ms = now_ms + 1000 * HOLD_S if succession.holds_previous else 0
+    states = history.as_earlier(destination.previous_path, destination.previous, shared, held_until_ms)
+    return history.kept_states(states, keep_s, now_ms, destination.files)
 
 
 def _record_of(cut: Cut) -> ClusterRecord:
@@ -194,19 +169,6 @@ def _record_of(cut: Cut) -> ClusterRecord:
     if record.layouts.beside is not None:  # The backup has only the logs that serve.
         record = record.with_layouts(record.layouts.ended())
     return record
-
-
-async def _manifest_of(copy: _Copy, system: LocatedSystem) -> BackupManifest:
-    cut, record = copy.cut, _record_of(copy.cut)
-    files = {RECORD: record_text(record), TOKEN: "\n".join(system.trust.tokens()) + "\n"}
-    if apps := await _read_apps(system, cut, copy.warnings):
-        files[APPS] = apps
-    logs = tuple(
-        LogCopy(log, tuple(copy.pieces[log]), partition["epoch"], source.store, source.rewrites)
-        for (log, source), partition in zip(copy.sources.items(), cut.status["partitions"], strict=True)
-    )
-    made_at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(record.backed_up_ms / 1000))
-    return BackupManifest(made_at, files, {}, cut.status["register"]["charter"], cut.doubt, logs)
 
 
 async def _read_apps(system: LocatedSystem, cut: Cut, warnings: list[str]) -> str:

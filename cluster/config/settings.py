@@ -282,9 +282,9 @@ def open_data(settings: Settings, nodes: int | None = None) -> tuple[ClusterReco
     return record, _token(settings.data)
 
 
-def check_applicable(settings: Settings, record: ClusterRecord) -> None:
-    """Raise `InvalidSettings` or `SettingsDiffer` if data with this record cannot start with the settings."""
-    _apply(settings, record, 1)
+def applied(settings: Settings, record: ClusterRecord) -> ClusterRecord:
+    """Return the record with the settings applied on one machine. Raises `InvalidSettings` or `SettingsDiffer`."""
+    return _apply(settings, record, 1)
 
 
 def system_name(settings: Settings) -> str:
@@ -350,7 +350,8 @@ def _apply(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterReco
             f"{LEAST_COPIES} or more, or use another --data"
         )
     if settings.urls is not None and record.places is None:
-        record = record._replace(stores=0, first_stores=0, urls=())  # The first start failed before creating any store.
+        # Either the first start failed before creating any store, or the one restored store will move (``first_start``).
+        record = record._replace(stores=0, first_stores=0, urls=())
     urls = _apply_urls(settings, record)
     machines = record.places.machines if record.places is not None else nodes
     if leaves_one_copy(settings, record):

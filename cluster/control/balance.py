@@ -8,28 +8,38 @@ A placement's *cost* is four numbers, which are compared in this order:
 4. The same sum for the machines.
 
 A replica moves only if that lowers the cost. So the moves always end, and an even system moves nothing.
+
+A move must also *fit*. Its target needs room for twice the log, which grows meanwhile and enlarges the store's reserve. And a
+log whose last spare with enough room is on the target's disk must still fit there afterwards.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from types import MappingProxyType
 from typing import Final, NamedTuple
 
 MOVES_AT_ONCE_MAX: Final = 8
+ROOM_FACTOR: Final = 2
+_NO_SIZES: Final[Mapping[int, int]] = MappingProxyType({})
 
 
 class Site(NamedTuple):
     """Where a store is. A machine whose zone is unknown counts as a zone of its own.
 
     Replicas move only to a store that `is_target`. `leftovers` are the logs of which it has frames without being a replica. It
-    gets those first, because less has to be copied.
+    gets those first, because less has to be copied. `room_bytes` is what it can take before it is full, or None if that is
+    unlimited. Stores with the same `disk` share their room.
     """
 
     machine: str
     zone: str
     is_target: bool = True
     leftovers: frozenset[int] = frozenset()
+    room_bytes: int | None = None
+    disk: str = ""
 
 
 class Move(NamedTuple):
@@ -47,23 +57,30 @@ class MovePlan(NamedTuple):
     moves_left: int
 
 
-def plan_moves(sites: Mapping[str, Site], replicas: Mapping[int, Collection[str]], moving: Sequence[Move] = ()) -> MovePlan:
+def plan_moves(
+    sites: Mapping[str, Site],
+    replicas: Mapping[int, Collection[str]],
+    moving: Sequence[Move] = (),
+    log_bytes: Mapping[int, int] = _NO_SIZES,
+) -> MovePlan:
     """Plan the next moves. `replicas` has each log's stores, all of which must be in `sites`. `moving` are under way.
 
     Each log and each store takes part in one move at a time.
     """
     expected = {log: {*stores} for log, stores in replicas.items()}
+    taken_bytes: Counter[str] = Counter()
     for move in moving:
         expected[move.log] = expected[move.log] - {move.source} | {move.target}
-    needed = [*_Placement(sites, expected).settle()]
-    placement = _Placement(sites, expected)
+        taken_bytes[sites[move.target].disk] += log_bytes.get(move.log, 0)
+    needed = [*_Placement(sites, expected, log_bytes, taken_bytes).settle()]
+    placement = _Placement(sites, expected, log_bytes, taken_bytes)
     busy_logs = {move.log for move in moving}
     busy_stores = {store for move in moving for store in (move.source, move.target)}
     begin: list[Move] = []
     for move in needed:
         is_free = move.log not in busy_logs and busy_stores.isdisjoint((move.source, move.target))
         # A move that overtakes others must lower the cost without them.
-        if is_free and len(moving) + len(begin) < MOVES_AT_ONCE_MAX and placement.cost_change(move) < _NO_CHANGE:
+        if is_free and len(moving) + len(begin) < MOVES_AT_ONCE_MAX and placement.allows(move):
             placement.apply(move)
             begin.append(move)
             busy_stores |= {move.source, move.target}
@@ -75,10 +92,19 @@ _NO_CHANGE: Final = (0, 0, 0, 0)
 
 
 class _Placement:
-    """A placement on which moves are tried out."""
+    """A placement on which moves are tried out. The space that a move frees counts only once the store reports it."""
 
-    def __init__(self, sites: Mapping[str, Site], replicas: Mapping[int, Collection[str]]) -> None:
+    def __init__(
+        self,
+        sites: Mapping[str, Site],
+        replicas: Mapping[int, Collection[str]],
+        log_bytes: Mapping[int, int],
+        taken_bytes: Mapping[str, int],
+    ) -> None:
         self._sites = sites
+        self._log_bytes = Counter(log_bytes)
+        self._largest_bytes = max(log_bytes.values(), default=0)
+        self._taken_bytes = Counter(taken_bytes)  # by disk
         self._targets = [store for store, site in sites.items() if site.is_target]
         self._stores_of = {log: sorted(stores) for log, stores in replicas.items()}
         self._logs_on: dict[str, list[int]] = {store: [] for store in sites}
@@ -90,6 +116,7 @@ class _Placement:
 
     def apply(self, move: Move) -> None:
         log, source, target = move
+        self._taken_bytes[self._sites[target].disk] += self._log_bytes[log]
         self._stores_of[log].remove(source)
         self._stores_of[log].append(target)
         self._logs_on[source].remove(log)
@@ -104,6 +131,30 @@ class _Placement:
         """Apply and yield moves until none lowers the cost."""
         while moves := [*self._separate_copies(), *self._even_out()]:
             yield from moves
+
+    def allows(self, move: Move) -> bool:
+        """Return whether the move lowers the cost, and fits."""
+        return self.cost_change(move) < _NO_CHANGE and self._fits(move)
+
+    def _fits(self, move: Move) -> bool:
+        size = self._log_bytes[move.log]
+        room = self._room_bytes(move.target)
+        if room < ROOM_FACTOR * size:
+            return False
+        if room - size >= self._largest_bytes:
+            return True
+        disk = self._sites[move.target].disk
+        crowded_out = (log for log, other in self._log_bytes.items() if log != move.log and room - size < other <= room)
+        return all(self._disks_of_spares(log) != {disk} for log in crowded_out)
+
+    def _disks_of_spares(self, log: int) -> set[str]:
+        """Return the disks of the stores that could replace one of the log's replicas."""
+        spares = (store for store in self._targets if store not in self._stores_of[log])
+        return {self._sites[store].disk for store in spares if self._room_bytes(store) >= self._log_bytes[log]}
+
+    def _room_bytes(self, store: str) -> float:
+        site = self._sites[store]
+        return math.inf if site.room_bytes is None else site.room_bytes - self._taken_bytes[site.disk]
 
     def cost_change(self, move: Move) -> tuple[int, int, int, int]:
         """Return how the move would change the cost. The changes of the two sums are halved."""
@@ -120,6 +171,7 @@ class _Placement:
                 if any(neighbours := self._neighbours(log, source, source))
                 for target in self._targets
                 if target not in stores and self._neighbours(log, source, target) < neighbours
+                if self._fits(Move(log, source, target))
             ]
             if moves:
                 move = min(moves, key=lambda one: (self.cost_change(one), one.log not in self._sites[one.target].leftovers))
@@ -146,7 +198,7 @@ class _Placement:
                 break
             if self._load_change(source, target) < (0, 0):
                 for log in (*sorted(self._sites[target].leftovers.intersection(logs)), *logs):
-                    if target not in self._stores_of[log] and self.cost_change(Move(log, source, target)) < _NO_CHANGE:
+                    if target not in self._stores_of[log] and self.allows(Move(log, source, target)):
                         return Move(log, source, target)
         return None
 

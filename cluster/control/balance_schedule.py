@@ -5,7 +5,7 @@ A wrong decision is harmless, because each writer checks its orders. Rules:
 1. Nothing begins while a log lacks a whole copy, because repairs come first.
 2. Nothing begins until every store has been connected for `spread_after_ms`, so that stores that arrive together are planned
    together. After `PATIENCE_MS`, the system is balanced without the stores that are still missing.
-3. No replica moves to a store that is slow, full, short of space or draining, or to which a move has recently failed.
+3. No replica moves to a store that is slow, full or draining, or to which a move has recently failed.
 4. A store that has frames of a log without being its replica holds a *leftover*. The leftover of a move is released at once.
    Any other is kept for `PATIENCE_MS`, and until the system is even, because the replica may move back.
 5. No leftover is released while a replica of its log has damaged frames.
@@ -14,20 +14,23 @@ A wrong decision is harmless, because each writer checks its orders. Rules:
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.replication.disk_space import margin_bytes
 from trilogue.cluster.control.balance import Move, Site, plan_moves
 
 PATIENCE_MS: Final = 60_000
 RETRY_MS_MAX: Final = 600_000
 FRUITLESS_STOPS_MAX: Final = 5
-FREE_LOGS_MIN: Final = 2
-"""A target needs free space for this many logs of average size."""
 
 
 class StoreReport(NamedTuple):
-    """An open store that is not draining. It has frames of `logs`, and damaged frames of `damaged`."""
+    """An open store that is not draining. It has frames of `logs`, and damaged frames of `damaged`.
+
+    An earlier release reports no `log_bytes`, and all of `used_bytes` then counts for each of its logs.
+    """
 
     machine: str
     zone: str
@@ -36,6 +39,8 @@ class StoreReport(NamedTuple):
     damaged: frozenset[int] = frozenset()
     used_bytes: int = 0
     free_bytes: int | None = None
+    total_bytes: int = 0
+    log_bytes: Mapping[int, int] = MappingProxyType({})
 
 
 class LogReport(NamedTuple):
@@ -86,7 +91,8 @@ class BalanceSchedule:
         self._unsettled_since_ms = {name: self._unsettled_since_ms.get(name, now_ms) for name in unsettled}
         awaited = [name for name, since_ms in self._unsettled_since_ms.items() if now_ms - since_ms < PATIENCE_MS]
         sites = self._sites(stores, logs, {*unsettled} - {*awaited})
-        plan = plan_moves(sites, {log: one.replicas for log, one in logs.items()}, self._moving)
+        replicas = {log: one.replicas for log, one in logs.items()}
+        plan = plan_moves(sites, replicas, self._moving, {log: _size_of(log, replicas[log], stores) for log in logs})
         if not all(one.has_all_copies and stores.keys() >= {*one.replicas} for one in logs.values()):
             return Orders([], [], self._moving, plan.moves_left, "every partition to have all its copies")
         if awaited:
@@ -126,14 +132,22 @@ class BalanceSchedule:
         # A store that is retried soon stays in the plan, so that its share does not go to others first.
         failing = [name for name in self._avoided_until_ms if self._retry_ms.get(name, 0) > PATIENCE_MS]
         avoided = unstable.union(failing, *(one.avoided for one in logs.values()))
-        log_bytes = sum(one.used_bytes for one in stores.values()) // max(1, sum(len(one.logs) for one in stores.values()))
         named = [*(name for one in logs.values() for name in one.replicas), *(move.target for move in self._moving)]
         sites = {name: Site(name, name, is_target=False) for name in named if name not in stores}
         for name, one in stores.items():
-            has_room = one.free_bytes is None or one.free_bytes >= FREE_LOGS_MIN * log_bytes
+            room_bytes = None if one.free_bytes is None else one.free_bytes - 2 * margin_bytes(one.total_bytes)
             leftovers = frozenset(log for log in one.logs if (log, name) in self._leftover_since_ms)
-            sites[name] = Site(one.machine, one.zone, has_room and name not in avoided, leftovers)
+            # The stores of a machine share a disk if they report the same size. A wrong guess only delays moves.
+            disk = f"{one.machine} {one.total_bytes}"
+            sites[name] = Site(one.machine, one.zone, name not in avoided and one.free_bytes != 0, leftovers, room_bytes, disk)
         return sites
+
+
+def _size_of(log: int, replicas: Collection[str], stores: Mapping[str, StoreReport]) -> int:
+    """Return the size in bytes of the log's largest copy."""
+    reports = [stores[name] for name in replicas if name in stores]
+    known = [one.log_bytes[log] for one in reports if log in one.log_bytes]
+    return max(known or [one.used_bytes for one in reports], default=0)
 
 
 class WriterPace:

@@ -116,6 +116,8 @@ class Balancer:
                 damaged=frozenset(int(log) for log, _ in status["frames_bad"]),
                 used_bytes=int(status["journal"]["bytes"]),
                 free_bytes=None if free_bytes is None else int(free_bytes),
+                total_bytes=int(status.get("disk_bytes") or 0),
+                log_bytes={int(log): int(held["bytes"]) for log, held in status["partitions"].items() if "bytes" in held},
             )
         except _NO_REPORT:
             return None

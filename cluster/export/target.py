@@ -84,5 +84,4 @@ class ExportTarget(FileTree):
     def remove(self, path: str) -> None:
         """Remove the file, but only if its name shows that an export wrote it."""
         if is_ours(path):
-            with contextlib.suppress(FileNotFoundError):
-                self.system.delete_file(self._at(path))
+            self.delete(path)

@@ -31,6 +31,7 @@ from trilogue.cluster.importing.folders import parts_in
 from trilogue.cluster.importing.json_records import START, json_records
 from trilogue.cluster.importing.reading import FileRecords, Reading
 from trilogue.cluster.importing.text_lines import lines_of, pieces_of
+from trilogue.cluster.object_stores import file_system_at
 from trilogue.cluster.urls import has_unescaped_secret
 
 _UNSUPPORTED: Final = {
@@ -125,7 +126,7 @@ class InputSource:
                 yield FileRecords(reading.at("row"), arrow_records(file, PARQUET, reading, entry.rows))
 
     def _folder_files(self, target: ExportTarget) -> Iterator[FileRecords]:
-        parts = parts_in(target.system, target.root, self._findings)
+        parts = target.request(lambda: parts_in(target.system, target.root, self._findings))
         if not parts:
             raise UsageError(f"{target.name} has no manifest and no data files: name an export, a folder of parts or a file")
         self._file_count = len(parts)
@@ -171,7 +172,7 @@ def _target(where: str) -> ExportTarget:
     if has_unescaped_secret(where):
         raise UsageError(f"the secret in {where} has a /, ? or #: write these as %2F, %3F and %23")
     try:
-        system, root = fs.FileSystem.from_uri(where)
+        system, root = file_system_at(where)
     except (pa.ArrowException, ValueError, ImportError) as error:
         raise UsageError(f"{where} cannot be read ({error}): name a path, or a URL such as s3://bucket/folder") from None
     return ExportTarget(system, root, where)
@@ -179,7 +180,7 @@ def _target(where: str) -> ExportTarget:
 
 def _remote_kind(target: ExportTarget) -> fs.FileType:
     try:
-        return target.system.get_file_info(target.root).type
+        return target.request(lambda: target.system.get_file_info(target.root)).type
     except OSError:  # Credentials that are limited to a folder's files may not look at the folder itself.
         return fs.FileType.Directory
 

@@ -13,6 +13,7 @@ from trilogue.actors.config import NOBODY
 from trilogue.actors.protocol.errors import InvalidSettings, LaunchError, SettingsDiffer
 from trilogue.client.connection.discovery import run_file
 from trilogue.cluster import files
+from trilogue.cluster.backups.first_start import copy_restored_store, remove_restored_store
 from trilogue.cluster.config.placement import own_directory
 from trilogue.cluster.config.ports import choose_ports, listening, outward_address
 from trilogue.cluster.config.settings import ANY_HOST, LOOPBACK, Settings, open_data, redis_credentials
@@ -71,11 +72,15 @@ def start(settings: Settings, program: RayRun, timeout_s: float, stack: contextl
 def _desired(settings: Settings) -> Desired:
     record, token = open_data(settings, 1)
     host, first = listening(settings.listen, 1)
+    credentials = redis_credentials() if any(map(record.server_of, store_names(record))) else NOBODY
+    if is_from_backup := record.is_from_backup:
+        copy_restored_store(str(settings.data), record, credentials, settings.allow_tmpfs)
     before = record.places.ports if record.places is not None else {}
     record = record.started_at(Places(hosts_of(record), before))
     record = record._replace(places=Places(hosts_of(record), choose_ports(files.actor_names(record), host, first, before)))
     files.write_record(settings.data, record)
-    credentials = redis_credentials() if any(map(record.server_of, store_names(record))) else NOBODY
+    if is_from_backup:
+        remove_restored_store(str(settings.data), record)
     run_files = tuple(str(path) for path in (files.data_run_file(settings.data), run_file()) if path is not None)
     host = outward_address() if host in ANY_HOST else host
     return Desired(record, str(settings.data), token, host, run_files, "launch", settings.allow_tmpfs, credentials)

@@ -34,15 +34,28 @@ from trilogue.actors.runtime.locks import DirectoryLock
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.actors.status import StoreStatus
 from trilogue.cluster import files
+from trilogue.cluster.backups import first_start
+from trilogue.cluster.backups.manifest import FOLDER
 from trilogue.cluster.backups.restoring import restore_in_place
 from trilogue.cluster.config.partitions import partitions_for
 from trilogue.cluster.config.placement import RayNode, check_on, homes_for, own_directory, plan, spot_warning
 from trilogue.cluster.config.ports import check_host, choose_ports, listening
 from trilogue.cluster.config.quantities import SettingsWarning, warn
-from trilogue.cluster.config.settings import Settings, check_applicable, open_data, redis_credentials, split_listen
+from trilogue.cluster.config.settings import Settings, applied, open_data, redis_credentials, split_listen
 from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, Desired, RayRun, RunFile, store_names
 from trilogue.cluster.locate import LocatedSystem, first_responding_address, stop_workers, wait_for
-from trilogue.cluster.machines import System, check_tls, find_stores, keep, living_nodes, note, on_each, others, sharing
+from trilogue.cluster.machines import (
+    System,
+    check_tls,
+    find_stores,
+    keep,
+    living_nodes,
+    note,
+    on_each,
+    others,
+    placing_restored_store,
+    sharing,
+)
 from trilogue.cluster.on_ray.head import AUTO, alive, boot_mark, end_head, keep_logs, members, name_of, wait_for_actors
 from trilogue.cluster.status_types import RegisterStatus, SupervisorStatus
 from trilogue.cluster.terminal import Progress, one_line, run, shell_command_line, write_lines
@@ -181,12 +194,22 @@ def check_free(settings: Settings) -> None:
     """
     if (known := find_alive(settings.data)) is not None:
         raise DirectoryInUse(f"{settings.data} is in use by the running system at {known.addresses[0]}: {_advice_for(known)}")
-    restore_in_place(settings.data, lambda record: _check_for_backup(settings, record))
+    restore_in_place(settings.data, lambda record: _check_start(settings, applied(settings, record)))
     record, _ = open_data(settings)
     if record.unmigrated:
         from trilogue.cluster.on_ray.migration import migrate_data
 
         migrate_data(settings.data)
+    _check_start(settings, record)
+    if record.is_from_backup and (warning := first_start.retention_warning(record)):
+        warn(warning, SettingsWarning)
+    for directory in (Path(own_directory(record, name, settings.data)) for name in store_names(record)):
+        if directory.is_dir():
+            _lock_when_free(directory, settings.allow_tmpfs, DEFAULT_LIMITS.directory_lock_wait_ms).release()
+
+
+def _check_start(settings: Settings, record: ClusterRecord) -> None:
+    """Raise for the usual mistakes in the settings. A backup's directory is checked while it is still a backup."""
     if settings.listen is not None:
         host, first = split_listen(settings.listen)
         check_host(host)
@@ -196,15 +219,10 @@ def check_free(settings: Settings) -> None:
     check_tls(record)
     if record.places is None:
         _check_disk(settings)
-    for directory in (Path(own_directory(record, name, settings.data)) for name in store_names(record)):
-        if directory.is_dir():
-            _lock_when_free(directory, settings.allow_tmpfs, DEFAULT_LIMITS.directory_lock_wait_ms).release()
-
-
-def _check_for_backup(settings: Settings, record: ClusterRecord) -> None:
-    """Raise for the usual mistakes in the settings, while the directory is still a backup."""
-    check_applicable(settings, record)
-    _check_disk(settings)
+    if record.is_from_backup:
+        first_start.check_directories(str(settings.data), record)
+        if (settings.data / FOLDER).exists() and any(map(record.server_of, store_names(record))):
+            first_start.check_servers(settings.data, record, redis_credentials())
 
 
 def _check_servers(settings: Settings, record: ClusterRecord) -> None:
@@ -349,19 +367,20 @@ def _desired(settings: Settings, run_files: tuple[str, ...], started_by: str) ->
     here = next((node for node in nodes if node.node_id == here_id), nodes[0])
     record, _ = open_data(settings)
     record, token = open_data(settings, len(homes_for(record, nodes)))
-    hosts = plan(record, nodes, here, find_stores(record, settings.data, nodes))
-    check_on(record, hosts, nodes)
-    _warn_of_shared_fates(record, settings.data, hosts, nodes)
-    host, first = listening(settings.listen, len({here.host, *hosts.values()}), here.host)
-    before = record.places.ports if record.places is not None else {}
-    record = record.started_at(files.Places(hosts, before))
-    record = record._replace(places=files.Places(hosts, choose_ports(files.actor_names(record), host, first, before)))
-    if record.tls:
-        on_each(others(record, nodes), check_tls, record)
-    files.write_record(settings.data, record)
-    on_each(others(record, nodes), keep, str(settings.data), System(record, token))
     on_servers = any(map(record.server_of, store_names(record)))
     credentials = redis_credentials() if on_servers else NOBODY
+    with placing_restored_store(record, settings, credentials, nodes):
+        hosts = plan(record, nodes, here, find_stores(record, settings.data, nodes))
+        check_on(record, hosts, nodes)
+        _warn_of_shared_fates(record, settings.data, hosts, nodes)
+        host, first = listening(settings.listen, len({here.host, *hosts.values()}), here.host)
+        before = record.places.ports if record.places is not None else {}
+        record = record.started_at(files.Places(hosts, before))
+        record = record._replace(places=files.Places(hosts, choose_ports(files.actor_names(record), host, first, before)))
+        if record.tls:
+            on_each(others(record, nodes), check_tls, record)
+        files.write_record(settings.data, record)
+        on_each(others(record, nodes), keep, str(settings.data), System(record, token))
     return Desired(record, str(settings.data), token, host, run_files, started_by, settings.allow_tmpfs, credentials)
 
 

@@ -23,10 +23,11 @@ from pathlib import Path
 from typing import Final
 
 from trilogue.actors.journal.identity import encode_identity, unusable
-from trilogue.actors.journal.media.reserve_file import ReserveFile
+from trilogue.actors.journal.media.reserve_file import ReserveFile, free_inodes
 from trilogue.actors.journal.medium import BLOCK_BYTES, Buffer, Identity, JournalBroken, JournalFull
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.replication.disk_space import lacks_inodes
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.actors.status import MediumStatus
 
@@ -229,6 +230,8 @@ class FilesMedium:
         temporary = path.with_name(path.name + ".tmp")
         what = f"cannot make {path}"
         fd = -1
+        if self.reserve is not None:
+            self.reserve.release_inodes()
         try:
             fd = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
             capacity = self._preallocate(fd, needed_bytes)
@@ -261,7 +264,8 @@ class FilesMedium:
 
     def reason_to_end(self, full: bool) -> str:
         """If the disk was full and has space again, return that as the reason to restart. Otherwise return ""."""
-        if full and shutil.disk_usage(self.directory).free >= 2 * self.segment_bytes:
+        has_bytes = full and shutil.disk_usage(self.directory).free >= 2 * self.segment_bytes
+        if has_bytes and not lacks_inodes(free_inodes(self.directory), was_full=True):
             return "the disk has room again: the journal is reopened"
         return ""
 
@@ -290,6 +294,8 @@ class FileDraft:
         self._allocated_bytes = 0
         self._path = segment_path(directory, segment)
         self._temporary = self._path.with_name(self._path.name + ".tmp")
+        if reserve is not None:
+            reserve.release_inodes()
         self._file = self._temporary.open("w+b")
         os.fchmod(self._file.fileno(), 0o600)
 

@@ -585,7 +585,7 @@ def check_server(address: RedisAddress, credentials: Credentials, cluster: str, 
 def remove_store(address: RedisAddress, credentials: Credentials, cluster: str, name: str) -> int:
     """Permanently remove all keys of the store `name` and return their count. Raises `ServerUnusable`.
 
-    Only for benchmarks and tests.
+    No process may be using the store.
     """
     key = store_key(cluster, name)
     link = CheckedRedisServer.reach(address, credentials, key.encode(), DEFAULT_LIMITS.redis_timeout_ms).link

@@ -6,6 +6,7 @@
    checks give up at most half of `METADATA_BYTES` in that way, because another program may take whatever is free.
 4. The file's size is its only state, so a process that must write `cluster.json` can shrink it too.
 5. The stores on one disk pool their reserves, because the last one to grow its file may have found no space.
+6. Empty files, `.reserve-1` and so on, hold inodes in the same way. Some are removed just before a file is created.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from trilogue.actors.protocol.limits import KIB, MIB
-from trilogue.actors.protocol.replication.disk_space import METADATA_BYTES, DiskUsage, reserve_bytes
+from trilogue.actors.protocol.replication.disk_space import METADATA_BYTES, RESERVE_INODES, DiskUsage, reserve_bytes
 
 FILE: Final = "reserve"
 NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
@@ -27,6 +28,8 @@ SLACK_BYTES: Final = MIB
 SMALL_WRITE_BYTES: Final = 256 * KIB
 SHORT_SEGMENT_BYTES: Final = MIB
 ALLOCATION_TRIES: Final = 3
+SLACK_INODES: Final = 4
+"""Enough for the files that a store creates at once, such as those of an SQLite database."""
 
 
 class ReserveFile:
@@ -38,6 +41,7 @@ class ReserveFile:
         self._directory = directory
         self._path = directory / FILE
         self._wanted_bytes = 0
+        self._holds_inodes = False
         self._lock = threading.RLock()
 
     def maintain(self, segment_bytes: int, used_bytes: int, logs: int) -> DiskUsage | None:
@@ -50,6 +54,7 @@ class ReserveFile:
             if not disk.total:
                 return None
             self._wanted_bytes = reserve_bytes(disk.total, segment_bytes, used_bytes, logs)
+            inodes = self._hold_inodes()
             held_bytes = self._held_bytes()
             missing_bytes = self._wanted_bytes - self.draft_bytes - held_bytes
             if missing_bytes < 0 and not self.draft_bytes:
@@ -57,14 +62,38 @@ class ReserveFile:
             elif disk.free < SLACK_BYTES:
                 self._shrink(min(SLACK_BYTES - disk.free, METADATA_BYTES // 2 - missing_bytes))
             elif not self._grow(min(missing_bytes, disk.free - SLACK_BYTES)):
-                return DiskUsage(disk.total, -missing_bytes)  # A quota is exhausted, which `disk.free` does not show.
+                return DiskUsage(disk.total, -missing_bytes, (), inodes)  # `disk.free` does not show an exhausted quota.
             stores = tuple(one._directory.name for one in self._pool())
-            return DiskUsage(disk.total, disk.free - missing_bytes, stores)
+            return DiskUsage(disk.total, disk.free - missing_bytes, stores, inodes)
 
     def make_room(self) -> None:
         """Ensure that a small write to another file succeeds now, if the reserve allows."""
         with self._lock, contextlib.suppress(OSError):
             self._shrink(SMALL_WRITE_BYTES - shutil.disk_usage(self._directory).free)
+            self.release_inodes()
+
+    def release_inodes(self) -> None:
+        """Ensure that a few files can be created now, if the reserve allows."""
+        with self._lock, contextlib.suppress(OSError):
+            if (free := free_inodes(self._directory)) is not None and free < SLACK_INODES:
+                self._holds_inodes = False
+                for path in [path for path in self._inode_files() if path.exists()][: SLACK_INODES - free]:
+                    path.unlink()
+
+    def _hold_inodes(self) -> int | None:
+        """Create the files of rule 6 if there is room. Return the number of free inodes, or None if it is unlimited."""
+        free = None
+        with contextlib.suppress(OSError):
+            free = free_inodes(self._directory)
+            if free is not None and not self._holds_inodes and free >= RESERVE_INODES + SLACK_INODES:
+                for path in self._inode_files():
+                    path.touch(0o600)
+                self._holds_inodes = True
+                free = free_inodes(self._directory)
+        return free
+
+    def _inode_files(self) -> list[Path]:
+        return [self._directory / f".{FILE}-{number}" for number in range(1, RESERVE_INODES + 1)]
 
     def preallocate(self, fd: int, needed_bytes: int, wanted_bytes: int) -> int:
         """Allocate a segment file, and return its size. It gets less than `wanted_bytes` if space is short.
@@ -139,10 +168,16 @@ class ReserveFile:
         return True
 
 
+def free_inodes(directory: Path) -> int | None:
+    """Return how many more files fit on the disk, or None if it has no such limit, as with Btrfs. Raises `OSError`."""
+    disk = os.statvfs(directory)
+    return disk.f_favail if disk.f_files else None
+
+
 def make_room_in(data: Path) -> None:
     """Make room for a small file in a data directory, from the reserves of the stores on the same disk (rule 4)."""
     with contextlib.suppress(OSError):
-        if shutil.disk_usage(data).free >= SMALL_WRITE_BYTES:
+        if shutil.disk_usage(data).free >= SMALL_WRITE_BYTES and free_inodes(data) != 0:
             return
         for store in _stores_on_disk_of(data, data):
             ReserveFile(store).make_room()

@@ -10,6 +10,7 @@
 5. A full replica is replaced only by a store with room for its share of the data. Any other store would become full during
    its backfill, and a store with an incomplete log cannot free space. A store on the same disk never has room, whatever its
    latest report says.
+6. Inodes have a reserve and a margin too, because a disk without them takes no new segment, however many bytes are free.
 """
 
 from __future__ import annotations
@@ -26,6 +27,8 @@ IN_FLIGHT_BYTES_PER_LOG: Final = 12 * MIB
 SEGMENT_BYTES_MIN: Final = 4 * MIB
 MARGIN_BYTES_MIN: Final = 4 * MIB
 MARGIN_BYTES_MAX: Final = 64 * MIB
+RESERVE_INODES: Final = 16
+MARGIN_INODES: Final = 16
 WINDOW_BYTES_MIN: Final = MIB
 WINDOW_BYTES_MAX: Final = 1024 * MIB
 BACKLOG_WINDOWS: Final = 3
@@ -39,6 +42,7 @@ class DiskUsage(NamedTuple):
     total_bytes: int
     free_bytes: int
     stores: tuple[str, ...] = ()  # The names of all stores on the disk, where they are known.
+    free_inodes: int | None = None  # None if their number is unlimited.
 
 
 class SpaceReport(NamedTuple):
@@ -72,10 +76,20 @@ def reserve_bytes(total_bytes: int, segment_bytes: int, used_bytes: int, logs: i
     return METADATA_BYTES + min(used_bytes, segment_bytes + _in_flight_bytes(total_bytes, logs)) // MIB * MIB
 
 
+def margin_bytes(total_bytes: int) -> int:
+    """Return the margin on a disk of this size (rule 2)."""
+    return min(max(MARGIN_BYTES_MIN, total_bytes // 64), MARGIN_BYTES_MAX, total_bytes // 8)
+
+
 def is_full(usage: DiskUsage, *, was_full: bool) -> bool:
     """Apply rule 2."""
-    margin = min(max(MARGIN_BYTES_MIN, usage.total_bytes // 64), MARGIN_BYTES_MAX, usage.total_bytes // 8)
+    margin = margin_bytes(usage.total_bytes)
     return usage.free_bytes < (2 * margin if was_full else margin)
+
+
+def lacks_inodes(free_inodes: int | None, *, was_full: bool) -> bool:
+    """Apply rule 6."""
+    return free_inodes is not None and free_inodes < (2 * MARGIN_INODES if was_full else MARGIN_INODES)
 
 
 def window_bytes(usage: DiskUsage, logs: int) -> int:

@@ -26,6 +26,10 @@ class TwoEndedArray(Generic[Item]):
     def __len__(self) -> int:
         return len(self._front) + len(self._back)
 
+    def sample(self, stride: int) -> list[Item]:
+        """Return one item in `stride`, in no particular order."""
+        return [*self._front[::stride], *self._back[::stride]]
+
     def __getitem__(self, at: int) -> Item:
         at -= len(self._front)
         return self._back[at] if at >= 0 else self._front[-1 - at]

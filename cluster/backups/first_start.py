@@ -1,0 +1,170 @@
+"""Prepares the first start of restored data, which is one store in the data directory (``restoring``). Rules:
+
+1. No other location that the settings name may have a store of this system. It would be a former store, whose frames were
+   compacted on the strength of later ones that the restored logs will not have.
+2. If the settings give the first store another disk or a Redis server, the restored store is copied there with its identity.
+3. The original stays until the record names the new location. So a failed start can be repeated, also with other settings. Its
+   copy is recognised by its identity and incarnation, and is made again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import time
+import uuid
+from pathlib import Path
+from typing import Final
+
+from trilogue.actors.config import Credentials
+from trilogue.actors.journal.control_records import Entry, FrameFound, Position
+from trilogue.actors.journal.identity import parse_identity, read_identity, try_lock
+from trilogue.actors.journal.journal import Journal
+from trilogue.actors.journal.media.files import IDENTITY, FilesMedium
+from trilogue.actors.journal.media.redis_address import parse_redis_url
+from trilogue.actors.journal.medium import JournalBroken, JournalFull
+from trilogue.actors.protocol.errors import DirectoryInUse, DirectoryUnusable, ServerUnusable, Unavailable
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.cluster.backups.manifest import FOLDER
+from trilogue.cluster.config.placement import own_directory
+from trilogue.cluster.config.quantities import FOREVER, time_text
+from trilogue.cluster.files import ClusterRecord, store_names, sync
+from trilogue.cluster.terminal import duration
+
+REGISTER: Final = "register.db"
+FORMER_STORE_ADVICE: Final = "a restored system must never meet its former stores, so move them away, or name others"
+
+
+def retention_warning(record: ClusterRecord) -> str:
+    """Return what the record's retention by age does to restored data, or "" if it has none."""
+    policy = record.retention
+    limits_s = [keep_s for keep_s in (policy.keep_s, *(rule.keep_s for rule in policy.rules)) if keep_s]
+    if not limits_s:
+        return ""
+    age = f", and this backup is {duration(time.time() - record.backed_up_ms / 1000)} old" if record.backed_up_ms else ""
+    options = f"--keep-for {FOREVER}" + (" --keep none --confirm-keep" if policy.rules else "")
+    return (
+        f"retention deletes restored messages that are older than {time_text(min(limits_s))} within seconds of the start{age}: "
+        f"to keep them, start the restored data with `{options}`"
+    )
+
+
+def check_directories(data: str, record: ClusterRecord) -> bool:
+    """Apply rule 1 to this machine, and return whether it has the restored store. Raises `DataError`."""
+    restored = Path(data, FOLDER)
+    for name in store_names(record):
+        directory = Path(own_directory(record, name, Path(data)))
+        if directory == restored:
+            continue
+        has_store = any(directory.glob("journal-*.trl")) or any((directory / one).exists() for one in (IDENTITY, REGISTER))
+        if has_store and not (name == FOLDER and _is_copy(_identity_in(directory), restored)):
+            raise DirectoryInUse(f"{directory} already holds a store: {FORMER_STORE_ADVICE}")
+    return restored.is_dir()
+
+
+def check_servers(data: Path, record: ClusterRecord, credentials: Credentials) -> None:
+    """Apply rule 1 to the Redis servers. Raises `DataError`."""
+    for name in filter(record.server_of, store_names(record)):
+        from trilogue.actors.journal.media.redis import RedisMedium, store_key
+
+        medium = RedisMedium(parse_redis_url(record.server_of(name)), credentials, data / name, record.cluster, name)
+        with contextlib.closing(medium):
+            identity = medium.read_identity()
+        if identity is not None and not (name == FOLDER and _is_copy(identity, data / FOLDER)):
+            keys = f"{store_key(record.cluster, name)}*"
+            raise DirectoryInUse(f"{medium.name} already holds {name}, in the keys {keys}: {FORMER_STORE_ADVICE}")
+
+
+def _identity_in(directory: Path) -> bytes:
+    with contextlib.suppress(OSError):
+        return (directory / IDENTITY).read_bytes()
+    return b""
+
+
+def _is_copy(identity: bytes, restored: Path) -> bool:
+    parsed = parse_identity(identity)
+    return parsed is not None and parsed == parse_identity(_identity_in(restored))
+
+
+def copy_restored_store(data: str, record: ClusterRecord, credentials: Credentials, allow_tmpfs: bool) -> None:
+    """Apply rule 2 on the machine that has the restored store. Raises `DataError`."""
+    restored = Path(data, FOLDER)
+    if not (restored / IDENTITY).exists():
+        raise DirectoryUnusable(f"{data} is from a backup, but lacks {FOLDER}/{IDENTITY}: restore the backup again")
+    check_servers(Path(data), record, credentials)
+    if record.server_of(FOLDER):
+        try:
+            _copy_to_server(restored, record, credentials)
+        except (JournalFull, JournalBroken, Unavailable) as error:
+            raise ServerUnusable(f"cannot copy the restored store to its Redis server: {error}") from None
+    elif (directory := Path(own_directory(record, FOLDER, Path(data)))).resolve() != restored.resolve():
+        lock = try_lock(directory, allow_tmpfs=allow_tmpfs)
+        try:
+            _copy_files(restored, directory)
+        except OSError as error:
+            raise DirectoryUnusable(f"cannot copy the restored store to {directory}: {error.strerror}") from None
+        finally:
+            lock.release()
+
+
+def _copy_files(restored: Path, directory: Path) -> None:
+    # The identity comes first, and atomically, because it marks the other files as a copy.
+    temporary = directory / f"{IDENTITY}.tmp"
+    shutil.copy(restored / IDENTITY, temporary)
+    sync(temporary)
+    temporary.rename(directory / IDENTITY)
+    sync(directory)
+    for path in restored.iterdir():
+        if path.is_file() and path.name != IDENTITY and not path.name.startswith("."):
+            sync(shutil.copy(path, directory))
+    sync(directory)
+    sync(directory.parent)
+
+
+def _copy_to_server(restored: Path, record: ClusterRecord, credentials: Credentials) -> None:
+    """Copy the frames. The register stays, because a Redis store keeps it in the same directory."""
+    from trilogue.actors.journal.media.redis import RedisMedium, remove_store
+
+    address, files = parse_redis_url(record.server_of(FOLDER)), FilesMedium(restored)
+    identity = read_identity(files, cluster=record.cluster, log_id=record.log_id)
+    if identity is None:
+        raise DirectoryUnusable(f"{restored} is empty: restore the backup again")
+    positions: list[Position] = []
+
+    def note(entry: Entry) -> None:
+        if isinstance(entry, FrameFound):
+            positions.append(entry.position)
+
+    remove_store(address, credentials, record.cluster, FOLDER)
+    with (
+        contextlib.closing(Journal.open(files, identity, note)) as source,
+        contextlib.closing(
+            RedisMedium(address, credentials, restored, record.cluster, FOLDER, owner=uuid.uuid4().hex)
+        ) as medium,
+    ):
+        if source.damage:
+            raise DirectoryUnusable(f"{restored} is damaged: restore the backup again")
+        medium.lock(None)
+        medium.write_identity(identity)
+        target = Journal.create(medium, identity)
+        batch: list[bytes] = []
+        batch_bytes = 0
+        for position in positions:
+            batch.append(source.read(position))
+            batch_bytes += position.size
+            if batch_bytes >= DEFAULT_LIMITS.frame_bytes_target or position is positions[-1]:
+                target.copy(batch)
+                batch.clear()
+                batch_bytes = 0
+        medium.write_identity(identity)  # This brings the witness up to date.
+
+
+def remove_restored_store(data: str, record: ClusterRecord) -> None:
+    """Remove the original of a store that was copied, once the record is written (rule 3)."""
+    restored = Path(data, FOLDER)
+    if record.server_of(FOLDER):
+        for path in [restored / IDENTITY, *restored.glob("journal-*")]:
+            path.unlink(missing_ok=True)
+    elif not os.path.samefile(own_directory(record, FOLDER, Path(data)), restored):
+        shutil.rmtree(restored, ignore_errors=True)

@@ -426,6 +426,10 @@ class RunFile:
         ray = RayStatus(address=self.ray.address, temp_dir=self.ray.temp_dir, answers=None) if self.ray.address else None
         return {"data": self.data, "started_by": self.started_by, "ray": ray, "logs": self.logs}
 
+    def is_of(self, cluster: str, data: str) -> bool:
+        """Return whether this is that system. A restored copy has the same id, but another data directory."""
+        return self.cluster == cluster and os.path.realpath(self.data) == os.path.realpath(data)
+
     def write(self, path: Path) -> None:
         """Write the run file to `path`, readable only by this user."""
         read_by_clients = {"addresses": self.addresses, "ray_address": self.ray.address}
@@ -490,7 +494,7 @@ def remove_run_files(run: RunFile) -> None:
     for path in filter(None, (data_run_file(Path(run.data)), user_run_file())):
         with contextlib.suppress(TrilogueError, OSError):
             other = read_run_file(path)
-            if other is not None and other.cluster == run.cluster:
+            if other is not None and other.is_of(run.cluster, run.data):
                 path.unlink()
 
 

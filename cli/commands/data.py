@@ -147,7 +147,10 @@ def restore(
 def _print_restored(report: dict[str, Any]) -> None:
     made = f" of {report['made_at']}" if report["made_at"] else ""
     print_lines(f"the backup{made} ({size(report['bytes'])}) is restored in {report['data']}")
-    print_lines(f"stop the original system if it still runs, then run `{shell_command_line('up', '--data', report['data'])}`")
+    up = shell_command_line("up", "--data", report["data"])
+    print_lines(f"to replace the original system, stop it, then run `{up}`")
+    first = "its token, and apps.json, whose apps would repeat their work" if report["has_apps"] else "its token"
+    print_lines(f"to run a copy beside the original, first remove {first}")
 
 
 @app.command(

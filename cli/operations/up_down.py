@@ -6,6 +6,7 @@ before it starts a new system on the same data. Data is never removed, and only 
 
 from __future__ import annotations
 
+import contextlib
 import os
 from dataclasses import replace
 from pathlib import Path
@@ -141,7 +142,7 @@ def _up(settings: Settings, ray_address: str | None, timeout_s: float, progress:
             record = read_record(settings.data)  # The run file may still list SessionActors that were removed.
             known = {name: at for name, at in run_file.actors.items() if record is None or name in actor_names(record)}
             run_file = replace(run_file, actors=known | _current_addresses(run_file))
-        if run_file.started_by == "up" and (users := writable_user_run_file()) is not None:
+        if run_file.started_by == "up" and (users := _default_run_file_for(settings.data)) is not None:
             run_file.write(users)  # Commands without --data use the system of the last `up`.
         return UpResult(run_file, True, overshadowed, changed, warning=warning)
 
@@ -255,7 +256,7 @@ def _change(
 
 def _start(settings: Settings, ray_address: str | None, timeout_s: float, progress: Progress) -> UpResult:
     overshadowed = _other_system(settings.data)
-    users = writable_user_run_file()
+    users = _default_run_file_for(settings.data)
     if ray_address is not None:
         settings = sized_for_cluster(settings)
     check_free(settings)
@@ -310,6 +311,16 @@ def _other_system(data: Path) -> str:
     except TrilogueError:
         return ""
     return other.data if other is not None and Path(other.data).resolve() != data.resolve() and is_responding(other) else ""
+
+
+def _default_run_file_for(data: Path) -> Path | None:
+    """Return the user's run file, unless it names a running system of which `data` is a copy: its clients must stay with it."""
+    with contextlib.suppress(TrilogueError):
+        if other := _other_system(data):
+            theirs, own = read_record(Path(other)), read_record(data)
+            if theirs is not None and own is not None and theirs.cluster == own.cluster:
+                return None
+    return writable_user_run_file()
 
 
 def down(address: str | None, data: Path | None, progress: Progress) -> RunFile | None:

@@ -54,6 +54,7 @@ def restore_backup(place: BackupPlace, data: Path, bars: Bars, at: datetime | No
         "data": str(data),
         "made_at": manifest.made_at if manifest is not None else None,
         "bytes": size,
+        "has_apps": (data / APPS).exists(),
         "warnings": [*filter(None, warnings)],
     }
 

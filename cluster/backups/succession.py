@@ -7,6 +7,7 @@ A restored system is a new *copy*, which its restore id identifies. It may be th
 3. Any other copy may continue the place if it has all the frames there (``copying``). Unless it has taken over the
    other's *home*, its machine and data directory, the other's last state is held for `HOLD_S`.
 4. The copy from which the place was taken may take it back. It starts from nothing, and the newest state is held in turn.
+5. A copy that was set back to an earlier state, in the same home, does the same if the place keeps states.
 """
 
 from __future__ import annotations
@@ -53,7 +54,9 @@ async def succession_of(previous: BackupManifest | None, system: LocatedSystem, 
         return Succession(shares_pieces=False, holds_previous=True)
     if own.token_changes <= other.token_changes and set(system.trust.tokens()).isdisjoint(previous.files[TOKEN].split()):
         raise DirectoryInUse(f"{place} holds the backup of another copy of this system, with another token: use another place")
-    return Succession(holds_previous=previous.home != home_of(cut), taken_from=other.restore_id)
+    is_at_home = previous.home == home_of(cut)
+    is_set_back = is_at_home and previous.keep_s > 0 and own.backed_up_ms < previous.made_ms
+    return Succession(not is_set_back, is_set_back or not is_at_home, other.restore_id)
 
 
 async def _is_served_at(address: str, previous: BackupManifest, system: LocatedSystem) -> bool:

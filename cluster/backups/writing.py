@@ -109,7 +109,7 @@ class _BackupRun:
             self.warnings.append(destination.commit(manifest))
         if succession.holds_previous:
             self.warnings.append(
-                f"another copy of this system wrote the previous state in {place.name}, which is therefore kept for "
+                f"this system takes over {place.name} from another copy of itself, whose last state is kept for at least "
                 f"{duration(HOLD_S)}: if this copy is only a test, give it another place"
             )
         self.bytes_written += destination.bytes_written

@@ -59,7 +59,7 @@ class RunFileUpdater:
         for path in map(Path, desired.run_files if self._leadership.leads else ()):
             try:
                 run = read_run_file(path)
-                if run is not None and run.cluster == desired.record.cluster and run.actors:
+                if run is not None and run.is_of(desired.record.cluster, desired.data) and run.actors:
                     running = {*actor_names(desired.record)} - self._state.retired_stores
                     actors = {name: address for name, address in (run.actors | self._addresses).items() if name in running}
                     processes = {name: pid for name, pid in (run.processes | self.processes).items() if name in actors}

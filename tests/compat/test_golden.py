@@ -48,9 +48,11 @@ from trilogue.client import (
     UnexpectedSeq,
     new_token,
 )
-from trilogue.cluster import DeadLetter
+from trilogue.cluster import DeadLetter, launch
 from trilogue.cluster.backups.restore import restore_backup
-from trilogue.cluster.backups.writing import open_place
+from trilogue.cluster.backups.writing import open_place, write_backup
+from trilogue.cluster.locate import locate
+from trilogue.cluster.terminal import run
 
 WITH_BACKUP = golden.releases_with("backup")
 ON_RAY = (golden.releases_with()[0], golden.releases_with()[-1])
@@ -102,6 +104,19 @@ def test_the_restore_command_takes_the_backup_unless_it_is_cut_short(release, tm
     journal.write_bytes(journal.read_bytes().rstrip(b"\0")[:-1000])
     with pytest.raises(Corrupt, match=journal.name):
         restore_backup(open_place(str(files.backup)), tmp_path / "cut", bars)
+
+
+@pytest.mark.parametrize("release", golden.releases_with("travels"))
+def test_a_place_with_a_manifest_is_continued_and_keeps_its_state(release, tmp_path):
+    files, bars = golden.unpack(release, tmp_path, ("backup",)), SimpleNamespace(advance=lambda *_: None)
+    place = open_place(str(files.backup))
+    old = restore_backup(place, tmp_path / "restored", bars)
+    with launch(in_process=True, data=tmp_path / "restored", allow_tmpfs=True):
+        report = run(write_backup(locate(None, tmp_path / "restored"), place, bars, keep_s=3_000_000_000))
+    assert report["states"][0] == old["made_at"]
+    assert [state["ok"] for state in verify_directory(files.backup, bars)["states"]] == [True, True]
+    restore_backup(place, tmp_path / "again", bars, datetime.fromisoformat(old["made_at"]))
+    assert verify_directory(tmp_path / "again", bars)["counts"]["sessions"] >= len(files.sessions)
 
 
 @pytest.mark.long

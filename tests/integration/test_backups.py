@@ -2,86 +2,29 @@
 
 import json
 import os
-import random
 import shutil
+import warnings
 from contextlib import contextmanager
 from types import SimpleNamespace
 
 import pytest
 
+from backed_up import in_process
+from backed_up.in_process import NO_BARS, bodies_of, contents, fill, flip, restored, started
 from local_system.waiting import eventually
 from s3_server import PREFIX
-from trilogue.cli import main as cli
-from trilogue.client import Corrupt, DirectoryUnusable, HistoryTrimmed, SettingsDiffer, SyncClient
-from trilogue.cluster import launch
+from trilogue.client import Corrupt, DirectoryUnusable, HistoryTrimmed, SettingsDiffer
 from trilogue.cluster.backups import restoring, writing
 from trilogue.cluster.backups.places import Directory
 from trilogue.cluster.locate import locate
 from trilogue.cluster.terminal import run
 
-NO_BARS = SimpleNamespace(advance=lambda *_: None)
 DEADLINE_S = 120
-FILLER = random.Random(1)
+trilogue, back_up = in_process.trilogue, in_process.back_up
 
 
 class Killed(BaseException):
     pass
-
-
-@contextmanager
-def started(data, **settings):
-    with (
-        launch(data=data, in_process=True, allow_tmpfs=True, **settings) as system,
-        SyncClient(sender="ann", address=system.address, token=system.token) as client,
-    ):
-        yield client
-
-
-@pytest.fixture
-def trilogue(capsys, monkeypatch, tmp_path):
-    """Run a command. Return its JSON report, or its whole output if it is expected to fail."""
-    monkeypatch.chdir(tmp_path)
-
-    def command(*words, fails=False):
-        capsys.readouterr()
-        code = cli.run([*map(str, words), *([] if fails else ["--json"])])
-        out, err = capsys.readouterr()
-        assert bool(code) == fails, out + err
-        return out + err if fails else json.loads(out)
-
-    return command
-
-
-@pytest.fixture
-def back_up(trilogue):
-    return lambda to="backup", data="data", **more: trilogue("backup", "--data", data, "--to", to, **more)
-
-
-def fill(client, session, count, size=10_000):
-    bodies = [FILLER.randbytes(size) for _ in range(count)]
-    for body in bodies:
-        client.drain()
-        client.post(session, body)
-    client.flush()
-    return bodies
-
-
-def bodies_of(client, session, after=0):
-    found = []
-    while page := client.history(session, after=after + len(found), limit=1000):
-        found += [message.body for message in page]
-    return found
-
-
-def restored(trilogue, source, session="room", after=0):
-    shutil.rmtree("restored", ignore_errors=True)
-    trilogue("restore", source, "--data", "restored")
-    with started("restored") as client:
-        return bodies_of(client, session, after)
-
-
-def contents(folder):
-    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
 def test_a_repeated_backup_writes_only_what_is_new_also_after_a_restart(trilogue, back_up):
@@ -203,12 +146,6 @@ def test_a_backup_has_the_remembered_apps_of_its_time(trilogue, back_up, tmp_pat
     assert [str(path.parent.name) for path in tmp_path.glob("*/apps.json")] == ["with"]
 
 
-def flip(path):
-    content = bytearray(path.read_bytes())
-    content[len(content) // 2] ^= 1
-    path.write_bytes(content)
-
-
 @pytest.mark.parametrize("harm", [os.unlink, flip, lambda path: os.truncate(path, 9)], ids=["removed", "changed", "cut"])
 def test_verify_restore_and_a_start_name_any_missing_or_damaged_file(trilogue, back_up, tmp_path, harm):
     with started("data") as client:
@@ -223,7 +160,11 @@ def test_verify_restore_and_a_start_name_any_missing_or_damaged_file(trilogue, b
         before = contents(copy)
         name = "manifest-" if "manifest" in path.name else path.name
         assert name in trilogue("verify", "--data", copy, fails=True)
-        assert name in trilogue("restore", copy, "--data", "restored", fails=True)
+        if path.parent.name:
+            assert name in trilogue("restore", copy, "--data", "restored", fails=True)
+        else:  # The manifest has the content of the other files.
+            assert name in trilogue("restore", copy, "--data", f"without-{name}")["warnings"][0]
+            assert (tmp_path / f"without-{name}" / "token").read_text() == (tmp_path / "data" / "token").read_text()
         with pytest.raises((Corrupt, DirectoryUnusable), match=name), started(copy):
             pass
         assert contents(copy) == before
@@ -327,6 +268,15 @@ def test_a_place_with_anything_else_is_refused_and_left_unchanged(trilogue, back
             assert "in use" in back_up("busy", "older", fails=True)
 
 
+def test_the_folders_of_a_file_server_are_ignored(trilogue, back_up, tmp_path):
+    for folder in ("backup/.snapshot", "backup/store-1/.snapshot", "restored/.snapshot", "restored/lost+found"):
+        (tmp_path / folder).mkdir(parents=True)
+    with started("data") as client:
+        fill(client, "room", 1)
+        back_up()
+    assert trilogue("restore", "backup", "--data", "restored")["warnings"] == []
+
+
 def test_a_system_that_was_restored_from_a_backup_continues_it(trilogue, back_up):
     with started("data") as client:
         sent = fill(client, "room", 3)
@@ -372,6 +322,36 @@ def test_an_interrupted_restore_does_not_start_and_can_be_repeated(trilogue, bac
     trilogue("restore", "backup", "--data", "new")
     with started("new") as client:
         assert bodies_of(client, "room") == sent
+
+
+@pytest.mark.parametrize("moved", [[], ["store-1"], ["store-1", "token", "cluster.json"], None], ids=str)
+def test_a_restore_that_is_killed_at_its_end_can_be_repeated(trilogue, back_up, tmp_path, moved):
+    with started("data") as client:
+        sent = fill(client, "room", 3)
+        back_up()
+    first = trilogue("restore", "backup", "--data", "new")
+    if moved is not None:
+        (tmp_path / "new" / ".restored").mkdir()
+        for name in {"store-1", "token", "cluster.json"}.difference(moved):
+            (tmp_path / "new" / name).rename(tmp_path / "new" / ".restored" / name)
+    assert trilogue("restore", "backup", "--data", "new") == first
+    with started("new") as client:
+        assert bodies_of(client, "room") == sent
+    assert "not empty" in trilogue("restore", "backup", "--data", "new", fails=True)
+
+
+def test_a_restore_and_the_first_start_warn_of_retention_and_their_advice_works(trilogue, back_up):
+    with started("data", keep_for="1d", keep={"room": "2h"}) as client:
+        fill(client, "room", 1)
+        back_up()
+    [warning] = trilogue("restore", "backup", "--data", "new")["warnings"]
+    assert "older than 2h" in warning
+    assert "`--keep-for forever --keep none --confirm-keep`" in warning
+    with pytest.warns(UserWarning, match="older than 2h"), started("backup"):
+        pass
+    with warnings.catch_warnings(action="error", category=UserWarning):
+        with started("new", keep_for="forever", keep={}, confirm_keep=True) as client:
+            assert client.retention() == ((), 0, 0)
 
 
 def test_a_backup_in_s3_survives_a_failed_run_and_never_shows_the_credentials(trilogue, back_up, s3):

@@ -12,10 +12,10 @@ import pytest
 
 
 @contextmanager
-def small_disk(directory: Path, *, size_bytes: int, free_bytes: int) -> Iterator[Path]:
+def small_disk(directory: Path, *, size_bytes: int, free_bytes: int, inodes: int = 100_000) -> Iterator[Path]:
     """Mount a tmpfs on `directory`, or skip the test. Yield the file that fills all of it but `free_bytes`."""
     directory.mkdir(parents=True)
-    mount = ["mount", "-t", "tmpfs", "-o", f"size={size_bytes}", "tmpfs", directory]
+    mount = ["mount", "-t", "tmpfs", "-o", f"size={size_bytes},nr_inodes={inodes}", "tmpfs", directory]
     if os.geteuid() != 0 or subprocess.run(mount, capture_output=True).returncode != 0:
         pytest.skip("NOT TESTED: a full disk. It requires root and permission to mount a small tmpfs")
     try:

@@ -109,7 +109,7 @@ def test_writers_and_spares_settle_evenly_on_up_to_64_machines(runs: int) -> Non
 
 # ---------------------------------------------------------------------- the schedule
 
-OLD = StoreReport("m", "z", PATIENCE_MS, frozenset({0, 1}), used_bytes=2_000)
+OLD = StoreReport("m", "z", PATIENCE_MS, frozenset({0, 1}), used_bytes=2_000, log_bytes={0: 1_000, 1: 1_000})
 NEW = StoreReport("m", "z", PATIENCE_MS)
 LOG = LogReport(("a", "b", "c"))
 
@@ -132,6 +132,30 @@ def update(schedule: BalanceSchedule | None = None, now_ms: int = 0, log: LogRep
 def test_nothing_moves_during_a_repair_or_to_a_store_that_is_slow_new_or_short_of_space(obstacle: dict[str, Any]) -> None:
     assert [move.target for move in update().begin] == ["d"]
     assert update(**obstacle).begin == []
+
+
+@pytest.mark.parametrize(
+    ("log_bytes", "free_bytes", "moved"),
+    [
+        ({0: 70, 1: 1}, 60, [1]),
+        ({0: 1, 1: 70}, 60, [0]),
+        ({0: 70, 1: 25}, 80, []),  # With the small log, the store could no longer replace a replica of the large one.
+        ({0: 70, 1: 25}, 95, [1]),
+        ({}, 3_000, []),  # An earlier release reports only the size of its whole journal.
+        ({}, 4_000, [0]),
+    ],
+)
+def test_a_move_neither_fills_its_target_nor_costs_the_last_spare(log_bytes, free_bytes, moved) -> None:
+    old = OLD._replace(log_bytes=log_bytes)
+    assert [move.log for move in update(a=old, b=old, c=old, d=NEW._replace(free_bytes=free_bytes)).begin] == moved
+
+
+def test_stores_on_one_disk_share_its_room() -> None:
+    replicas, sizes = {log: "abc" for log in range(6)}, dict.fromkeys(range(6), 10)
+    for disks, moves in (("123", 3), ("111", 1)):
+        sites = {name: Site("m", "z") for name in "abc"}
+        sites |= {name: Site("m", "z", room_bytes=25, disk=disk) for name, disk in zip("def", disks, strict=True)}
+        assert plan_moves(sites, replicas, (), sizes).moves_left == moves
 
 
 def test_a_store_that_keeps_restarting_delays_the_others_only_for_a_while() -> None:

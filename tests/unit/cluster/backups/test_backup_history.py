@@ -1,0 +1,34 @@
+"""Which states a place keeps, against a model that remembers the pieces of every state."""
+
+from random import Random
+
+from trilogue.cluster.backups import history
+from trilogue.cluster.backups.manifest import KeptState, manifest_path, piece_path
+
+
+def test_a_place_has_exactly_the_files_of_the_states_that_have_not_expired():
+    for seed in range(100):
+        dice, now_ms = Random(seed), 0
+        model, earlier, files, newest = {}, (), set(), None
+        for number in range(1, 40):
+            run, now_ms, keep_s = f"{number:010d}-00000000", now_ms + dice.randrange(3000), dice.choice([0, 5, 20, 20, 20])
+            pieces = {piece_path(run, 0, end, "0" * 32) for end in range(dice.randrange(3))}
+            if newest is not None:
+                made_ms, _, before = model[newest]
+                pieces |= {path for path in sorted(before) if dice.random() < 0.8}
+                model[newest] = made_ms, (held_ms := now_ms + 30_000 * (dice.random() < 0.1)), before
+                if earlier and dice.random() < 0.1:  # The user removes a manifest.
+                    files.remove(removed := dice.choice(earlier).manifest)
+                    del model[removed]
+                states = [*earlier, KeptState(newest, made_ms, held_ms, tuple(before - pieces))]
+                earlier = history.kept_states(states, keep_s, now_ms, files)
+            model = {path: one for path, one in model.items() if now_ms < max(one[0] + 1000 * keep_s, one[1])}
+            newest = manifest_path(run)
+            model[newest] = now_ms, 0, pieces
+            files = {newest} | pieces | history.files_of(earlier)
+            assert files == set(model).union(*(pieces for _, _, pieces in model.values())), seed
+
+
+def test_the_oldest_states_go_when_there_are_too_many():
+    states = [KeptState(manifest_path(f"{number:010d}-00000000"), 0, 0, ()) for number in range(history.STATES_MAX + 2)]
+    assert history.kept_states(states, 1, 0, {state.manifest for state in states}) == tuple(states[2:])

@@ -27,6 +27,8 @@ from trilogue.cluster.status import StatusPoller, layout_in
 ERASE_WAIT_S: Final = 60.0
 FULL_ERASE_WAIT_S: Final = 5.0
 POLL_S: Final = 0.2
+ERASE_PAUSE_S: Final = 0.02
+"""A busy store erases mostly within the requests, which take 50 ms each. A longer pause would leave that work undone."""
 Result = TypeVar("Result")
 
 
@@ -152,4 +154,4 @@ class LogSource:
             if clock() - began > (FULL_ERASE_WAIT_S if is_full else ERASE_WAIT_S):
                 self.may_have_erased = True
                 return
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(ERASE_PAUSE_S)

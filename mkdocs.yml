@@ -87,6 +87,7 @@ nav:
       - Operations: operations.md
       - Kubernetes: kubernetes.md
       - Backups: backups.md
+      - Recovery: recovery.md
       - Upgrading: upgrading.md
       - Sizing: sizing.md
       - Exports: exports.md

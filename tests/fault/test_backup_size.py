@@ -79,3 +79,18 @@ def test_one_percent_more_data_costs_at_most_five_percent_in_constant_memory(tmp
     print(f"restore: {report['bytes'] / 1e6:.0f} MB, peak {peak:.0f} MB")
     with launch(**settings | {"data": tmp_path / "restored"}), SyncClient("ann") as client:
         assert newest(client) == expected
+
+
+def test_24_states_of_a_growing_gigabyte_take_little_more_space_than_the_newest(tmp_path):
+    data, place = tmp_path / "data", tmp_path / "backup"
+    with launch(data=data, in_process=True, allow_tmpfs=True, partitions=4), SyncClient("ann") as client:
+        fill(client, 990)
+        for run in range(24):
+            fill(client, 10 * 1.01**run)
+            trilogue("backup", "--data", data, "--to", place, "--keep-for", "7d")
+        trilogue("backup", "--data", data, "--to", tmp_path / "newest")
+    kept, alone = (sum(512 * path.stat().st_blocks for path in one.rglob("*")) for one in (place, tmp_path / "newest"))
+    print(f"24 states take {kept / 1e6:.0f} MB, and the newest alone {alone / 1e6:.0f} MB: {kept / alone:.3f} times as much")
+    assert kept <= 1.5 * alone
+    report, _ = trilogue("verify", "--backup", place)
+    assert [state["ok"] for state in report["states"]] == [True] * 24

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from backed_up.checker import NEW_AMOUNT, OPENING_BALANCE, anomalies_of
-from backed_up.series import RETENTION, Series
+from backed_up.series import RETENTION, KeptSeries, Series
 from campaigns.on_ray import ray_faults
 from campaigns.runner import in_turn, run_campaign
 from local_system.system import LocalSystem
@@ -62,6 +62,16 @@ def test_backups_of_a_busy_bank_restore_exactly_under_kills_compaction_and_a_div
         Series(system, url or str(system.root / "backup"), seed()) as series,
     ):
         run_campaign(series, victims_and_a_division(series, backups), ray_faults(system, one_at_a_time=True))
+
+
+@pytest.mark.long
+def test_every_kept_state_of_a_busy_bank_restores_exactly_and_an_expired_one_leaves_no_file():
+    with (
+        LocalSystem(PARTITIONS, ("--keep", RETENTION)) as system,
+        KeptSeries(system, str(system.root / "backup"), seed()) as series,
+    ):
+        run_campaign(series, in_turn(["nothing", "nothing", "backup"], 24))
+        assert series.has_compacted()
 
 
 @pytest.mark.parametrize(

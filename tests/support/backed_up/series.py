@@ -11,12 +11,14 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
 from typing import Any
 
 import psutil
 
+from backed_up.checker import states_in, stray_files
 from campaigns.runner import Fault, Strike, Workload
 from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
@@ -33,6 +35,8 @@ def _has_connected(process: subprocess.Popen[bytes]) -> bool:
 
 class Series(Workload):
     """A bank's load and its two workers, in front of a running system, and the backups of that system in one place."""
+
+    backup_options: tuple[str, ...] = ()
 
     def __init__(self, system: LocalSystem, place: str, seed: int) -> None:
         super().__init__(seed)
@@ -142,9 +146,8 @@ class Series(Workload):
         return self._relayed()
 
     def _start_backup(self) -> subprocess.Popen[bytes]:
-        return self._start(
-            TRILOGUE, "backup", "--to", self._place, "--data", self._system.data, "--json", stdout=subprocess.PIPE
-        )
+        options = "--to", self._place, "--data", self._system.data, "--json", *self.backup_options
+        return self._start(TRILOGUE, "backup", *options, stdout=subprocess.PIPE)
 
     def _finish(self, backup: subprocess.Popen[bytes], relayed_before: int) -> None:
         report, _ = backup.communicate(timeout=COMMAND_TIMEOUT_S)
@@ -152,9 +155,9 @@ class Series(Workload):
         assert [one for one in json.loads(report)["warnings"] if "erased" not in one] == []  # Busy stores erase slowly.
         self._relayed_before = relayed_before
 
-    def _restore(self, name: str) -> Path:
+    def _restore(self, name: str, *options: str) -> Path:
         data = self._system.root / name
-        assert self._start(TRILOGUE, "restore", self._place, "--data", data).wait(COMMAND_TIMEOUT_S) == 0
+        assert self._start(TRILOGUE, "restore", self._place, "--data", data, *options).wait(COMMAND_TIMEOUT_S) == 0
         return data
 
     def _audit(self) -> None:
@@ -168,3 +171,40 @@ class Series(Workload):
         _, anomalies = audit.communicate(timeout=COMMAND_TIMEOUT_S)
         assert audit.returncode == 0, anomalies.decode()
         shutil.rmtree(data)
+
+
+class KeptSeries(Series):
+    """A series whose place keeps all states, which are audited at the end. Then the older half expires."""
+
+    backup_options = ("--keep-for", "1d")
+
+    def __init__(self, system: LocalSystem, place: str, seed: int) -> None:
+        super().__init__(system, place, seed)
+        self._relayed_by_state: dict[int, int] = {}
+
+    def _audit(self) -> None:
+        for made_ms in states_in(Path(self._place)):
+            self._relayed_by_state.setdefault(made_ms, self._relayed_before)
+
+    def check(self) -> None:
+        place = Path(self._place)
+        states = states_in(place)
+        assert states == sorted(self._relayed_by_state)
+        older, newer = states[: len(states) // 2], states[len(states) // 2 :]
+        self._audit_states(older)
+        keep_s = int(time.time() - older[-1] / 1000)
+        self.backup_options = ("--keep-for", f"{keep_s}s")
+        self._finish(self._start_backup(), self._relayed_before)
+        self._audit()
+        *kept, newest = states_in(place)
+        assert kept == [made_ms for made_ms in newer if newest - made_ms < 1000 * keep_s] != []
+        assert stray_files(place) == set()
+        self._audit_states([*kept, newest])
+        print(f"Of {len(states) + 1} states, {len(older)} were audited before they expired, and all {len(kept) + 1} kept ones.")
+
+    def _audit_states(self, states: list[int]) -> None:
+        for made_ms in states:
+            at = datetime.fromtimestamp((made_ms + 0.5) / 1000, UTC).isoformat()
+            data = self._restore("restored", "--at", at)
+            assert json.loads((data / "cluster.json").read_text())["backed_up_ms"] == made_ms
+            self._audit_restored(data, self._relayed_by_state[made_ms])

@@ -264,6 +264,7 @@ class StoreReader:
         try:
             left: list[int] | None = self._ask(partition, upto, erase) if upto else []
         except Unavailable:
+            self._check_held(partition, upto)  # If the replica has moved away, the backup must not wait for this store.
             return None
         return left
 
@@ -401,13 +402,17 @@ class StoreReader:
         self._awaited.discard(partition)
         return 0
 
-    def _ask(self, partition: int, upto: int, query: Callable[[PartitionIndex, ReadRecord], Any]) -> Any:
-        """Index the partition up to frame `upto`, which its writer knows to be committed, and run `query` on the index."""
+    def _check_held(self, partition: int, upto: int) -> None:
+        """Raise `Unavailable` unless the store has the log from its start up to frame `upto` (rule 3)."""
         places = self._places.get(partition)
         if places is not None and places.base != 1:
             raise Unavailable(f"this store holds partition {partition} from frame {places.base} on only: ask another store")
         if upto > (places.last_index if places is not None else 0):
             raise Unavailable(f"this store does not hold frame {upto} of partition {partition} yet: ask again")
+
+    def _ask(self, partition: int, upto: int, query: Callable[[PartitionIndex, ReadRecord], Any]) -> Any:
+        """Index the partition up to frame `upto`, which its writer knows to be committed, and run `query` on the index."""
+        self._check_held(partition, upto)
         try:
             deadline = monotonic() + ASKED_SLICE_S
             if not (self._advance(partition, upto, deadline) and self._advance_until_whole(partition, deadline)):

@@ -349,9 +349,11 @@ def test_a_restore_and_the_first_start_warn_of_retention_and_their_advice_works(
     assert "`--keep-for forever --keep none --confirm-keep`" in warning
     with pytest.warns(UserWarning, match="older than 2h"), started("backup"):
         pass
-    with warnings.catch_warnings(action="error", category=UserWarning):
-        with started("new", keep_for="forever", keep={}, confirm_keep=True) as client:
-            assert client.retention() == ((), 0, 0)
+    with (
+        warnings.catch_warnings(action="error", category=UserWarning),
+        started("new", keep_for="forever", keep={}, confirm_keep=True) as client,
+    ):
+        assert client.retention() == ((), 0, 0)
 
 
 def test_a_backup_in_s3_survives_a_failed_run_and_never_shows_the_credentials(trilogue, back_up, s3):

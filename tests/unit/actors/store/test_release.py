@@ -4,8 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.compacted_frame import header_of
-from trilogue.actors.protocol.format.wire_messages import RELEASE_BASE, Code
+from trilogue.actors.protocol.format.wire_messages import RELEASE_BASE, Code, MessageType
 from trilogue.actors.protocol.storage.store_state import JoinRequestEvent
 from trilogue.actors.store.reader import StoreReader
 from trimmed_store import FILLER, SMALL, Store, filled, record_of, seqs
@@ -58,4 +59,13 @@ def test_a_late_release_does_not_undo_a_join(tmp_path: Path) -> None:
     assert join(store, 1, *RELEASE_BASE) == Code.NOT_CHAINED
     assert join(store, 9, *RELEASE_BASE, writer=(1, "a former writer")) == Code.DEPOSED
     assert store.places.last_index == 3
+    store.close()
+
+
+def test_a_released_store_refuses_a_backup_that_waits_for_its_erasures(tmp_path):
+    store = filled(tmp_path / "store", 3)
+    join(store, 1, *RELEASE_BASE)
+    reader = StoreReader(store.journal, store.held, store.indexes, store.found_bad, SMALL)
+    with pytest.raises(Unavailable, match="does not hold"):
+        reader.reading(MessageType.ERASE_NOW, [0, 3, None])()
     store.close()

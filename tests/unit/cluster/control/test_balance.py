@@ -151,7 +151,7 @@ def test_a_move_neither_fills_its_target_nor_costs_the_last_spare(log_bytes, fre
 
 
 def test_stores_on_one_disk_share_its_room() -> None:
-    replicas, sizes = {log: "abc" for log in range(6)}, dict.fromkeys(range(6), 10)
+    replicas, sizes = dict.fromkeys(range(6), "abc"), dict.fromkeys(range(6), 10)
     for disks, moves in (("123", 3), ("111", 1)):
         sites = {name: Site("m", "z") for name in "abc"}
         sites |= {name: Site("m", "z", room_bytes=25, disk=disk) for name, disk in zip("def", disks, strict=True)}

@@ -121,6 +121,7 @@ class ClusterRecord(NamedTuple):
         backed_up_ms: The Unix time of the state in the last complete backup, or 0 if there is none.
         restore_id: A random id for the last restore from a backup, by which clients notice it. Empty if there was none.
         ray_moves: How many moves to another Ray cluster have begun. An actor that was created with fewer must not start.
+        drill_id: A random id that restored data gets if it starts without its token. It keeps the backups apart.
         later: Fields added by a later version, preserved for that version.
     """
 
@@ -156,6 +157,7 @@ class ClusterRecord(NamedTuple):
     backed_up_ms: int = 0
     restore_id: str = ""
     ray_moves: int = 0
+    drill_id: str = ""
     later: Mapping[str, Any] = MappingProxyType({})
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -325,7 +327,7 @@ def fields_of(record: ClusterRecord) -> dict[str, Any]:
     """
     fields = record._asdict()
     grace = fields.pop("keep_grace")
-    for name in ("divisions", "is_adding_copies", "backed_up_ms", "restore_id", "ray_moves"):
+    for name in ("divisions", "is_adding_copies", "backed_up_ms", "restore_id", "ray_moves", "drill_id"):
         if not fields[name]:
             del fields[name]
     if rules := fields.pop("keep_rules"):

@@ -123,7 +123,7 @@ def _print_backed_up(report: dict[str, Any]) -> None:
         held = f"{counted(len(report['states']), 'state')}, from {report['states'][0]} on"
         print_lines(f"the place keeps each state for {time_text(report['keep_s'])}, and holds {held}")
     else:
-        print_lines("the place keeps only one state, which each run replaces: to keep earlier ones, pass --keep-for 7d")
+        print_lines("this system keeps only one state there, which each run replaces: to keep earlier ones, pass --keep-for 7d")
     print_lines(f"to restore, run `{shell_command_line('restore', report['to'], '--data', 'DIR')}`")
 
 
@@ -215,7 +215,9 @@ def _print_verified(report: dict[str, Any]) -> None:
         for state in report["states"] if len(report["states"]) > 1 else ():
             print_lines(f"  state of {state['at']}: {size(state['bytes'])}, {'whole' if state['ok'] else 'NOT WHOLE'}")
         whole = f"this is a whole backup of {report['backup']}"
-        print_lines(whole if report["ok"] else "copy the backup again, or use another one")
+        is_usable = len(report["states"]) > 1 and any(state["ok"] for state in report["states"])
+        advice = "`restore --at` takes each whole state" if is_usable else "copy the backup again, or use another one"
+        print_lines(whole if report["ok"] else advice)
     elif report.get("offline") and not report["ok"]:
         print_lines(f"`{shell_command_line('up', '--data', report['data'])}` backfills each store from the others")
 

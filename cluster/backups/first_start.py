@@ -28,7 +28,7 @@ from trilogue.actors.protocol.errors import DirectoryInUse, DirectoryUnusable, S
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.backups.manifest import FOLDER
 from trilogue.cluster.config.placement import own_directory
-from trilogue.cluster.config.quantities import FOREVER, time_text
+from trilogue.cluster.config.quantities import ALL, FOREVER, time_text
 from trilogue.cluster.files import ClusterRecord, store_names, sync
 from trilogue.cluster.terminal import duration
 
@@ -43,7 +43,9 @@ def retention_warning(record: ClusterRecord) -> str:
     if not limits_s:
         return ""
     age = f", and this backup is {duration(time.time() - record.backed_up_ms / 1000)} old" if record.backed_up_ms else ""
-    options = f"--keep-for {FOREVER}" + (" --keep none --confirm-keep" if policy.rules else "")
+    options = f"--keep-for {FOREVER}"
+    if policy.rules:  # A size limit would delete what the rules have protected from it.
+        options += (f" --keep-bytes {ALL}" if record.keep_bytes else "") + " --keep none --confirm-keep"
     return (
         f"retention deletes restored messages that are older than {time_text(min(limits_s))} within seconds of the start{age}: "
         f"to keep them, start the restored data with `{options}`"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from datetime import datetime
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +33,8 @@ def restore_backup(place: BackupPlace, data: Path, bars: Bars, at: datetime | No
     if at is not None and not has_manifest:
         raise UsageError(f"the backup in {place.name} is from an earlier release, and records no time: leave out --at")
     warnings: list[str] = []
+    if at is not None and at > datetime.now(UTC):
+        warnings.append(f"--at {at.isoformat()} is in the future, so it selects the newest state: check its time zone")
     path, manifest = _chosen_state(place, files, at, warnings) if has_manifest else ("", None)
     size = manifest.size if manifest is not None else sum(files[one] for one in _files_of_earlier(files))
     target = Directory(data)
@@ -65,6 +67,7 @@ def _chosen_state(
     """Return the path and the manifest of the newest state up to `at`, if all its pieces exist. Raises `DataError`."""
     paths = manifests_in(files)
     made_ms: dict[str, int] = {}
+    token_changes = 0
     # States are listed in whole seconds, and a listed time must select its state.
     until_ms = None if at is None else int(1000 * at.timestamp()) + (0 if at.microsecond else 999)
     for path in paths or [""]:
@@ -79,7 +82,10 @@ def _chosen_state(
             warnings.append(f"a later state was passed over: {error}")
             continue
         made_ms |= {state.manifest: state.made_ms for state in manifest.earlier} | {path: manifest.made_ms}
+        token_changes = max(token_changes, manifest.record.token_changes)
         if until_ms is None or manifest.made_ms <= until_ms:
+            if manifest.record.token_changes < token_changes:
+                warnings.append("the token was rotated after this state: copy the present `token` file over the restored one")
             if problems := [f"{one} {problem}" for one, problem in bad_pieces(manifest, files)]:
                 raise not_whole(place, problems)
             if path == paths[0]:

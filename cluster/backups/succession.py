@@ -3,7 +3,7 @@
 A restored system is a new *copy*, which its restore id identifies. It may be the original's successor or a drill. Rules:
 
 1. A copy is refused while the one that wrote the newest state still responds.
-2. A copy with a new token that no rotation has made is a drill, and is refused. The manual's drill relies on this.
+2. A copy that was first started without the backup's token is a drill, and is always refused.
 3. Any other copy may continue the place if it has all the frames there (``copying``). Unless it has taken over the
    other's *home*, its machine and data directory, the other's last state is held for `HOLD_S`.
 4. The copy from which the place was taken may take it back. It starts from nothing, and the newest state is held in turn.
@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import DirectoryInUse, TrilogueError
 from trilogue.cluster.backups.cut import Cut
-from trilogue.cluster.backups.manifest import TOKEN, BackupManifest
+from trilogue.cluster.backups.manifest import BackupManifest
 from trilogue.cluster.locate import LocatedSystem, connection_to
 
 HOLD_S: Final = 7 * 86_400
@@ -52,7 +52,7 @@ async def succession_of(previous: BackupManifest | None, system: LocatedSystem, 
         )
     if previous.taken_from == own.restore_id:
         return Succession(shares_pieces=False, holds_previous=True)
-    if own.token_changes <= other.token_changes and set(system.trust.tokens()).isdisjoint(previous.files[TOKEN].split()):
+    if own.drill_id != other.drill_id:
         raise DirectoryInUse(f"{place} holds the backup of another copy of this system, with another token: use another place")
     is_at_home = previous.home == home_of(cut)
     is_set_back = is_at_home and previous.keep_s > 0 and own.backed_up_ms < previous.made_ms

@@ -57,6 +57,11 @@ async def write_backup(system: LocatedSystem, place: BackupPlace, bars: Bars, ke
             owed = left
     if owed:
         run.warnings.append(_shortage(manifest, place))
+    if held := [
+        one for one in manifest.earlier if one.made_ms + 1000 * manifest.keep_s <= manifest.made_ms < one.held_until_ms
+    ]:
+        until = time_of(max(one.held_until_ms for one in held))
+        run.warnings.append(f"the states of a former copy of this system stay until {until}, with any text erased since")
     if len(manifest.earlier) == history.STATES_MAX:
         run.warnings.append(f"a place keeps only {history.STATES_MAX:,} earlier states: back up less often to keep older ones")
     run.warnings.append(await note_backup(system, run.cut))
@@ -109,8 +114,8 @@ class _BackupRun:
             self.warnings.append(destination.commit(manifest))
         if succession.holds_previous:
             self.warnings.append(
-                f"this system takes over {place.name} from another copy of itself, whose last state is kept for at least "
-                f"{duration(HOLD_S)}: if this copy is only a test, give it another place"
+                f"this system takes over {place.name} from a former copy of itself, whose last state is kept for at least "
+                f"{duration(HOLD_S)}: that is right after a recovery, but a test needs its own place"
             )
         self.bytes_written += destination.bytes_written
         return manifest

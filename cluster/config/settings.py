@@ -275,7 +275,11 @@ def open_data(settings: Settings, nodes: int | None = None) -> tuple[ClusterReco
     Raises `DirectoryUnusable`, `NewerFormat`, `InvalidSettings`, or `SettingsDiffer` if an immutable setting differs.
     """
     make_directory(settings.data)
-    record = without_expired(read_record(settings.data) or _create(settings), wall_us() // 1_000_000)
+    record = read_record(settings.data) or _create(settings)
+    if record.is_from_backup and not record.unmigrated and not (settings.data / "token").exists():
+        record = record._replace(drill_id=secrets.token_hex(8))
+        write_record(settings.data, record)
+    record = without_expired(record, wall_us() // 1_000_000)
     record = _apply(settings, record, 1 if nodes is None or settings.spread is False else nodes)
     if nodes is not None:
         record = apply_spread(record, settings.spread, nodes)

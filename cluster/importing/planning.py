@@ -168,6 +168,8 @@ class Planner:
             except HistoryTrimmed as trimmed:
                 if not (may_be_trimmed or (self._is_export and trimmed.first_available <= upto)):
                     raise Conflict("has had messages that were not imported from this input, and are trimmed") from None
+                if self._is_named(session):
+                    self._findings.warn("--revive brings back no trimmed messages, only deleted sessions", session=session)
                 after = trimmed.first_available - 1
 
     def _is_same(self, stored: Message, expected: StagedMessage) -> bool:

@@ -223,6 +223,8 @@ def _check_start(settings: Settings, record: ClusterRecord) -> None:
         first_start.check_directories(str(settings.data), record)
         if (settings.data / FOLDER).exists() and any(map(record.server_of, store_names(record))):
             first_start.check_servers(settings.data, record, redis_credentials())
+        if (settings.data / FOLDER).exists():  # The first store stays on this machine.
+            _check_disk(replace(settings, data=Path(own_directory(record, FOLDER, settings.data))))
 
 
 def _check_servers(settings: Settings, record: ClusterRecord) -> None:

@@ -62,12 +62,12 @@ def test_each_recipe_undoes_its_mistake(operator):
     operator.run("""
         trilogue up --data "$DATA" --app bank:app
         for session in invoices orders; do for text in a b; do trilogue send $session $text; done; done
-        trilogue call Account ann deposit amount=10.50
+        trilogue trim orders --before 2; trilogue call Account ann deposit amount=10.50
         trilogue backup --to "$PLACE" --keep-for 7d
     """)
     operator.variables["BEFORE"] = datetime.now(UTC).isoformat()
     operator.run("""
-        trilogue send orders lost; trilogue delete invoices; trilogue delete orders; trilogue send orders newer
+        trilogue send orders lost; trilogue delete invoices; trilogue send orders newer; trilogue trim orders --before 4
         trilogue call Account ann deposit amount=999; trilogue call Account bob deposit amount=7
         trilogue backup --to "$PLACE"
     """)
@@ -75,8 +75,8 @@ def test_each_recipe_undoes_its_mistake(operator):
     operator.run(block("Start a copy"))
     operator.run(block("A deleted session"))
     assert operator.history("invoices") == [(3, "a"), (4, "b")]
-    operator.run(block("If the session has newer messages"))
-    assert operator.history("orders") == [(5, "a"), (6, "b"), (7, ""), (8, "newer")]
+    operator.run(block("A session that still has messages"))
+    assert operator.history("orders") == [(5, "b"), (6, ""), (7, "newer")]
     assert "999" in operator.run(block("Corrupted actors"))
     assert (operator.balance("ann"), operator.balance("bob")) == ("10.50", "7")
     assert "invoices" in operator.run(block("A drill"))
@@ -85,6 +85,6 @@ def test_each_recipe_undoes_its_mistake(operator):
     assert operator.balance("bob") == "7"
 
     assert "holds 4 states" in operator.run(block("The whole system"))
-    assert operator.history("orders") == [(1, "a"), (2, "b")]
+    assert operator.history("invoices") == [(1, "a"), (2, "b")]
     operator.run("trilogue call Account bob deposit amount=1")
     assert (operator.balance("ann"), operator.balance("bob")) == ("10.50", "1")

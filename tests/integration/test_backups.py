@@ -341,17 +341,17 @@ def test_a_restore_that_is_killed_at_its_end_can_be_repeated(trilogue, back_up, 
 
 
 def test_a_restore_and_the_first_start_warn_of_retention_and_their_advice_works(trilogue, back_up):
-    with started("data", keep_for="1d", keep={"room": "2h"}) as client:
+    with started("data", keep_for="1d", keep_bytes="1GiB", keep={"room": "2h"}) as client:
         fill(client, "room", 1)
         back_up()
     [warning] = trilogue("restore", "backup", "--data", "new")["warnings"]
     assert "older than 2h" in warning
-    assert "`--keep-for forever --keep none --confirm-keep`" in warning
+    assert "`--keep-for forever --keep-bytes all --keep none --confirm-keep`" in warning
     with pytest.warns(UserWarning, match="older than 2h"), started("backup"):
         pass
     with (
         warnings.catch_warnings(action="error", category=UserWarning),
-        started("new", keep_for="forever", keep={}, confirm_keep=True) as client,
+        started("new", keep_for="forever", keep_bytes="all", keep={}, confirm_keep=True) as client,
     ):
         assert client.retention() == ((), 0, 0)
 

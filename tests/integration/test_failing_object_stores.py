@@ -82,7 +82,7 @@ def test_a_run_that_gives_up_leaves_its_pieces_to_the_next_one(trilogue, back_up
         assert "cannot write" in back_up(proxy.url, fails=True)
         proxy.fault = lambda *_: None
         client.erase("room", 1)
-        assert back_up(proxy.url)["bytes"] < 3_000_000
+        assert back_up(proxy.url)["bytes"] < 4_500_000  # The erased message's piece, and the last 2 MB.
     assert trilogue("verify", "--backup", proxy.url)["ok"]
     assert restored(trilogue, proxy.url) == sent
 

@@ -151,6 +151,7 @@ def test_a_tight_place_with_kept_states_takes_new_messages_and_rewrites_the_rest
     assert not holds(place.path, b"deleted text")
 
 
+@pytest.mark.usefixtures("trilogue")
 def test_a_run_that_does_not_fit_says_how_much_is_missing_and_changes_nothing(tmp_path):
     place = Small(tmp_path / "backup")
     place.capacity = 4 * MIB
@@ -185,6 +186,7 @@ def test_a_drill_never_replaces_the_backup_or_the_run_file_of_the_original(trilo
     trilogue("restore", "backup", "--data", "apart")
     (tmp_path / "apart" / "token").unlink()
     with started("apart"):
+        trilogue("tokens", "rotate", "--data", "apart")
         assert "another token" in back_up(data="apart", fails=True)
     assert contents(tmp_path / "backup") == before
 
@@ -198,7 +200,7 @@ def test_a_copy_that_passes_for_the_successor_destroys_nothing_and_the_original_
     with started("drill") as client:
         client.delete("room")
         assert "takes over" in back_up(data="drill")["warnings"][0]
-        back_up(data="drill", keep_for="none")
+        assert "stay until" in back_up(data="drill", keep_for="none")["warnings"][0]
     assert history_at(trilogue, "backup", time) == sent
     with started("data") as client:
         sent += fill(client, "room", 3)
@@ -215,10 +217,14 @@ def test_a_system_that_is_set_back_continues_its_place_which_keeps_the_later_sta
         back_up(keep_for="1d")
         before = now()
         undone = fill(client, "room", 3)
+    with started("data"):
+        trilogue("tokens", "rotate", "--data", "data")
+        trilogue("tokens", "retire", "--data", "data")
         back_up()
     after = now()
     shutil.rmtree("data")
-    trilogue("restore", "backup", "--data", "data", "--at", before)
+    assert "future" in trilogue("restore", "backup", "--data", "x", "--at", "2999-01-01")["warnings"][0]
+    assert "rotated" in trilogue("restore", "backup", "--data", "data", "--at", before)["warnings"][0]
     with started("data") as client:
         assert bodies_of(client, "room") == first
         new = fill(client, "room", 1)

@@ -85,4 +85,4 @@ def history_at(trilogue, source, time, session="room"):
     shutil.rmtree("restored", ignore_errors=True)
     trilogue("restore", source, "--data", "restored", "--at", time)
     with started("restored") as client:
-        return bodies_of(client, session)
+        return [message.body for message in client.history(session, last=1000)]

@@ -132,6 +132,15 @@ def test_an_export_does_not_revive_a_session(room, tmp_path, form) -> None:
     assert "not imported again" in report.notes[0]
 
 
+def test_reviving_a_session_that_was_only_trimmed_warns(room) -> None:
+    for body in (b"a", b"b"):
+        room.client.send("room", body)
+    located = LocatedSystem(room.system.address.split(","), room.system.token, None)
+    asyncio.run(export(located, str(room.path), ExportSelection([], None, 0), lambda _: None))
+    room.client.trim("room", before=2)
+    assert "no trimmed messages" in import_messages(room.path, revive=["room"]).notes[0]
+
+
 @pytest.mark.parametrize("how", ["delete", "forget"])
 def test_a_second_import_names_the_sessions_that_only_the_source_has_deleted(room, tmp_path, how) -> None:
     def export_source() -> None:

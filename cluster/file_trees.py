@@ -28,7 +28,7 @@ from pyarrow import fs
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.cluster.files import sync
-from trilogue.cluster.object_stores import Requests, file_system_at
+from trilogue.cluster.object_stores import ObjectStoreRequests, file_system_at
 from trilogue.cluster.urls import has_unescaped_secret, shown_url, without_secrets
 
 UNFINISHED: Final = "_writing-"
@@ -46,7 +46,7 @@ class FileTree:
         self.root = root.rstrip("/")
         self.name = shown_url(name)
         self.is_local = isinstance(system, fs.LocalFileSystem)
-        self._requests = Requests(name)
+        self._requests = ObjectStoreRequests(name)
 
     @classmethod
     def open(cls, where: str) -> Self:

@@ -46,7 +46,7 @@ Result = TypeVar("Result")
 
 def file_system_at(url: str) -> tuple[Any, str]:
     """Return Arrow's file system for a URL, and the path in it. Raises the errors of `FileSystem.from_uri`."""
-    system, root = Requests(url).make(lambda: fs.FileSystem.from_uri(url))  # This may ask for the bucket's region.
+    system, root = ObjectStoreRequests(url).make(lambda: fs.FileSystem.from_uri(url))  # This may ask for the bucket's region.
     if system.type_name != "s3":
         return system, root
     # A URL cannot set these options, and its default is to retry without back-off. Earlier versions of Arrow lack some.
@@ -55,7 +55,7 @@ def file_system_at(url: str) -> tuple[Any, str]:
     return fs.S3FileSystem(**options, retry_strategy=fs.AwsStandardS3RetryStrategy(max_attempts=2)), root
 
 
-class Requests:
+class ObjectStoreRequests:
     """The requests to the object store at one URL."""
 
     def __init__(self, url: str) -> None:

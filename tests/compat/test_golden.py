@@ -107,6 +107,7 @@ def test_the_restore_command_takes_the_backup_unless_it_is_cut_short(release, tm
 
 
 @pytest.mark.parametrize("release", golden.releases_with("travels"))
+@pytest.mark.filterwarnings("ignore:retention deletes")
 def test_a_place_with_a_manifest_is_continued_and_keeps_its_state(release, tmp_path):
     files, bars = golden.unpack(release, tmp_path, ("backup",)), SimpleNamespace(advance=lambda *_: None)
     place = open_place(str(files.backup))

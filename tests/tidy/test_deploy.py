@@ -131,6 +131,10 @@ def test_the_backup_service_uses_the_program_the_user_and_the_data_of_the_system
         return dict(line.split("=", 1) for line in lines if "=" in line and not line.startswith("#"))
 
     system, backup = settings("trilogue.service"), settings("trilogue-backup.service")
-    assert backup["ExecStart"] == system["ExecReload"].replace(" up ", " backup ") + " --to ${BACKUP_TO} --keep-for 7d"
+    assert (
+        backup["ExecStart"]
+        == system["ExecReload"].replace(" up ", " backup ") + " --to ${BACKUP_TO} --keep-for ${BACKUP_KEEP_FOR}"
+    )
+    assert backup["Environment"] == "BACKUP_KEEP_FOR=7d"
     assert backup["User"] == system["User"]
     assert settings("trilogue-backup.timer")["WantedBy"] == "timers.target"

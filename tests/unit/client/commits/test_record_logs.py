@@ -71,6 +71,11 @@ class Jobs:
         while await self.stored(prefix):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
+    async def until_fired(self, count):
+        """A call can overtake a schedule that is due at once, because the log's clock may lag behind the worker's."""
+        while len((await self.app.state(self.system.client, "Job/a")).fired) < count:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
     async def timeline(self, status=None):
         while True:
             timeline = timeline_of(await read_past(self.parts, "jobs", "Job/a", None, 10), 100)
@@ -113,6 +118,7 @@ async def test_setting_firing_or_cancelling_a_schedule_writes_little(system, wri
             await jobs.job.fire.unschedule(str(1000 + number))
             await jobs.job.plan(number, 1, 0)
         await jobs.job.plan(30, 120, 0)
+        await jobs.until_fired(150)
         assert await jobs.job.fire(150) == [*range(151)]
         assert sum(written) < 210 * 3_000
     assert await numbers_of(jobs.job) == [*range(1030, 6000)]
@@ -129,6 +135,7 @@ async def test_schedules_survive_a_division_and_return_to_the_commit_when_they_a
         await jobs.job.plan(200, 1)
         assert await numbers_of(jobs.job) == [*range(201)]
         await jobs.job.plan(2, 199, 0)
+        await jobs.until_fired(199)
         assert await jobs.job.fire(201) == [*range(2, 202)]
         await jobs.until_gone(TIMERS)
     _, _, timers, *_ = msgpack.unpackb((await jobs.stored(COMMITS))[-1].bodies[-1], strict_map_key=False)
@@ -144,6 +151,7 @@ async def test_an_operator_sees_skips_cancels_and_rebuilds_logged_schedules(syst
         await jobs.timeline("parked")
         assert [await cancel_timer(jobs.parts, "jobs", "Job/a", "fire:50") for _ in range(2)] == [True, False]
         await jobs.order("skip")
+        await jobs.until_fired(1)
         assert await jobs.job.fire(1) == [0, 1]
     timeline = await jobs.timeline()
     assert len(timeline["schedules"]) + timeline["schedules_more"] == 199

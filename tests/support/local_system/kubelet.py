@@ -124,6 +124,7 @@ class Pod:
         self._pod, self.spec, self.machine = pod, pod["spec"], machine
         [self._container] = self.spec["containers"]
         self.restarts, self.is_ending, self._is_off = 0, threading.Event(), False
+        self._readiness = {}
         self.log = self._machines.root / f"{pod['metadata']['name']}.log"
         self._machines.on(machine, f"10.99.0.{machine}")
         self._mount()
@@ -248,8 +249,10 @@ class Pod:
 
     def _report(self, *, is_ready):
         address, condition = self._machines.addresses[self.machine], str(bool(is_ready and not self._is_off))
-        conditions = [{"type": "Ready", "status": condition}]
-        status = {"phase": "Running", "podIP": address, "podIPs": [{"ip": address}], "conditions": conditions}
+        if condition != self._readiness.get("status"):  # A Deployment counts `minReadySeconds` from this time.
+            now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+            self._readiness = {"type": "Ready", "status": condition, "lastTransitionTime": now}
+        status = {"phase": "Running", "podIP": address, "podIPs": [{"ip": address}], "conditions": [self._readiness]}
         headers = {"content-type": "application/merge-patch+json"}
         self._kubelets.plane.api.patch(
             f"{PODS}/{self._pod['metadata']['name']}/status", json={"status": status}, headers=headers

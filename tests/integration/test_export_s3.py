@@ -27,7 +27,7 @@ async def run_export(known, s3):
     await export(known, s3.url, ExportSelection([], None, 0), lambda _: None)
 
 
-@pytest.mark.parametrize("dies_at", [("PUT", "/part-"), ("DELETE", "_writing-part-"), ("POST", "_writing-_part-")], ids=str)
+@pytest.mark.parametrize("dies_at", [("PUT", "/part-"), ("DELETE", "_writing-part-"), ("PUT", "_writing-_part-")], ids=str)
 @in_loop
 async def test_resuming_an_interrupted_export_leaves_no_duplicate_rows(s3, dies_at):
     requests = []

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from functools import partial
 from importlib import import_module
 from importlib.machinery import ModuleSpec
-from importlib.util import find_spec, spec_from_file_location
+from importlib.util import find_spec, module_from_spec, spec_from_file_location
 from types import FunctionType, ModuleType
 from typing import Any, Final, TypeVar
 
@@ -111,7 +111,15 @@ class FormerPathFinder:
             return None
         if name.endswith(".__main__"):  # `python -m` runs the file, and does not import it.
             return spec_from_file_location(name, spec.origin)
-        return ModuleSpec(name, loader, is_package=spec.submodule_search_locations is not None)
+        own = ModuleSpec(name, loader, is_package=spec.submodule_search_locations is not None)
+        is_loading = getattr(getattr(sys.modules.get(present), "__spec__", None), "_initializing", False)
+        if spec.submodule_search_locations is None and (is_loading or name in sys.modules):
+            # Python prefers the spec of a module that has appeared during the search. If another thread's `keeps_former_path`
+            # has put the present module there, that would be loaded a second time.
+            placeholder = module_from_spec(own)
+            vars(placeholder)["__getattr__"] = partial(_moved_name, name)
+            sys.modules[name] = placeholder
+        return own
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None

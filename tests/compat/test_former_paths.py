@@ -53,6 +53,21 @@ def test_a_former_package_has_the_public_names_also_under_other_import_hooks():
     assert (Gateway, __all__, responses) == (gateway.Gateway, ["Gateway"], sys.modules["trilogue.gateway.responses"])
 
 
+def test_a_module_is_loaded_once_if_it_appears_during_the_search_for_its_former_path():
+    program = """
+import importlib, sys
+import trilogue.client.handlers
+seen = []
+class OtherThread:
+    def find_spec(self, name, *_):
+        if name == "trilogue.client.handlers.retries":
+            seen.append(importlib.import_module("trilogue.durable.retries"))
+sys.meta_path.insert(0, OtherThread())
+print([importlib.import_module("trilogue.client.handlers.retries")] == seen)
+"""
+    assert run("-c", program) == "True\n"
+
+
 def test_threads_can_import_both_paths_at_once():
     program = """
 import importlib

@@ -43,13 +43,17 @@ class Trimming(AsyncWorkload):
     def _lose_directory(self, dice: Random) -> None:
         """Delete the directory of a replica that is not a voter. The store then rejoins and is backfilled."""
         system = self._system
-        if NO_VOTER not in (members := until_whole(system)["members"]):
-            self._replace_by_spare(dice.choice(sorted(members)))
+        self._make_replica(dice)
         system.kill(NO_VOTER)
         shutil.rmtree(system.root / NO_VOTER)
+        # The spare may still be starting, and the empty store would then take its own former place.
+        system.until_writer(members=lambda members: len(members) == 3 and NO_VOTER not in members)
         system.start(NO_VOTER)
-        status = system.until_writer(members=lambda members: len(members) == 3, spares=[NO_VOTER])
-        self._replace_by_spare(dice.choice(sorted(status["members"])))
+        self._make_replica(dice)
+
+    def _make_replica(self, dice: Random) -> None:
+        if NO_VOTER not in (members := until_whole(self._system)["members"]):
+            self._replace_by_spare(dice.choice(sorted(members)))
 
     def _replace_by_spare(self, store: str) -> None:
         self._system.kill(store)

@@ -5,7 +5,6 @@ import http.client
 import json
 import os
 import shutil
-import socket
 import subprocess
 import sys
 import threading
@@ -15,6 +14,7 @@ from pathlib import Path
 import pytest
 from pyarrow import fs
 
+from local_system.ports import unused_port
 from local_system.waiting import eventually
 
 PROGRAMS = Path(sys.prefix) / "seaweedfs"
@@ -39,8 +39,7 @@ def _weed():
 def seaweedfs(home):
     """Run a server with an empty bucket, and yield its port."""
     names = [f"{part}.port{kind}" for part in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")]
-    with contextlib.ExitStack() as stack:
-        ports = {name: stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for name in names}
+    ports = {name: unused_port() for name in names}
     user = {"name": "user", "credentials": [{"accessKey": "fake", "secretKey": "fake"}], "actions": ["Admin"]}
     (home / "users.json").write_text(json.dumps({"identities": [user]}))
     options = {"dir": ".", "ip": "127.0.0.1", "ip.bind": "127.0.0.1", "master.telemetry": "false", "s3": "true", **ports}
@@ -49,6 +48,7 @@ def seaweedfs(home):
     command = [_weed(), "server", *(f"-{name}={value}" for name, value in options.items())]
 
     def takes_objects():
+        assert server.poll() is None, f"SeaweedFS has exited: see {home / 'log'}"
         with contextlib.suppress(OSError):
             files, _ = fs.FileSystem.from_uri(url_of(ports["s3.port"], "") + "&allow_bucket_creation=true")
             files.create_dir("bucket")

@@ -77,12 +77,13 @@ def test_a_run_that_gives_up_leaves_its_pieces_to_the_next_one(trilogue, back_up
     monkeypatch.setattr(object_stores, "OUTAGE_S", 0)
     with started("data", partitions=2) as client:
         client.send("room", b"secret")
-        sent = [b"", *fill(client, "room", 80, 100_000)]
+        # With one message in each frame, the sizes of the pieces do not depend on timing.
+        sent = [b"", *(fill(client, "room", 1, 100_000)[0] for _ in range(80))]
         proxy.fault = lambda *_: 503 if uploaded_bytes(proxy) > 6_000_000 else None
         assert "cannot write" in back_up(proxy.url, fails=True)
         proxy.fault = lambda *_: None
         client.erase("room", 1)
-        assert back_up(proxy.url)["bytes"] < 4_500_000  # The erased message's piece, and the last 2 MB.
+        assert back_up(proxy.url)["bytes"] < 3_000_000
     assert trilogue("verify", "--backup", proxy.url)["ok"]
     assert restored(trilogue, proxy.url) == sent
 

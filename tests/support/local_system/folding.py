@@ -173,15 +173,12 @@ def close_journal_file(client: SyncClient) -> None:
 
 
 def until_folded(client: SyncClient, stores: Iterable[Path], records: dict[str, int]) -> None:
-    """Wait until each store has less than a third of the records that were written for each of these names.
-
-    Some always remain, in the journal files whose compaction would free too little.
-    """
+    """Wait until each store has less than a quarter of the records that were written for each of these names."""
     stores, close_at_s = list(stores), 0.0
 
     def unfolded() -> dict[tuple[str, str], int]:
         counts = {(store.name, name): mentions(store, name) for store in stores for name in records}
-        return {(store, name): count for (store, name), count in counts.items() if 3 * count >= records[name]}
+        return {(store, name): count for (store, name), count in counts.items() if 4 * count >= records[name]}
 
     def is_folded() -> bool:
         nonlocal close_at_s

@@ -26,7 +26,7 @@ from trilogue.actors.store.contents import StoreContents
 GAIN_SHARE: Final = 4
 """A segment is compacted when 1 / GAIN_SHARE of its bytes are reclaimable."""
 REMAINS_BYTES: Final = 128
-"""About what a folded record had left in the journal."""
+"""About what a folded record had left in the journal, apart from its session's name."""
 EMPTIED_BYTES_MAX: Final = 256
 HAS_ERASED: Final = 1 << 60
 """A flag in a segment's reclaimable-byte count: the segment still contains an erased body."""
@@ -262,9 +262,10 @@ class Reclaimable:
         first = previous.before if previous is not None else 1
         frames = [one.frame_index for one in index.replacements(session, first, fold.before)]
         segments: set[int] = set()
+        remains_bytes = REMAINS_BYTES + len(session.encode())
         while frames or first:
             for position in filter(None, map(at, frames[-STEP_FRAMES:])):
-                self._note(position, min(REMAINS_BYTES, position.size))
+                self._note(position, min(remains_bytes, position.size))
                 segments.add(position.segment)
             del frames[-STEP_FRAMES:]
             if first and not frames:

@@ -290,3 +290,20 @@ def test_verify_names_the_gaps_of_a_log_that_lacks_its_folds(new_store):
         at for at, frame in enumerate(frames) if any(item[0] == FOLD for item in unpack_items(payload_of_records(frame)))
     )
     assert {"seq-gap", "n-gap"} <= {one.kind for one in problems_of(log, {"store": frames[:end]})}
+
+
+@pytest.mark.parametrize("session", ["room", "r" * 250, "é" * 125], ids=["short", "long", "not ASCII"])
+def test_a_fold_empties_a_compacted_segment_however_long_the_name_of_its_session(new_store, session):
+    log = Log([store := new_store()])
+    for _ in range(15):
+        log.append(*(log.run(session, SENDERS[k % 3]) for k in range(6)))
+    log.append(log.trim(session, len(log.bodies[session]) + 1))
+    store.journal.close_segment(len(store.journal.closed_segments()) + 1)
+    log.append()
+    store.settle()
+    log.fold(store)
+    for _ in range(300):  # A fold counts once the index is flushed.
+        log.append(log.run("kept", SENDERS[0]))
+    store.settle()
+    assert b"".join(store.frames(1, log.last)).count(session.encode()) < 12
+    check(store, log)

@@ -15,11 +15,13 @@ from trilogue.actors.protocol.errors import InvalidRange, UsageError
 from trilogue.actors.protocol.limits import WORKERS_MAX
 from trilogue.actors.protocol.messages import Ack
 from trilogue.client import Client, SyncClient
+from trilogue.client.calls.schedules import Duration
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.client.sync import with_client
 from trilogue.cluster.local_workers import replace_older_code
 from trilogue.durable.handlers.actor_classes import add_actor_class
 from trilogue.durable.handlers.group import Function, Group
+from trilogue.durable.handlers.limit import Limit, limit_settings
 from trilogue.durable.management import listing, operator_commands, rebuilding
 from trilogue.durable.management.rebuilding import RebuildReport
 from trilogue.durable.retries import DEFAULT_RETRY, RetryPolicy
@@ -118,6 +120,21 @@ class App:
         """
         self.group.add_resource(set_up)
         return set_up
+
+    def limit(self, name: str, *, rate: float | None = None, per: Duration = 1, concurrency: int | None = None) -> Limit:
+        """Define a limit on the use of an outside service, for all workers and classes: ``async with limit(cost=3):``.
+
+        Uses wait in turn. The wait counts neither towards a `RetryPolicy`'s `timeout_s`, nor towards the default timeout of an
+        awaited call. Nothing is stored, so a worker that is cut off for 3 s can exceed the concurrency, and a restart of the
+        system together with its workers begins a new period. Raises `UsageError` or `InvalidRange` for an invalid argument.
+
+        Args:
+            name: Identifies the limit within this app.
+            rate: The highest total cost of the uses that begin within any period.
+            per: The length of a period, in seconds or as a `timedelta`.
+            concurrency: The most uses at a time.
+        """
+        return Limit(limit_settings(self.group.name, name, rate, per, concurrency))
 
     def run(self, workers: int = 0, **ray_options: Any) -> None:
         """Call `start`, then block until Ctrl-C or SIGTERM, or until the workers are stopped or replaced.

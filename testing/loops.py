@@ -165,7 +165,7 @@ class WorkerLoop(asyncio.SelectorEventLoop):
             frame, is_sleep = frame.f_back, is_sleep or frame.f_code is asyncio.sleep.__code__
         module = frame.f_globals.get("__name__", "")
         is_step = is_sleep and frame.f_code.co_name == "work"  # The step's function is `asyncio.sleep` itself.
-        if not is_step and not _belongs_to_handler(module, callback):
+        if not is_step and not _belongs_to_handler(module):
             return super().call_at(when, callback, *args, context=context)
         context = context or copy_context()
         # The caller has just added its delay to the time. A new reading would give another delay in each run.
@@ -236,9 +236,9 @@ def _only_relays(frame: FrameType) -> bool:
     return frame.f_globals.get("__package__") == "asyncio" or frame.f_globals.get("__name__") in _RELAYING_MODULES
 
 
-def _belongs_to_handler(module: str, callback: Callable[..., object]) -> bool:
+def _belongs_to_handler(module: str) -> bool:
     """Whether a timer that `module` sets belongs to a handler, to a step, or to the timeout of an attempt."""
-    if module.startswith(_HANDLER_MODULES) or getattr(callback, "__name__", "") == "_time_out":
+    if module.startswith(_HANDLER_MODULES):
         return True
     # `module` is that of the loop's thread if a task's coroutine is `asyncio.sleep` itself. Such a timer counts as a handler's.
     return module == LoopThread.__module__ or not module.startswith("trilogue.")

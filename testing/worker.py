@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
+from trilogue.actors.protocol.delivery.named_limits import LimitSettings
 from trilogue.actors.protocol.errors import ClientClosed, TrilogueError
 from trilogue.actors.protocol.format.grants import GRANTS
 from trilogue.actors.protocol.format.records import Run
@@ -371,6 +372,9 @@ class ProbedPartition(_PartitionWorker):
         finally:
             del seen.sleepers[woken]
             seen.effects += 1
+
+    async def use_limit(self, settings: LimitSettings, cost: int) -> Callable[[], None]:
+        return await super().use_limit(settings, 0)  # With a frozen clock, a rate would only make tests hang.
 
     async def stop_call(self, call: OutgoingCall, seq: int) -> None:
         await self._job(super().stop_call(call, seq))

@@ -5,7 +5,7 @@
    process exits.
 2. A client may submit messages only after the actor has sent it `OPEN`. The actor sends `WAITING` to report why the partition
    is not open, and whether reads are still served.
-3. Until the partition is open, requests about it are refused temporarily. LISTEN and PERMITS are recorded, and stay valid.
+3. Until the partition is open, requests about it are refused temporarily. LISTEN, PERMITS and USES stay valid.
 4. In a division (``protocol.layout``), a child opens once it has its parent's whole log (``inheritance``). A parent stops
    serving at the switch, and then seals its log. From then on it serves only HOLDERS, for its children, and tells clients where
    to go.
@@ -27,6 +27,7 @@ from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.net.server import Server, listen_preferring, respond_later, respond_with_logs
 from trilogue.actors.protocol.delivery.light_users import LightUsers
+from trilogue.actors.protocol.delivery.named_limits import LimitTable, uses_declaration_of
 from trilogue.actors.protocol.delivery.permits import PermitTable, declaration_of
 from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
 from trilogue.actors.protocol.errors import ProtocolError
@@ -71,12 +72,14 @@ class SessionActor:
                 MessageType.ZONES: self._on_placement,
                 MessageType.LISTEN: self._listen,
                 MessageType.PERMITS: self._declare_permits,
+                MessageType.USES: self._declare_uses,
             },
             requests={
                 MessageType.PING: self._ping,
                 MessageType.TAKE: self._take,
                 MessageType.STATUS: self._report_status,
                 MessageType.LOGS: respond_with_logs,
+                MessageType.LIMITS: self._report_limits,
                 MessageType.WHERE: self._where,
                 MessageType.BULK: self._declare_bulk,
             },
@@ -100,6 +103,7 @@ class SessionActor:
         self._must_seal = False
         self._verifying: asyncio.Task[None] | None = None
         self._permits = PermitTable(config.limits)
+        self._named_limits = LimitTable(self._permits.clock)
         self._waiters = ResultWaiters(attrgetter("writable"))
         self._changes = 0  # the version of the last `PLAN` message
         self._supervisor = ""  # the address of that message's sender
@@ -358,6 +362,7 @@ class SessionActor:
         if self._services is not None:
             self._services.lost(connection)
         self._permits.lost(connection)
+        self._named_limits.lost(connection, self._now_ms())
 
     # ------------------------------------------------------------------ messages that need no open partition
 
@@ -438,6 +443,20 @@ class SessionActor:
         may_grant = not self._waiting_text  # A blocked writer may have been replaced, so it must not grant permits.
         for worker, name, permits in self._permits.declare(connection, declared, self._now_ms(), may_grant=may_grant):
             worker.send([MessageType.GRANTED, name, permits])
+
+    def _declare_uses(self, connection: Connection, message: list[Any]) -> None:
+        declared = uses_declaration_of(message[1:])
+        grants = self._named_limits.declare(connection, declared, self._now_ms(), may_grant=not self._waiting_text)
+        for worker, grant in grants.items():
+            worker.send([MessageType.USES_GRANTED, *grant])
+
+    def _report_limits(self, connection: Connection, request: int, arguments: list[Any]) -> None:
+        match arguments:
+            case [str(group), [*sessions]] if all(type(session) is str for session in sessions):
+                table, now_ms = self._named_limits, self._now_ms()
+                connection.reply(request, [table.status(group, now_ms), table.waited(sessions, now_ms)])
+            case _:
+                raise UnknownShape
 
     def _unserved(self, connection: Connection, message: list[Any]) -> None:
         """Handle a message that is malformed, or that needs an open partition (rules 2 and 3)."""

@@ -138,7 +138,7 @@ class PartitionLink:
         self.on_asked: Callable[[Connection, int, str, int, bytes], None] | None = None  # Runs a read-only call on a worker.
         self.on_contested: Callable[[Connection, list[Any]], None] | None = None  # Makes a worker answer these questions.
         self.has_dropped_waits = False  # True from an AWAIT_AGAIN until the caller has repeated its waits.
-        self.on_granted: Callable[[str, int], None] | None = None  # Passes newly granted permits to a worker.
+        self.on_granted: Callable[[Connection, list[Any]], None] | None = None  # Passes granted permits and uses to a worker.
         self.log = flow.log
         self.partition = partition_number(flow.log)
         self.connection: Connection | None = None
@@ -511,9 +511,8 @@ class PartitionLink:
             case MessageType.ASKED if self.on_asked is not None:
                 _, ticket, session, number, body = message
                 self.on_asked(connection, ticket, session, number, body)
-            case MessageType.GRANTED if self.on_granted is not None:
-                _, name, permits = message
-                self.on_granted(name, permits)
+            case MessageType.GRANTED | MessageType.USES_GRANTED if self.on_granted is not None:
+                self.on_granted(connection, message)
             case MessageType.CONTESTED if self.on_contested is not None:
                 _, questions = message
                 self.on_contested(connection, questions)

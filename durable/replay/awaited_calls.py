@@ -1,7 +1,8 @@
 """The calls to actors that one attempt awaits. Like steps, they are recorded, so that each counts once in all attempts. Rules:
 
 1. An awaited call is one of the session's sends. It leaves with a commit that records it, while the event is still unfinished.
-   The calls that begin in one iteration of the event loop share that commit.
+   The calls that begin in one iteration of the event loop share that commit. If they do not fit, they leave in *turns*, one
+   commit after another, and none gets its outcome before all have left.
 2. The event's earlier one-way sends to the same actor leave just before it. Later attempts do not send them again.
 3. In a later attempt, a call takes an earlier call's record (``matching``), and gets that call's outcome. If it has taken the
    wrong one, the attempt starts again and avoids that. If new work may have relied on the wrong outcome, the attempt fails.
@@ -14,10 +15,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from trilogue.actors.protocol.errors import CallTimeout, MessageTooLarge, NoResult, UsageError
 from trilogue.actors.protocol.format.headers import Content, HeadedBody
@@ -37,6 +38,7 @@ from trilogue.durable.replay.stopping import Stop
 CHAIN_CALLS_MAX: Final = 64
 INLINE_OUTCOMES_BYTES_MAX: Final = 64 * 1024  # While the journal must stay in the commit, it omits outcomes beyond this size.
 CALL_SEQ_BYTES: Final = 24  # An entry of a commit's `call_seqs`, without its session.
+SEND_BYTES: Final = 32  # An entry of a commit's `sends` or `headers`, without its session and its content.
 
 Send = tuple[str, Content]
 
@@ -46,8 +48,11 @@ class AwaitingHost(Protocol):
 
     sends: list[Send]  # The current event's sends that have not left.
 
-    def send_early(self, sends: Sequence[Send], awaited_positions: Sequence[int], record_bytes: int) -> None:
-        """Add these sends to the call's next commit. If they do not fit, raise `MessageTooLarge` and change nothing."""
+    def early_room(self) -> tuple[int, int]:
+        """Return how many bytes and how many sends the call's next commit has left, apart from the journal."""
+
+    def send_early(self, sends: Sequence[Send], awaited_positions: Sequence[int]) -> None:
+        """Add these sends to the call's next commit."""
 
     async def send_calls(self) -> None:
         """Commit the early sends. If there are none, wait until all earlier ones are stored, and `call_seqs` has them."""
@@ -61,13 +66,21 @@ class AwaitingHost(Protocol):
 
 @dataclass(slots=True, eq=False)
 class _Wait:
-    """A call that is still among the host's sends."""
+    """A call that has not left."""
 
     call: OutgoingCall
     request: BranchRequest
     record: CallRecord
     is_new: bool = False  # False while it may take a stored record.
+    is_abandoned: bool = False
     error: Exception | None = None
+
+
+class _Leaving(NamedTuple):
+    """A send that waits for its turn. A one-way send has no `wait`."""
+
+    send: Send
+    wait: _Wait | None
 
 
 class AwaitedCalls:
@@ -89,7 +102,8 @@ class AwaitedCalls:
         self._dropped: dict[int, object] = {}  # Calls that must not leave. They are removed from the sends in one pass.
         self._failed: dict[int, None] = {}  # The calls whose failures have reached this attempt.
         self._names: set[tuple[str, str, str]] = set()
-        self._sending = asyncio.Lock()
+        self._leaving: deque[_Leaving] = deque()
+        self._sent: asyncio.Event | None = None  # Exists while a branch writes a commit for all of them.
         self._stoppable: dict[BranchRequest, OutgoingCall] = {}
         self._unwanted: dict[int, OutgoingCall] = {}  # Those that are about to be stopped, by their indexes.
 
@@ -157,7 +171,7 @@ class AwaitedCalls:
         """Return the one-way sends that will leave only when the event ends."""
         sends = [send for send in self._host.sends if id(send) not in self._dropped and id(send) not in self._waits]
         left = Counter(one.session for one in self._one_way.unmatched)
-        held = []
+        held = [one.send for one in self._leaving if one.wait is None]
         for session, content in sends:
             left[session] -= 1
             if left[session] < 0:
@@ -170,7 +184,7 @@ class AwaitedCalls:
         sends = self._remaining_sends()
         if self._journal.left:
             sends = [*filter(None, self._one_way.unsent([(self._record_of(send), send) for send in sends], is_last=True))]
-        self._host.sends = sends
+        self._host.sends = [*(send for send, wait in self._leaving if wait is None or not wait.is_abandoned), *sends]
 
     # ------------------------------------------------------------------ outcomes
 
@@ -199,20 +213,21 @@ class AwaitedCalls:
     async def _seq_of(self, index: int) -> int:
         """Send the call if it has not left, and return its seq, or 0 if it was refused."""
         self._check_seqs()
-        async with self._sending:
-            while (stored := self._journal.get(Kind.STORED, index)) is None:
-                first, seqs = listed_seqs(self._attempt.machine.call_seqs)
-                if index >= first + len(seqs):
-                    self._attempt.check()
-                    await self._host.send_calls()
-                    self._attempt.check()
-                elif not self._attempt.recorder.is_logged:
-                    return _as_seq(seqs[index - first])
-                else:
-                    for seq in seqs[self.seqs_logged - first :]:
-                        self._attempt.recorder.add(JournalEntry(Kind.STORED, self.seqs_logged, 0, _as_seq(seq)))
-                        self.seqs_logged += 1
-        return int(stored.value)
+        while (seq := self._known_seq(index)) is None:
+            await self._send_all()
+        return seq
+
+    def _known_seq(self, index: int) -> int | None:
+        if (stored := self._journal.get(Kind.STORED, index)) is not None:
+            return int(stored.value)
+        first, seqs = listed_seqs(self._attempt.machine.call_seqs)
+        if index >= first + len(seqs):
+            return None
+        if self._attempt.recorder.is_logged:
+            for seq in seqs[self.seqs_logged - first :]:
+                self._attempt.recorder.add(JournalEntry(Kind.STORED, self.seqs_logged, 0, _as_seq(seq)))
+                self.seqs_logged += 1
+        return _as_seq(seqs[index - first])
 
     def _check_seqs(self) -> None:
         if not self._has_seqs:
@@ -250,7 +265,10 @@ class AwaitedCalls:
             self._attempt.check()
             if id(call.send) in self._waits:
                 self._issue()
+            while self._leaving:
+                await self._send_all()
         finally:
+            wait.is_abandoned = True
             if self._waits.pop(id(call.send), None) is not None:  # A call that was meant to be awaited must not leave one-way.
                 self._dropped[id(call.send)] = call.send
         if not isinstance(request.subject, int):
@@ -310,37 +328,86 @@ class AwaitedCalls:
         one_way = [(self._record_of(send), send) for send in due if id(send) not in waits]
         unsent = iter(self._one_way.unsent(one_way, is_last=False))
         leaving = [*filter(None, (send if id(send) in waits else next(unsent) for send in due))]
-        try:
-            self._send(leaving, waits)
-        except MessageTooLarge as error:
-            staying = [*(send for send in leaving if id(send) not in waits), *staying]
-            for wait in waits.values():
-                wait.error = error
         self._host.sends = staying
-
-    def _send(self, sends: list[Send], waits: dict[int, _Wait]) -> None:
-        attempt, recorder = self._attempt, self._attempt.recorder
-        new = {position: waits[id(send)] for position, send in enumerate(sends) if id(send) in waits}
-        leaving = [
-            (session, self._as_awaited(new[position].call, content) if position in new else content)
-            for position, (session, content) in enumerate(sends)
-        ]
-        records = [new[position].record if position in new else self._record_of(send) for position, send in enumerate(sends)]
-        records_bytes = len(pack(records))
-        seqs_bytes = sum(len(wait.call.session.encode()) + CALL_SEQ_BYTES for wait in new.values())
-        self._journal.check_room(records_bytes, len(new))
+        is_first = not self._leaving
+        self._leaving.extend(_Leaving(send, waits.get(id(send))) for send in leaving)
         try:
-            self._host.send_early(leaving, [*new], seqs_bytes + (0 if recorder.may_log else 2 * records_bytes))
+            self._journal.check_room(0, len(waits))
         except MessageTooLarge as error:
-            raise MessageTooLarge(f"{len(new):,} awaited calls do not fit into one commit: await them in batches") from error
-        for position, record in enumerate(records):
-            if position in new:
-                index = len(self._journal.calls)
-                recorder.add(JournalEntry(Kind.CALLED, index, 0, record))
-                attempt.identify(new[position].request, index)
-                attempt.begin(new[position].request)
-            else:
-                recorder.add(JournalEntry(Kind.LEFT, "", 0, record))
+            self._refuse_all(error)
+        if is_first:
+            self._take_turn(is_commit_empty=False)
+
+    async def _send_all(self) -> None:
+        """Write a commit, and more while sends wait for their turns. If another branch does that, wait until it stops."""
+        attempt = self._attempt
+        attempt.check()
+        if self._sent is not None:
+            await self._sent.wait()  # A lock would wake only one branch in each iteration of the event loop.
+            return
+        self._sent = sent = asyncio.Event()
+        try:
+            while True:
+                await self._host.send_calls()
+                attempt.check()
+                if not self._leaving:
+                    return
+                if not self._journal.calls or self._known_seq(len(self._journal.calls) - 1) is not None:
+                    self._take_turn(is_commit_empty=True)
+        finally:
+            self._sent = None
+            sent.set()
+
+    def _take_turn(self, *, is_commit_empty: bool) -> None:
+        """Add as many of the leaving sends to the next commit as fit. Refuse one that an empty commit cannot hold."""
+        recorder, sends, positions = self._attempt.recorder, list[Send](), list[int]()
+        room_bytes, room_sends = self._host.early_room()
+        while self._leaving and len(sends) < room_sends:
+            send, wait = self._leaving[0]
+            if wait is not None and wait.is_abandoned:
+                self._leaving.popleft()
+                continue
+            session, content = send
+            record = self._record_of(send) if wait is None else wait.record
+            send = send if wait is None else (session, self._as_awaited(wait.call, content))
+            size = bytes_of_send(send) + len(session.encode()) + CALL_SEQ_BYTES
+            record_bytes = len(pack(record))
+            left_bytes = room_bytes - (0 if recorder.may_log else recorder.commit_bytes + 2 * record_bytes)
+            if size > left_bytes and (sends or not is_commit_empty):
+                break
+            try:
+                self._journal.check_room(record_bytes, wait is not None)
+                if size > left_bytes:
+                    raise _too_large(record, size, left_bytes, may_log=recorder.may_log)
+            except MessageTooLarge as error:
+                if wait is None:  # No call may overtake it.
+                    self._refuse_all(error)
+                else:
+                    wait.error, wait.is_abandoned = error, True
+                continue
+            self._leaving.popleft()
+            self._record(record, wait)
+            if wait is not None:
+                positions.append(len(sends))
+            sends.append(send)
+            room_bytes -= size
+        self._host.send_early(sends, positions)
+
+    def _record(self, record: CallRecord, wait: _Wait | None) -> None:
+        attempt, index = self._attempt, len(self._journal.calls)
+        if wait is None:
+            attempt.recorder.add(JournalEntry(Kind.LEFT, "", 0, record))
+        else:
+            attempt.recorder.add(JournalEntry(Kind.CALLED, index, 0, record))
+            attempt.identify(wait.request, index)
+            attempt.begin(wait.request)
+
+    def _refuse_all(self, error: MessageTooLarge) -> None:
+        """Fail the calls that have not left. The one-way sends among them wait for the end of the event again."""
+        self._host.sends[:0] = [one.send for one in self._leaving if one.wait is None]
+        while self._leaving:
+            if (wait := self._leaving.pop().wait) is not None:
+                wait.error = MessageTooLarge(*error.args)
 
     def _as_awaited(self, call: OutgoingCall, content: Content) -> Content:
         body = pack_call(CALL, call.method, call.arguments, False, [*self._chain])
@@ -349,3 +416,18 @@ class AwaitedCalls:
 
 def _as_seq(entry: Any) -> int:
     return entry if isinstance(entry, int) else 0
+
+
+def bytes_of_send(send: Send) -> int:
+    """Return how much of a commit a send takes. Its headers repeat its session."""
+    session, content = send
+    return len(content) + (len(session.encode()) + SEND_BYTES) * (2 if isinstance(content, HeadedBody) else 1)
+
+
+def _too_large(record: CallRecord, size_bytes: int, room_bytes: int, *, may_log: bool) -> MessageTooLarge:
+    what = f"the call of {record.method}" if record.method else "a message"
+    text = (
+        f"{what} to {record.session!r} takes {size_bytes:,} bytes, but its sender's commit has room for {max(0, room_bytes):,}"
+    )
+    advice = "pass a path or an id in place of a large value"
+    return MessageTooLarge(f"{text}: {advice}" if may_log else f"{text}: {advice}, or upgrade all workers and machines")

@@ -8,12 +8,14 @@ import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Hashable
 from contextvars import Context
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
 
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.commits.forgetting import running_session
 from trilogue.durable.handlers.tracebacks import stack_of
+from trilogue.durable.replay.attempt_timeouts import AttemptTimeout
 from trilogue.durable.replay.loop_hooks import Scope
 from trilogue.durable.workers.claims import DEATHS_MAX
 from trilogue.durable.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
@@ -131,7 +133,7 @@ class _Running:
     reserve: Hashable
     task: asyncio.Task[None] = field(init=False)
     began_s: float | None = None  # None while the call waits for a slot.
-    timeout: asyncio.TimerHandle | None = None
+    timeout: AttemptTimeout | None = None
     permit: Permit | None = None
     has_permit: bool = False
     has_slot: bool = False
@@ -317,7 +319,8 @@ class RunningCalls:
                 self._finish(one, None)
                 return
             if handler.retry.timeout_s is not None:
-                one.timeout = self._loop.call_later(handler.retry.timeout_s, self._time_out, one)
+                one.timeout = AttemptTimeout(handler.retry.timeout_s, partial(self._time_out, one))
+                one.timeout.apply()
             children = Children(self._host, call.handled)
             call.scope = Scope(one.task, children.add).enter()
             running_session.set(call.session)

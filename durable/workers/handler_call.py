@@ -9,8 +9,8 @@ A *call* runs a handler on one timer, or on the pending messages in order. It do
 4. The first step claims the session. No step begins if another worker has written a newer commit, because that worker may
    already have run the step.
 5. A call takes no further message once it has run for `call_ms`, has run a step, has emitted, or has half filled a commit
-   that has sends or results. It also ends before a message that was stored after a timer was due, and when the session is
-   forgotten.
+   that has sends or results. It also ends before a message that was stored after a timer was due, when the session is
+   forgotten, and after an event that has changed a context variable (``call_variables``).
 6. Before a failed event is retried, its running steps get `LAST_STEPS_S_MAX` to end, so that the retry does not repeat them.
 7. An event is *stopped* if its handler has got a stop, and raises `CancelledError`. It may also return, or fail as usual. It
    fails too if a branch has ended with the error of a request after the stop, and nothing has awaited that branch.
@@ -19,6 +19,7 @@ A *call* runs a handler on one timer, or on the pending messages in order. It do
 from __future__ import annotations
 
 import asyncio
+import decimal
 import inspect
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import nullcontext, suppress
@@ -48,7 +49,7 @@ from trilogue.durable.handlers.running_call import MethodRunner
 from trilogue.durable.handlers.timer_table import TimerTable
 from trilogue.durable.handlers.tracebacks import traceback_of
 from trilogue.durable.replay.attempt import Attempt, Superseded
-from trilogue.durable.replay.awaited_calls import AwaitedCalls
+from trilogue.durable.replay.awaited_calls import AwaitedCalls, bytes_of_send
 from trilogue.durable.replay.branches import Branch
 from trilogue.durable.replay.compensation import STOP_MESSAGE
 from trilogue.durable.replay.journal import Kind
@@ -58,6 +59,7 @@ from trilogue.durable.replay.recorder import Recorder
 from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.retries import attempts_allowed_by
 from trilogue.durable.states import StateCodec, constant_new_state, dump_new_state, largest_fields
+from trilogue.durable.workers.call_variables import have_changed, isolate
 from trilogue.durable.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
 from trilogue.durable.workers.event_requests import EventRequests
 from trilogue.durable.workers.event_writers import EventWriters, may_have_stale_events
@@ -202,11 +204,13 @@ class HandlerCall:
         spans, span = tracer.spans, None
         end_us = now_us() + 1000 * self.limits.call_ms
         may_discard = self.runner is not None and may_have_stale_events(self._effect)
+        arithmetic = decimal.getcontext()
         try:
             context.state = codec.load(self._done_state)
             if self._effect.timer:
                 self.timers.drop(self._effect.timer)
             for event in self._events():
+                variables = isolate(arithmetic)
                 self.event = event
                 self.chain = ()
                 if self.scope is not None or self.stored_steps:
@@ -229,7 +233,7 @@ class HandlerCall:
                 is_full = self._finish_event(state)
                 if span is not None:
                     span.close()
-                if is_full or has_recorded or self._emitter is not None or now_us() > end_us:
+                if is_full or has_recorded or self._emitter is not None or now_us() > end_us or have_changed(variables):
                     break
             if self._emitter is not None:
                 self._emitter.end(has_returned=True)
@@ -535,14 +539,15 @@ class HandlerCall:
         self.sends_bytes = sum(len(session) + len(content) + 2 * SEND_OVERHEAD_BYTES for session, content in sends)
         self.sends_bytes += sum(map(len, self.results.values()))
 
-    def send_early(self, sends: Sequence[tuple[str, Content]], awaited_positions: Sequence[int], record_bytes: int) -> None:
+    def early_room(self) -> tuple[int, int]:
         """See `AwaitingHost`."""
-        requests = self.own_requests()
-        record_bytes += requests.attempt.recorder.commit_bytes
-        size = commit_bytes_of(self._done_state, self.limits) + self.timers.commit_bytes + record_bytes
-        sends_bytes = sum(len(session) + len(content) + SEND_OVERHEAD_BYTES for session, content in (*self._done_sends, *sends))
-        self._check_room(size + sends_bytes, len(self._done_sends) + len(sends))
-        requests.awaited_positions += [len(self._done_sends) + position for position in awaited_positions]
+        used_bytes = commit_bytes_of(self._done_state, self.limits) + self.timers.commit_bytes
+        used_bytes += sum(map(bytes_of_send, self._done_sends)) + sum(map(len, self.results.values()))
+        return self.limits.commit_bytes_max - used_bytes, self.limits.commit_sends_max - len(self._done_sends)
+
+    def send_early(self, sends: Sequence[tuple[str, Content]], awaited_positions: Sequence[int]) -> None:
+        """See `AwaitingHost`."""
+        self.own_requests().awaited_positions += [len(self._done_sends) + position for position in awaited_positions]
         self._done_sends += sends
 
     async def send_calls(self) -> None:
@@ -615,13 +620,16 @@ class HandlerCall:
 
     def _check_room(self, size_bytes: int, sends: int) -> None:
         limits = self.limits
-        if size_bytes > limits.commit_bytes_max:
+        if size_bytes > limits.commit_bytes_max and sends <= limits.commit_sends_max:
             text = f"state, timers, steps, sends and results take {size_bytes:,} bytes"
             advice = f"{self._advice_on_size}, and keep other large things in a session, or elsewhere"
+            if sends > 1 and 2 * sum(map(bytes_of_send, self.sends)) > size_bytes:
+                advice = "send less in one event, or await the calls with asyncio.gather, which sends them in turns"
             raise MessageTooLarge(f"{text}, but a commit holds {limits.commit_bytes_max:,}: {advice}")
         if sends > limits.commit_sends_max:
             text = f"{sends:,} sends exceed the limit of {limits.commit_sends_max:,} per commit"
-            raise MessageTooLarge(f"{text}: send the others from a timer")
+            advice = "a timer" if self.runner is None else "a scheduled call, or await the calls with asyncio.gather"
+            raise MessageTooLarge(f"{text}: send the others from {advice}")
 
 
 def may_wait(effect: CallHandlerEffect) -> bool:

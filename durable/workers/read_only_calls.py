@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import decimal
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -23,6 +24,7 @@ from trilogue.client.values.collections.references import State
 from trilogue.durable.handlers.group import Group, Handler
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.workers.call_tasks import CALL_TASK
+from trilogue.durable.workers.call_variables import isolate
 from trilogue.durable.workers.imports import awaits_decision
 from trilogue.durable.workers.permits import Permits
 from trilogue.durable.workers.state_loader import StateLoader
@@ -62,6 +64,7 @@ class ReadOnlyServer:
         self._tasks.spawn(self._answer(connection, ticket, session, number, body, Party._make(caller)), f"{CALL_TASK}{session}")
 
     async def _answer(self, connection: Connection, ticket: int, session: str, number: int, body: bytes, caller: Party) -> None:
+        isolate(decimal.getcontext())
         handler = self._group.handler_of(session)
         permit = None if handler is None else self._permits.for_body(handler, body)
         async with permit or contextlib.nullcontext(), self._slots:

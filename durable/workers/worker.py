@@ -37,6 +37,7 @@ from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.contests import Begun
 from trilogue.actors.protocol.delivery.feeds import FeedOwnership, WorkerSlot
+from trilogue.actors.protocol.delivery.named_limits import LimitSettings
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, SHARES_SINCE
 from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.grants import GRANTS
@@ -52,7 +53,7 @@ from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commits import WRITER, Claim, GroupSessionNames
-from trilogue.client.commits.forgetting import delete_past
+from trilogue.client.commits.forgetting import delete_past, running_session
 from trilogue.client.commits.partition_io import Partition, PartitionAccess, access_to, retry_forever
 from trilogue.client.commits.record_io import trim_spent
 from trilogue.client.commits.state_io import write_chunks
@@ -65,6 +66,7 @@ from trilogue.durable.bookkeeping.kept_outcomes import release_kept
 from trilogue.durable.bookkeeping.parked_list import retry_parked, review_parked
 from trilogue.durable.catalogue.publishing import check_class_names, publish_classes
 from trilogue.durable.handlers.group import Group
+from trilogue.durable.handlers.limit import limit_host, warn_if_held
 from trilogue.durable.handlers.resources import Resources, opened
 from trilogue.durable.replay import loop_hooks
 from trilogue.durable.replay.step_runs import current_run
@@ -225,7 +227,7 @@ class HandlerWorker:
                 one.end()
             ending = asyncio.ensure_future(self.tasks.end(ClientClosed("the worker has stopped")))
             await asyncio.wait([ending], timeout=links.limits.settle_ms / 1000)  # a handler may ignore its cancellation
-            self.permits.declare_changes()  # Return the permits now, or they stay taken until their heartbeat times out.
+            self.permits.close()
 
     def _start_partitions(self, parts: ClientParts, layout: Layout) -> list[_PartitionWorker]:
         self.version.reset(layout.partitions)
@@ -351,8 +353,10 @@ class _PartitionWorker:
             contested=worker.contested.numbers,
         )
         self.resources = worker.resources
-        self._loop = asyncio.get_running_loop()
+        self._loop = self.loop = asyncio.get_running_loop()
         self._context = copy_context()  # No call may inherit another call's context variables.
+        self._context.run(limit_host.set, self)
+        read_only_context = self._context.copy()
         self._context.run(loop_hooks.Scope(None, self._plain_call_spawned).enter)
         self._plain_handled: HandledSession | None = None  # The session whose non-async handler is running.
         self._effects: deque[Effect] = deque()
@@ -384,7 +388,7 @@ class _PartitionWorker:
             worker.resources,
             worker.states,
         )
-        access.links.link(access.log).on_asked = read_only.asked
+        access.links.link(access.log).on_asked = lambda *items: read_only_context.run(read_only.asked, *items)
         access.links.link(access.log).on_contested = worker.on_contested
         self._following = self.tasks.spawn(self._follow(), f"trilogue-feed-{names.partition}")
 
@@ -812,7 +816,7 @@ class _PartitionWorker:
         began_s, self._plain_handled = self._loop.time(), effect.handled
         self._worker.inline_session = effect.handled.session
         try:
-            self.new_call(effect).run().send(None)
+            copy_context().run(self.new_call(effect).run().send, None)
         except StopIteration as end:
             self._plain_handled = self._worker.inline_session = None
             self._report(self._dispatcher, effect.handled, end.value)
@@ -857,7 +861,14 @@ class _PartitionWorker:
             result = function() if inspect.iscoroutinefunction(function) else await self._in_thread(function, reserve)
             return await result if inspect.isawaitable(result) else result
 
+    async def use_limit(self, settings: LimitSettings, cost: int) -> Callable[[], None]:
+        session = running_session.get() or ""
+        handled = self._dispatcher.busy.get(session)
+        party = "" if handled is None else str(handled.party_key or handled.handler.pattern)
+        return await self._worker.permits.uses_of(settings).acquire(cost, party, session)
+
     async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
+        warn_if_held("awaits an actor")
         self._now().call_awaits(handled)
         began_us = self.now_us()
         async with self._calls.waiting(handled, is_step=False):

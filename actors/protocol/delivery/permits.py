@@ -66,25 +66,45 @@ class _Holder:
     ticket: int = 0  # The worker's place in the queue.
 
 
+class TableClock:
+    """The times of rules 3 and 4, which also apply to the ``named_limits``."""
+
+    def __init__(self, limits: Limits) -> None:
+        self.silent_ms = limits.feed_silent_ms
+        self.grants_from_ms: int | None = None
+        self._tick_ms = limits.feed_tick_ms
+        self._listened_ms = self._last_ms = 0
+
+    def listen(self, now_ms: int) -> int:
+        """Note a declaration, and return its time on the clock that pauses while all workers are silent."""
+        self._listened_ms += min(now_ms - self._last_ms, 2 * self._tick_ms)
+        self._last_ms = now_ms
+        return self._listened_ms
+
+    def is_silent(self, heard_ms: int) -> bool:
+        """Return whether a worker has lost its permits, if `listen` last returned this time for it."""
+        return self._listened_ms - heard_ms >= self.silent_ms
+
+    def may_grant(self, now_ms: int) -> bool:
+        """Return whether the workers have had the time to declare what they hold."""
+        return self.grants_from_ms is not None and now_ms >= self.grants_from_ms
+
+
 class PermitTable:
     """Tracks the permits of all capped classes. It needs no timer, because waiting workers resend their requests regularly."""
 
     def __init__(self, limits: Limits) -> None:
-        self._limits = limits
+        self.clock = TableClock(limits)
         # {actor class: {worker: its permits}}. The size is bounded by the number of worker connections.
         self._holders: dict[str, dict[bytes, _Holder]] = {}
         self._tickets = count()
-        self._grants_from_ms: int | None = None
-        self._listened_ms = self._last_ms = 0
 
     def open(self, now_ms: int, *, is_takeover: bool) -> None:
         """Begin to grant permits, with a delay after a takeover (rule 4). Declarations made before this call stay valid."""
-        self._grants_from_ms = now_ms + (self._limits.feed_silent_ms if is_takeover else 0)
+        self.clock.grants_from_ms = now_ms + (self.clock.silent_ms if is_takeover else 0)
 
     def declare(self, source: Hashable, declared: Declaration, now_ms: int, *, may_grant: bool = True) -> list[Grant]:
         """Record a worker's declaration, and return the permits that can now be granted for the declared actor class."""
-        self._listened_ms += min(now_ms - self._last_ms, 2 * self._limits.feed_tick_ms)
-        self._last_ms = now_ms
         holders = self._holders.setdefault(declared.name, {})
         one = holders.get(declared.worker)
         if one is None or one.source != source:
@@ -93,10 +113,10 @@ class PermitTable:
         if not one.wanted or declared.held + in_flight < one.held:
             one.ticket = next(self._tickets)
         one.cap = declared.cap
-        one.heard_ms = self._listened_ms
+        one.heard_ms = self.clock.listen(now_ms)
         one.held = declared.held + in_flight
         one.wanted = max(0, declared.wanted - in_flight)
-        if not may_grant or self._grants_from_ms is None or now_ms < self._grants_from_ms:
+        if not may_grant or not self.clock.may_grant(now_ms):
             return []
         return self._grant(declared.name, [one for one in holders.values() if self._counts(one)])
 
@@ -113,7 +133,7 @@ class PermitTable:
                 del self._holders[name]
 
     def _counts(self, one: _Holder) -> bool:
-        return bool(one.held or one.wanted) and self._listened_ms - one.heard_ms < self._limits.feed_silent_ms
+        return bool(one.held or one.wanted) and not self.clock.is_silent(one.heard_ms)
 
     def _grant(self, name: str, holders: list[_Holder]) -> list[Grant]:
         free = min((one.cap for one in holders), default=0) - sum(one.held for one in holders)

@@ -164,6 +164,12 @@ class MessageType(IntEnum):
     PERMITS = 107
     # [name, permits]: the worker may start this many more calls of that class
     GRANTED = 108
+    # A worker's uses of a named limit (`UsesDeclaration` in ``named_limits``). Since version 11
+    USES = 194
+    # The uses that may begin (`UsesGrant`). Since version 11
+    USES_GRANTED = 195
+    # [id, group, [session …]] -> [[`LimitStatus` …], {session: ms since it waited for a limit}]. Since version 11
+    LIMITS = 196
     # []: the SessionActor has dropped some of this client's waits, so the client must repeat AWAIT. Since version 10
     AWAIT_AGAIN = 190
     # [id, group, session, number] -> [`Begun` …]: a client wants to cancel an event after the session's commit `number`, and
@@ -438,6 +444,8 @@ SINCE: Final = {
     MessageType.APPS: 10,
     MessageType.GRANTS: 10,
     MessageType.SIGNAL: 10,
+    MessageType.USES: 11,
+    MessageType.LIMITS: 11,
 }
 """Requests that older peers do not support, with the wire version that introduced each."""
 

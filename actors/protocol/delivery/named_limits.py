@@ -1,0 +1,289 @@
+"""The table of the named limits (`App.limit`), which partition 0's SessionActor hosts beside the ``permits``.
+
+Pure, and kept only in memory. A worker declares its new and withdrawn *uses*, how many it holds, and the cost that it has
+*spent*. The worker itself decides when a cost stops counting. Rules:
+
+1. A use is granted only while the held uses are below the concurrency, and its cost fits into the rate beside what is spent.
+   Uses in flight count. If busy workers declare different numbers, the lowest apply.
+2. Parties take turns, and so do the sessions of a party. No use overtakes the one whose turn it is, however costly that is.
+3. A worker that has been silent for `feed_silent_ms` loses its held uses and its turns. What it has spent counts for one more
+   period.
+4. If a period outlasts the pause after a takeover, each grant tells several *witnesses* what all workers have spent. They pass
+   that on to the next table, for the workers that do not reconnect.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple, TypedDict
+
+from trilogue.actors.protocol.delivery.permits import TableClock
+from trilogue.actors.protocol.errors import ProtocolError
+
+COST_UNITS: Final = 1_000_000
+"""A cost of 1 has this many units, so that sums are exact."""
+WAITING_USES_MAX: Final = 65_536
+"""A worker declares at most this many waiting uses of one limit. Its others wait behind them."""
+SERVED_SESSIONS_MAX: Final = 65_536
+WITNESSES_MAX: Final = 8
+
+
+class LimitSettings(NamedTuple):
+    """A named limit. A `rate`, in units, or a `concurrency` of 0 stands for none."""
+
+    name: str  # GROUP/NAME
+    rate: int
+    per_ms: int
+    concurrency: int
+
+
+class WantedUse(NamedTuple):
+    """A use that waits. Its worker chooses the `ticket`."""
+
+    ticket: int
+    cost: int
+    party: str
+    session: str
+
+
+class UsesDeclaration(NamedTuple):
+    """A USES message. `received` counts the grants on this connection, and only its first message has `spent_by` (rule 4)."""
+
+    settings: LimitSettings
+    worker: bytes
+    held: int
+    spent: int
+    received: int
+    wanted: Sequence[WantedUse]
+    withdrawn: Sequence[int]
+    spent_by: Mapping[bytes, int]
+
+
+class UsesGrant(NamedTuple):
+    """The items of a USES_GRANTED message."""
+
+    name: str
+    tickets: list[int]
+    spent_by: dict[bytes, int]
+
+
+class LimitStatus(TypedDict):
+    """A limit that is in use. `spent` is the cost that counts towards its rate now."""
+
+    name: str
+    rate: float | None
+    per_s: float
+    concurrency: int | None
+    spent: float
+    running: int
+    waiting: int
+    longest_wait_s: float
+
+
+def uses_declaration_of(items: list[Any]) -> UsesDeclaration:
+    """Parse a USES message. Raises `ProtocolError`."""
+    match items:
+        case [[str(name), rate, per_ms, most], bytes(worker), held, spent, received, [*wanted], [*withdrawn], dict(spent_by)]:
+            if all(type(one) is list and [*map(type, one)] == [int, int, str, str] for one in wanted):
+                uses = [*map(WantedUse._make, wanted)]
+                numbers = rate, per_ms, most, held, spent, received, *withdrawn, *spent_by.values(), *(one.cost for one in uses)
+                if all(type(number) is int and number >= 0 for number in numbers):
+                    settings = LimitSettings(name, rate, per_ms, most)
+                    return UsesDeclaration(settings, worker, held, spent, received, uses, withdrawn, spent_by)
+    raise ProtocolError("a USES message has an unknown shape")
+
+
+@dataclass(slots=True, eq=False)
+class _LimitUser:
+    settings: LimitSettings
+    source: Hashable | None  # None without a connection.
+    heard_ms: int  # On the clock that pauses while all workers are silent.
+    declared_ms: int
+    spent: int = 0
+    held: int = 0
+    granted: int = 0
+    in_flight: deque[int] = field(default_factory=deque)  # Their costs.
+    waiting: dict[int, _QueuedUse] = field(default_factory=dict)
+    passed_over: list[int] = field(default_factory=list)  # The tickets whose turns came while it was silent.
+
+
+class _QueuedUse(NamedTuple):
+    user: _LimitUser
+    use: WantedUse
+    since_ms: int
+
+
+class _UseQueue:
+    """The waiting uses of one limit, in the order of rule 2."""
+
+    def __init__(self) -> None:
+        self._parties: OrderedDict[str, OrderedDict[str, OrderedDict[_QueuedUse, None]]] = OrderedDict()
+
+    def first(self) -> _QueuedUse | None:
+        return next((one for sessions in self._parties.values() for uses in sessions.values() for one in uses), None)
+
+    def add(self, one: _QueuedUse) -> None:
+        self._parties.setdefault(one.use.party, OrderedDict()).setdefault(one.use.session, OrderedDict())[one] = None
+
+    def end_turn(self, one: _QueuedUse) -> None:
+        self._parties.move_to_end(one.use.party)
+        self._parties[one.use.party].move_to_end(one.use.session)
+        self.discard(one)
+
+    def discard(self, one: _QueuedUse) -> None:
+        party, session = one.use.party, one.use.session
+        if (sessions := self._parties.get(party)) and one in sessions.get(session, ()):
+            del sessions[session][one]
+            if not sessions[session]:
+                del sessions[session]
+            if not sessions:
+                del self._parties[party]
+
+
+@dataclass(slots=True)
+class _SharedLimit:
+    users: dict[bytes, _LimitUser] = field(default_factory=dict)
+    queue: _UseQueue = field(default_factory=_UseQueue)
+
+    def withdraw(self, user: _LimitUser, tickets: Iterable[int]) -> None:
+        for ticket in tickets:
+            if (one := user.waiting.pop(ticket, None)) is not None:
+                self.queue.discard(one)
+
+
+class LimitTable:
+    """Grants the uses of all named limits. Like the table of permits, it needs no timer."""
+
+    def __init__(self, clock: TableClock) -> None:
+        self._clock = clock
+        self._limits: dict[str, _SharedLimit] = {}
+        self._served_ms: OrderedDict[str, int] = OrderedDict()  # When each session's last wait ended.
+
+    def declare(self, source: Hashable, declared: UsesDeclaration, now_ms: int, *, may_grant: bool) -> dict[Any, UsesGrant]:
+        """Record a worker's declaration, and return what to send to which connection. Raises `ProtocolError`."""
+        settings, heard_ms = declared.settings, self._clock.listen(now_ms)
+        if (limit := self._limits.get(settings.name)) is None:
+            limit = self._limits[settings.name] = _SharedLimit()
+        user = limit.users.get(declared.worker)
+        if user is None or user.source != source:
+            if user is not None:
+                limit.withdraw(user, [*user.waiting])
+            user = limit.users[declared.worker] = _LimitUser(settings, source, heard_ms, now_ms)
+        while user.in_flight and len(user.in_flight) > user.granted - declared.received:
+            user.in_flight.popleft()
+        user.settings, user.heard_ms, user.declared_ms = settings, heard_ms, now_ms
+        user.held = declared.held + len(user.in_flight)
+        user.spent = declared.spent + sum(user.in_flight)
+        self._enqueue(limit, user, declared, now_ms)
+        if not self._clock.may_grant(now_ms):
+            for worker, spent in declared.spent_by.items():
+                other = limit.users.setdefault(worker, _LimitUser(settings, None, heard_ms, now_ms))
+                if other.source is None:
+                    other.spent = max(other.spent, spent)
+            return {}
+        tickets, spent_by = self._grant(limit, now_ms) if may_grant else {}, {}
+        if settings.rate and 2 * settings.per_ms > self._clock.silent_ms:
+            spent_by = self._spent_by(limit, now_ms)
+            witnesses = [one.source for one in limit.users.values() if tickets and self._is_listening(one)]
+            tickets = {target: [] for target in (source, *witnesses[:WITNESSES_MAX])} | tickets
+        return {target: UsesGrant(settings.name, some, spent_by) for target, some in tickets.items()}
+
+    def lost(self, source: Hashable, now_ms: int) -> None:
+        """Withdraw the uses of a closed connection, and forget the disconnected workers that no longer count."""
+        for name, limit in [*self._limits.items()]:
+            spent_by = self._spent_by(limit, now_ms)
+            for worker, user in [*limit.users.items()]:
+                if user.source == source:
+                    user.source = None
+                    limit.withdraw(user, [*user.waiting])
+                if user.source is None and not self._is_busy(user) and worker not in spent_by:
+                    del limit.users[worker]
+            if not limit.users:
+                del self._limits[name]
+
+    def status(self, group: str, now_ms: int) -> list[LimitStatus]:
+        """Describe the group's limits that are in use."""
+        found = []
+        for name, limit in sorted(self._limits.items()):
+            users = [one for one in limit.users.values() if one.source is not None and (one.spent or self._is_busy(one))]
+            if name.startswith(f"{group}/") and users:
+                settings = _lowest(users)
+                since_ms = min((next(iter(one.waiting.values())).since_ms for one in users if one.waiting), default=now_ms)
+                status = LimitStatus(
+                    name=name.removeprefix(f"{group}/"),
+                    rate=settings.rate / COST_UNITS or None,
+                    per_s=settings.per_ms / 1000,
+                    concurrency=settings.concurrency or None,
+                    spent=sum(self._spent_by(limit, now_ms).values()) / COST_UNITS,
+                    running=sum(one.held for one in users),
+                    waiting=sum(len(one.waiting) for one in users),
+                    longest_wait_s=(now_ms - since_ms) / 1000,
+                )
+                found.append(status)
+        return found
+
+    def waited(self, sessions: Sequence[str], now_ms: int) -> dict[str, int]:
+        """Return how many ms ago each of these sessions last waited for a limit, if that is known. 0 says that it waits."""
+        users = (user for limit in self._limits.values() for user in limit.users.values())
+        waiting = {one.use.session for user in users for one in user.waiting.values()} if sessions else set()
+        served = {session: max(1, now_ms - self._served_ms[session]) for session in sessions if session in self._served_ms}
+        return served | dict.fromkeys(waiting.intersection(sessions), 0)
+
+    def _enqueue(self, limit: _SharedLimit, user: _LimitUser, declared: UsesDeclaration, now_ms: int) -> None:
+        limit.withdraw(user, declared.withdrawn)
+        if len(user.waiting) + len(declared.wanted) > WAITING_USES_MAX:
+            raise ProtocolError("a worker has declared too many uses of a limit")
+        for use in declared.wanted:
+            user.waiting.setdefault(use.ticket, _QueuedUse(user, use, now_ms))
+        for ticket in (*user.passed_over, *(use.ticket for use in declared.wanted)):
+            if ticket in user.waiting:
+                limit.queue.add(user.waiting[ticket])
+        user.passed_over.clear()
+
+    def _is_listening(self, user: _LimitUser) -> bool:
+        return user.source is not None and not self._clock.is_silent(user.heard_ms)
+
+    def _is_busy(self, user: _LimitUser) -> bool:
+        return bool(user.held or user.waiting) and not self._clock.is_silent(user.heard_ms)
+
+    def _spent_by(self, limit: _SharedLimit, now_ms: int) -> dict[bytes, int]:
+        silent_ms = self._clock.silent_ms
+        users = limit.users.items()
+        return {
+            key: one.spent for key, one in users if one.spent and now_ms < one.declared_ms + silent_ms + one.settings.per_ms
+        }
+
+    def _grant(self, limit: _SharedLimit, now_ms: int) -> dict[Any, list[int]]:
+        given: dict[Any, list[int]] = {}
+        if not (busy := [*filter(self._is_busy, limit.users.values())]):
+            return given
+        settings = _lowest(busy)
+        held, spent = sum(one.held for one in busy), sum(self._spent_by(limit, now_ms).values())
+        while (first := limit.queue.first()) is not None:
+            user, use, _ = first
+            if user not in busy:
+                limit.queue.discard(first)
+                user.passed_over.append(use.ticket)
+                continue
+            # A cost can exceed another worker's lower rate. It then has a period to itself.
+            if 0 < settings.concurrency <= held or (spent and 0 < settings.rate < spent + use.cost):
+                break
+            limit.queue.end_turn(user.waiting.pop(use.ticket))
+            held, spent = held + 1, spent + use.cost
+            user.held += 1
+            user.spent += use.cost
+            user.granted += 1
+            user.in_flight.append(use.cost)
+            given.setdefault(user.source, []).append(use.ticket)
+            self._served_ms[use.session] = now_ms
+            self._served_ms.move_to_end(use.session)
+            if len(self._served_ms) > SERVED_SESSIONS_MAX:
+                self._served_ms.popitem(last=False)
+        return given
+
+
+def _lowest(users: Sequence[_LimitUser]) -> LimitSettings:
+    settings = min((one.settings for one in users), key=lambda one: (not one.rate, one.rate))
+    return settings._replace(concurrency=min(filter(None, (one.settings.concurrency for one in users)), default=0))

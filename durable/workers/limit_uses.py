@@ -1,0 +1,181 @@
+"""A worker's uses of one named limit. ``protocol.delivery.named_limits`` describes the table that grants them. Rules:
+
+1. A service counts a request when it arrives, and delays can bunch requests. So a cost counts for one period from the latest
+   moment at which its request has probably arrived.
+2. That is the end of a brief use. A slow service takes most of its time after the arrival, so only the time by which a use
+   exceeds the *usual* duration counts as a delay, with a margin, and up to `DELAY_S_MAX`.
+3. A worker that was silent for too long may have lost a grant before reading it. It asks again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterator
+from contextvars import Context
+from dataclasses import dataclass
+from functools import partial
+from itertools import count
+from typing import Final
+
+from trilogue.actors.protocol.delivery.named_limits import (
+    WAITING_USES_MAX,
+    LimitSettings,
+    UsesDeclaration,
+    UsesGrant,
+    WantedUse,
+)
+
+DELAY_S_MAX: Final = 1.0
+MARGINS_PER_PERIOD: Final = 20
+EXPIRIES_PER_PERIOD_MAX: Final = 200
+DURATIONS_MAX: Final = 1_024
+DECLARED_USES_MAX: Final = 1_000  # In one message.
+
+
+@dataclass(slots=True, eq=False)
+class _OwnUse:
+    wanted: WantedUse
+    granted: asyncio.Future[None]
+    began_s: float | None = None
+    overdue: asyncio.TimerHandle | None = None  # Set from its beginning until its cost has an expiry.
+
+
+class LimitUses:
+    """`on_change` must cause a call of `declarations`. The table drops a worker that is silent for `silent_s`."""
+
+    def __init__(self, settings: LimitSettings, silent_s: float, on_change: Callable[[], None]) -> None:
+        self.settings = settings
+        self._silent_s = silent_s
+        self._on_change = on_change
+        self._loop = asyncio.get_running_loop()
+        self._tickets = count()
+        self._undeclared: OrderedDict[int, _OwnUse] = OrderedDict()
+        self._declared: dict[int, _OwnUse] = {}
+        self._withdrawn: list[int] = []
+        self._held = self._spent = self._received = 0
+        self._expiring: dict[float, int] = {}  # The costs by the times at which they stop counting.
+        self._durations_s: deque[float] = deque(maxlen=DURATIONS_MAX)
+        self._usual_s = 0.0
+        self._unsorted = 0  # The durations that `_usual_s` does not reflect.
+        self._spent_by: dict[bytes, int] = {}
+        self._passed_on: dict[bytes, int] = {}
+        self._heard_s = self._declared_s = self._loop.time()
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the table must hear from this worker regularly."""
+        return bool(self._held or self._spent or self._declared or self._undeclared)
+
+    async def acquire(self, cost: int, party: str, session: str) -> Callable[[], None]:
+        """Wait for a grant, and return the function that ends the use."""
+        ticket = next(self._tickets)
+        use = self._undeclared[ticket] = _OwnUse(WantedUse(ticket, cost, party, session), self._loop.create_future())
+        self._on_change()
+        try:
+            await use.granted
+        except asyncio.CancelledError:
+            self._undeclared.pop(use.wanted.ticket, None)
+            if self._declared.pop(use.wanted.ticket, None) is not None:
+                self._withdrawn.append(use.wanted.ticket)
+            if use.began_s is not None:
+                self._release(use)
+            self._on_change()
+            raise
+        return partial(self._release, use)
+
+    def close(self) -> None:
+        """End the waits of threads and stray tasks, which outlive the worker's calls."""
+        for use in (*self._declared.values(), *self._undeclared.values()):
+            use.granted.cancel()
+
+    # ------------------------------------------------------------------ the table
+
+    def reconnected(self) -> None:
+        """Declare everything again, because the connection is new."""
+        self._ask_again()
+        self._withdrawn.clear()
+        self._received = 0
+        self._passed_on = self._spent_by if self._loop.time() < self._heard_s + self._per_s else {}
+
+    def declarations(self, worker: bytes) -> Iterator[UsesDeclaration]:
+        """Yield the messages that bring the table up to date."""
+        self._check_silence()
+        while True:
+            room = min(len(self._undeclared), DECLARED_USES_MAX, WAITING_USES_MAX - len(self._declared))
+            new = dict(self._undeclared.popitem(last=False) for _ in range(room))
+            self._declared |= new
+            wanted = [one.wanted for one in new.values()]
+            withdrawn, self._withdrawn = self._withdrawn, []
+            spent_by, self._passed_on = self._passed_on, {}
+            self._declared_s = self._loop.time()
+            yield UsesDeclaration(self.settings, worker, self._held, self._spent, self._received, wanted, withdrawn, spent_by)
+            if room < DECLARED_USES_MAX:
+                return
+
+    def granted(self, grant: UsesGrant) -> None:
+        """Begin the granted uses."""
+        self._check_silence()
+        self._spent_by, self._heard_s = grant.spent_by, self._loop.time()
+        self._received += len(grant.tickets)
+        for ticket in grant.tickets:
+            if (use := self._declared.pop(ticket, None)) is None or use.granted.done():
+                self._on_change()
+            else:
+                self._begin(use)
+
+    def _check_silence(self) -> None:
+        if self._declared and self._loop.time() >= self._declared_s + self._silent_s:
+            self._ask_again()
+
+    def _ask_again(self) -> None:
+        """Give the declared uses new tickets, so that no earlier grant applies to them."""
+        while self._declared:
+            ticket, use = self._declared.popitem()
+            self._withdrawn.append(ticket)
+            use.wanted = use.wanted._replace(ticket=next(self._tickets))
+            self._undeclared[use.wanted.ticket] = use
+            self._undeclared.move_to_end(use.wanted.ticket, last=False)
+
+    # ------------------------------------------------------------------ costs
+
+    @property
+    def _per_s(self) -> float:
+        return self.settings.per_ms / 1000
+
+    def _begin(self, use: _OwnUse) -> None:
+        use.began_s = self._loop.time()
+        use.granted.set_result(None)
+        self._held += 1
+        self._spent += use.wanted.cost
+        if use.wanted.cost:
+            patience_s = self._per_s if self._usual_s >= self._per_s else self._usual_s + DELAY_S_MAX
+            use.overdue = self._loop.call_later(patience_s, self._set_expiry, use)
+
+    def _release(self, use: _OwnUse) -> None:
+        assert use.began_s is not None
+        self._held -= 1
+        self._set_expiry(use)
+        self._on_change()
+        self._durations_s.append(self._loop.time() - use.began_s)
+        self._unsorted += 1
+        if 8 * self._unsorted >= len(self._durations_s):
+            self._usual_s, self._unsorted = sorted(self._durations_s)[len(self._durations_s) // 4], 0
+
+    def _set_expiry(self, use: _OwnUse) -> None:
+        """Apply rules 1 and 2."""
+        if use.overdue is None or use.began_s is None:
+            return
+        use.overdue.cancel()
+        use.overdue = None
+        took_s, step_s = self._loop.time() - use.began_s, self._per_s / EXPIRIES_PER_PERIOD_MAX
+        delay_s = min(took_s, max(0, took_s - self._usual_s) + self._per_s / MARGINS_PER_PERIOD, DELAY_S_MAX)
+        at_s = math.ceil((use.began_s + delay_s + self._per_s) / step_s) * step_s
+        if at_s not in self._expiring:
+            self._loop.call_at(at_s, self._expire, at_s, context=Context())
+        self._expiring[at_s] = self._expiring.get(at_s, 0) + use.wanted.cost
+
+    def _expire(self, at_s: float) -> None:
+        self._spent -= self._expiring.pop(at_s)
+        self._on_change()

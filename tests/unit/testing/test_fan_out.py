@@ -1,0 +1,90 @@
+"""A `gather` that is larger than a commit leaves in turns: each call once, and in order."""
+
+import asyncio
+from dataclasses import dataclass, field
+
+import pytest
+
+from trilogue import App, CallFailed, Context
+from trilogue.testing import TestSystem, at_every_crash_point
+
+app = App("job")
+
+
+@app.actor
+@dataclass
+class Shelf:
+    numbers: list[int] = field(default_factory=list)
+
+    def add(self, number: int, text: str) -> int:
+        self.numbers.append(number)
+        return len(text)
+
+    def double(self, number: int) -> int:
+        return 2 * number
+
+
+@app.actor
+@dataclass
+class Job:
+    async def run(self, ctx: Context, sizes: list[int], shelves: int, every: int = 1) -> list[int | str]:
+        calls = [ctx.actor(Shelf, k % shelves).add(k, "x" * size) for k, size in enumerate(sizes)]
+        outcomes = await asyncio.gather(*calls[::every], return_exceptions=True)
+        return [one if isinstance(one, int) else str(one) for one in outcomes]
+
+    async def double(self, ctx: Context, count: int) -> int:
+        return sum(await asyncio.gather(*(ctx.actor(Shelf, k % 9).double(k) for k in range(count))))
+
+    async def regret(self, ctx: Context) -> int:
+        tasks = [asyncio.create_task(ctx.actor(Shelf, 0).add(k, "x" * 600_000)) for k in range(6)]
+        for _ in range(3):
+            await asyncio.sleep(0)
+        for task in tasks[:-1]:
+            task.cancel()
+        return await tasks[-1]
+
+    def scatter(self, ctx: Context, count: int, size: int) -> None:
+        for k in range(count):
+            ctx.actor(Shelf, 0).add(k, "x" * size)
+
+
+def numbers_on(system, shelf):
+    return app.state(system.client, f"Shelf/{shelf}").numbers
+
+
+def test_more_calls_or_bytes_than_a_commit_holds():
+    with TestSystem(app) as system:
+        assert system.client.actor(Job, "many").double(4_500) == 4_500 * 4_499
+        assert system.client.actor(Job, "large").run([4_000] * 700, 7) == [4_000] * 700
+        assert numbers_on(system, 3) == [*range(3, 700, 7)]
+
+
+@pytest.fixture
+def system():
+    with TestSystem(app) as system:
+        yield system
+
+
+@at_every_crash_point
+def test_calls_and_the_one_way_calls_between_them_count_once_through_every_crash(system):
+    assert system.client.actor(Job, "1").run([400_000] * 5, 1, every=2) == [400_000] * 3
+    assert numbers_on(system, 0) == [0, 1, 2, 3, 4]
+
+
+def test_only_the_call_that_no_commit_can_hold_fails():
+    with TestSystem(app) as system:
+        first, error, last = system.client.actor(Job, "1").run([1, 1_000_000, 2], 1)
+        assert (first, last, numbers_on(system, 0)) == (1, 2, [0, 2])
+        assert "the call of add to 'Shelf/0' takes 1,000," in error
+
+
+def test_a_call_that_is_cancelled_before_its_turn_never_leaves():
+    with TestSystem(app) as system:
+        assert system.client.actor(Job, "1").regret() == 600_000
+        assert numbers_on(system, 0) == [0, 5]
+
+
+@pytest.mark.parametrize(("count", "size"), [(5_000, 1), (300, 4_000)])
+def test_too_many_one_way_calls_get_advice_that_an_actor_can_follow(count, size):
+    with TestSystem(app) as system, pytest.raises(CallFailed, match=r"await the calls with asyncio\.gather"):
+        system.client.actor(Job, "1").scatter(count, size)

@@ -1,0 +1,56 @@
+"""Named limits in plain steps, and in a test system."""
+
+import asyncio
+import threading
+from dataclasses import dataclass
+
+import pytest
+
+from trilogue import App, Context
+from trilogue.client import UsageError
+from trilogue.testing import TestSystem
+
+
+def test_threads_share_a_limit_whose_rate_does_not_delay_a_test():
+    app = App("job")
+    limit, pairs, active, seen = app.limit("service", rate=1, per=3600, concurrency=2), threading.Barrier(2), set(), []
+
+    def request(k):
+        active.add(k)
+        seen.append(len(active))
+        pairs.wait(60)
+        active.remove(k)
+
+    def plain(k):
+        with limit():
+            request(k)
+
+    async def in_own_loop(k):
+        async with limit():
+            request(k)
+
+    @app.actor
+    @dataclass
+    class Job:
+        async def run(self, ctx: Context) -> None:
+            await asyncio.gather(
+                *(ctx.once(f"{k}", plain if k % 2 else lambda k: asyncio.run(in_own_loop(k)), k) for k in range(8))
+            )
+
+        def block(self) -> None:
+            plain(0)
+
+        async def bare(self) -> None:
+            async with limit:
+                pass
+
+    with TestSystem(app) as system:
+        job = system.client.actor(Job, "1")
+        job.run()
+        assert (len(seen), max(seen)) == (8, 2)
+        with pytest.raises(Exception, match="would block the worker"):
+            job.block()
+        with pytest.raises(Exception, match="call <limit job/service> to use it"):
+            job.bare()
+    with pytest.raises(UsageError, match="works only in a worker"):
+        plain(0)

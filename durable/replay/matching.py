@@ -34,6 +34,9 @@ _TIMES_AND_UUIDS: Final = re.compile(
     r"|(?:1[6-9]|2\d)\d{8}(?:\d{3}){0,3}(?:\.\d+)?\b"
     r"|\d+\.\d{6,})"
 )
+# Each match begins with eight of these characters, and only a date's time of day can follow their run.
+_AS_ZEROS: Final = bytes.maketrans(b"123456789abcdef-.:T", b"0" * 19)
+_ZEROS: Final = re.compile(b"000000000*(?: 0+)*")
 
 
 def digest_of(data: bytes) -> bytes:
@@ -44,8 +47,18 @@ def digest_of(data: bytes) -> bytes:
 def call_record(session: str, method: str, arguments: Arguments, branch: bytes, name: str = "") -> CallRecord:
     """Describe a call that a branch makes."""
     text = ", ".join(f"{parameter}={_shown(value)}" for parameter, value in arguments.items())
-    shape = digest_of(_TIMES_AND_UUIDS.sub("", text).encode())
+    shape = digest_of(_without_times_and_uuids(text).encode())
     return CallRecord(session, method, digest_of(pack(arguments)), branch, shape, name, text[:PREVIEW_CHARACTERS_MAX])
+
+
+def _without_times_and_uuids(text: str) -> str:
+    """Search only where a match can be, because the pattern is slow on long prose."""
+    classes, kept, at = text.encode("ascii", "replace").translate(_AS_ZEROS), [], 0
+    for run in _ZEROS.finditer(classes):
+        for match in _TIMES_AND_UUIDS.finditer(text, run.start(), run.end() + 1):
+            kept.append(text[at : match.start()])
+            at = match.end()
+    return "".join(kept) + text[at:]
 
 
 def _shown(value: bytes | str) -> str:

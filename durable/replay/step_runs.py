@@ -10,13 +10,14 @@ from typing import Final, Protocol
 class StepRun:
     """One execution of a step's work, within the run of the `outer` step, if any."""
 
-    __slots__ = ("has_ended", "join", "name", "outer", "steps")
+    __slots__ = ("has_ended", "has_used_limit", "join", "name", "outer", "steps")
 
     def __init__(self, name: str, outer: StepRun | None) -> None:
         self.name = name
         self.outer = outer
         self.steps: tuple[str, ...] = (name,) if outer is None else (*outer.steps, name)
         self.has_ended = False
+        self.has_used_limit = False
         # Set if its thread runs on after a cancellation. It waits for that thread for some seconds, and says if it has ended.
         self.join: Callable[[float], Awaitable[bool]] | None = None
 

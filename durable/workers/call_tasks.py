@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
-from collections.abc import AsyncIterator, Callable, Coroutine, Hashable
+from collections.abc import AsyncIterator, Callable, Coroutine, Hashable, Iterator
 from contextvars import Context
 from dataclasses import dataclass, field
 from functools import partial
@@ -17,6 +17,7 @@ from trilogue.client.commits.forgetting import running_session
 from trilogue.durable.handlers.tracebacks import stack_of
 from trilogue.durable.replay.attempt_timeouts import AttemptTimeout
 from trilogue.durable.replay.loop_hooks import Scope
+from trilogue.durable.replay.step_runs import current_run
 from trilogue.durable.workers.claims import DEATHS_MAX
 from trilogue.durable.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
 from trilogue.durable.workers.handler_call import HandlerCall, Host
@@ -28,7 +29,7 @@ CALL_TASK: Final = "trilogue-call "
 SWEEP_S: Final = 0.5
 """A call that runs longer than this claims its session. A worker that lost the partition renews claims at this interval."""
 HAND_OVER_S: Final = 5.0
-"""In a lost share, a call that has only awaited actors for this long continues at the new owner, which then need not poll."""
+"""In a lost share, a call that has only awaited actors or limits for this long moves to the new owner, which need not poll."""
 SUSPECTS_AT_ONCE_MAX: Final = 32
 ISOLATION_S_MAX: Final = 30.0
 STRAY_GRACE_S: Final = 0.1  # If a handler cancels a task without awaiting it, the task gets this long to finish.
@@ -139,6 +140,7 @@ class _Running:
     has_slot: bool = False
     waits: int = 0  # The number of its sleeps, and of the signals and calls to actors that it awaits.
     steps: int = 0  # The number of its running steps.
+    limit_waits: int = 0  # How many of those wait for their first use of a named limit.
     look: asyncio.TimerHandle | None = None  # Set while it may be suspended, or has to copy its message.
     adjusting: asyncio.Lock | None = None
     changed_s: float = 0.0  # When a step or a wait last began or ended.
@@ -208,6 +210,21 @@ class RunningCalls:
             if one.call.machine.is_waiting:
                 self._look_soon(one)
             await self._adjust(one)
+
+    @contextlib.contextmanager
+    def waiting_for_limit(self, handled: HandledSession | None) -> Iterator[None]:
+        """Mark a block in which the session's call waits for a named limit."""
+        run = current_run.get()
+        if handled is None or (one := self._running.get(handled)) is None or run is None or run.has_used_limit:
+            yield
+            return
+        run.has_used_limit = True
+        one.limit_waits += 1
+        one.changed_s = self._loop.time()
+        try:
+            yield
+        finally:
+            one.limit_waits -= 1
 
     def _look_soon(self, one: _Running, delay_s: float | None = None) -> None:
         """Suspend the call after a delay, unless a branch is busy. Such a branch gives no notice, so the look is repeated."""
@@ -373,7 +390,8 @@ class RunningCalls:
         for handled, one in [*self._swept.items()]:
             is_owned = self._host.owns(handled)
             awaited_s = now_s - one.changed_s if one.waits and not one.steps else 0.0
-            if not is_owned and awaited_s >= HAND_OVER_S:
+            queued_s = now_s - one.changed_s if 0 < one.steps == one.limit_waits else 0.0
+            if not is_owned and max(awaited_s, queued_s) >= HAND_OVER_S:
                 self._interrupt(one, one.call.end())
             elif one.began_s is not None and one.began_s <= now_s - SWEEP_S and one.call.can_claim:
                 self._tasks.spawn(one.call.claim(), "trilogue-claim")

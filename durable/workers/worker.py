@@ -865,7 +865,8 @@ class _PartitionWorker:
         session = running_session.get() or ""
         handled = self._dispatcher.busy.get(session)
         party = "" if handled is None else str(handled.party_key or handled.handler.pattern)
-        return await self._worker.permits.uses_of(settings).acquire(cost, party, session)
+        with self._calls.waiting_for_limit(handled):
+            return await self._worker.permits.uses_of(settings).acquire(cost, party, session)
 
     async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
         warn_if_held("awaits an actor")

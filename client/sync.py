@@ -507,6 +507,8 @@ class SyncClient:
             self._submit(work, call)
             return call.result()
         except CancelledError:
+            if call.done() and not call.cancelled():  # An actor's method has raised it.
+                raise
             raise ClientClosed(CLOSED) from None
         except BaseException:
             call.cancel()

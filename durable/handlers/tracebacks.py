@@ -8,6 +8,7 @@ from types import FrameType, TracebackType
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import Forbidden, UsageError
+from trilogue.client.values.exceptions import PART_BYTES_MAX, text_of
 from trilogue.durable.replay.asyncio_internals import frames_of
 
 _WRAPPERS: Final = (
@@ -29,7 +30,11 @@ def traceback_of(error: BaseException) -> str:
     frames = error.__traceback__.tb_next if error.__traceback__ is not None else None
     while frames is not None and _module_of(frames.tb_frame).startswith(_WRAPPERS):
         frames = frames.tb_next
-    text = "".join(traceback.format_exception(type(error), error, _without_inner_frames(frames)))
+    shown = _without_inner_frames(frames)
+    try:
+        text = "".join(traceback.format_exception(type(error), error, shown))
+    except Exception:  # Formatting reads attributes of the error, and its `__getattr__` may raise anything.
+        text = f"{''.join(traceback.format_tb(shown))}{type(error).__name__}: {text_of(error, PART_BYTES_MAX)}"
     is_outside_handler = frames is None or _module_of(frames.tb_frame).startswith(("msgpack", *_WORKER))
     if is_outside_handler and not isinstance(error, UsageError | Forbidden | TimeoutError):
         text = f"the state cannot be kept or loaded: {text}"

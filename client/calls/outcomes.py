@@ -23,6 +23,7 @@ from trilogue.actors.protocol import errors
 from trilogue.actors.protocol.errors import CallFailed, InvalidArguments, TrilogueError, UsageError
 from trilogue.client.values.classes import name_of
 from trilogue.client.values.exceptions import (
+    SUBCLASSES_CACHED_MAX,
     any_codec,
     args_of,
     bare_instance,
@@ -32,6 +33,8 @@ from trilogue.client.values.exceptions import (
     members_of,
     packed_args,
     packed_fields,
+    packed_objects,
+    printable_subclass,
     restore_fields,
     text_of,
     unpacked_args,
@@ -154,6 +157,7 @@ def _attributes(error: BaseException) -> tuple[bytes, dict[str, bytes]]:
     for name, packed in packed_fields(others).items():
         if sum(map(len, fields.values())) + len(packed) <= ATTRIBUTES_BYTES_MAX:
             fields[name] = packed
+    fields |= packed_objects({name: one for name, one in found.items() if name in others or not name.startswith("_")})
     return any_codec().dump(attributes) if attributes else b"", fields
 
 
@@ -181,9 +185,9 @@ def error_of_failure(failure: Failure) -> CallFailed:
     for original in (*loaded_classes(_inherited(failure)), CallFailed):
         is_group = issubclass(original, BaseExceptionGroup)
         if not issubclass(original, _NEVER_INHERITED) and (members or not is_group):
-            with contextlib.suppress(TypeError):  # The class cannot be subclassed.
+            with contextlib.suppress(Exception):  # The class cannot be subclassed.
                 given = (failure.group[0], members) if failure.group and is_group else args
-                error = bare_instance(_combined(cast(Any, original)), given)
+                error = bare_instance(_combined(cast(Any, original)), given, failure.message)
                 break
     if failure.attributes:
         vars(error).update(_loaded_attributes(failure.attributes))
@@ -213,16 +217,8 @@ def _loaded_attributes(packed: bytes) -> dict[str, Any]:
     return attributes
 
 
-@lru_cache(maxsize=1_024)
-def _combined(original: Any) -> type[CallFailed]:
-    """Return a subclass of both `CallFailed` and `original`.
-
-    It bypasses the constructor and `__str__` of `original`, because they may need data that is not available.
-    """
-    members = {
-        "__module__": original.__module__,
-        "__str__": lambda self: self._failure.message,
-        "__repr__": lambda self: f"{original.__name__}({self._failure.message!r})",
-        "__reduce__": lambda self: (error_of_failure, (self._failure,)),
-    }
-    return type(original.__name__, (original,) if issubclass(original, CallFailed) else (CallFailed, original), members)
+@lru_cache(SUBCLASSES_CACHED_MAX)
+def _combined(original: Any) -> Any:
+    """Return a subclass of both `CallFailed` and `original`."""
+    bases = (original,) if issubclass(original, CallFailed) else (CallFailed, original)
+    return printable_subclass(bases, lambda self: self._failure.message, lambda self: (error_of_failure, (self._failure,)))

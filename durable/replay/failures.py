@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
-import contextlib
 from typing import Any, Final
-
-import pydantic
 
 from trilogue.client.calls.outcomes import error_of_failure, failure_behind, failure_in
 from trilogue.client.values.exceptions import (
     PART_BYTES_MAX,
-    bare_instance,
     fields_of,
     lineage_of,
-    loaded_classes,
     members_of,
     packed_args,
     packed_fields,
+    packed_objects,
+    rebuilt,
     restore_fields,
     text_of,
-    unpacked_args,
 )
 
 _RECORD_FIELDS: Final = 5
@@ -37,27 +33,15 @@ def describe(error: BaseException) -> list[Any]:
     failure = failure_behind(error)
     if failure is not None:
         fields.pop("_failure", None)
-    record = [lineage_of(error), text, packed_args(error), packed_fields(fields), [*map(describe, members_of(error))]]
+    packed = packed_fields(fields) | packed_objects(fields)
+    record = [lineage_of(error), text, packed_args(error), packed, [*map(describe, members_of(error))]]
     return record if failure is None else [*record, failure.to_outcome()]
 
 
 def restore(record: list[Any]) -> Exception:
-    """Rebuild a recorded exception. If its class is not loaded or cannot be instantiated, use the nearest usable base class."""
+    """Rebuild a recorded exception."""
     names, text, args, fields, members = record[:_RECORD_FIELDS]
-    error = Exception(text)
     if len(record) > _RECORD_FIELDS and (failure := failure_in(record[_RECORD_FIELDS])) is not None:
-        error = error_of_failure(failure)
-    else:
-        arguments = (text, [*map(restore, members)]) if members else unpacked_args(args, text)
-        for cls in (*loaded_classes(names), Exception):
-            with contextlib.suppress(TypeError):
-                error = _build(cls, arguments, text)
-                break
-    restore_fields(error, fields)
-    return error
-
-
-def _build(cls: type[Exception], args: tuple[Any, ...], text: str) -> Exception:
-    if cls is pydantic.ValidationError:
-        return pydantic.ValidationError.from_exception_data(text, [])
-    return bare_instance(cls, args)
+        restore_fields(error := error_of_failure(failure), fields)
+        return error
+    return rebuilt(names, text, args, fields, [*map(restore, members)])

@@ -13,7 +13,7 @@ import contextlib
 import random
 from collections.abc import Awaitable, Callable, Container, Iterator, Mapping
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import FrozenInstanceError, dataclass, field
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -25,6 +25,7 @@ from trilogue.client.values.value_format import SEALED, BadValue, Memory, join, 
 from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.caught import OpenFailure
+from trilogue.durable.replay.failures import describe, restore
 from trilogue.durable.replay.inputs import Input, Inputs, are_same
 from trilogue.durable.replay.journal import RESULT_BYTES_MAX, JournalEntry, Kind, StepResult
 from trilogue.durable.replay.replay_order import BranchRequest
@@ -141,8 +142,6 @@ class Steps:
             with self._noting_absorbed(request, name):
                 result = await self._in_step(work, inputs)
         except Exception as error:
-            from trilogue.durable.replay.failures import describe
-
             if attempt.is_closed:
                 raise
             if attempt.journal.get(Kind.RETRIED, name) is None:
@@ -190,6 +189,10 @@ class Steps:
             self.listener.step_began(run)
         try:
             return await self._call(name, function)
+        except FrozenInstanceError as error:  # An exception that is a frozen dataclass cannot pass a `contextmanager`.
+            if error.__context__ is None or "__traceback__" not in str(error):
+                raise
+            raise restore(describe(error.__context__)).with_traceback(error.__context__.__traceback__) from None
         finally:
             run.has_ended = True
             self.runs.discard(run)

@@ -180,6 +180,20 @@ def intercept_timers(loop: asyncio.AbstractEventLoop, set_timer: Callable[..., A
             methods["call_later"] = partial(set_timer, loop.call_later, float)
 
 
+def intercept_task_factory(loop: asyncio.AbstractEventLoop, wrap: Callable[[Any], Any]) -> None:
+    """Apply `wrap` to the loop's task factory, and to each later one. The program still gets its own factory from the loop."""
+    methods, set_factory = getattr(loop, "__dict__", {}), loop.set_task_factory
+
+    def replace(factory: Any) -> None:
+        set_factory(factory)  # The loop checks it.
+        set_factory(wrap(factory))
+        methods["get_task_factory"] = lambda: factory
+
+    if "set_task_factory" not in methods:
+        replace(loop.get_task_factory())
+        methods["set_task_factory"] = replace
+
+
 def task_creator() -> tuple[str, FrameType | None]:
     """In a task factory, return the module that is creating the task, and the frame of `as_completed` if it uses that."""
     frame, as_completed = sys._getframe(2), None

@@ -6,7 +6,8 @@
    the repetition succeeds, the failure is forgotten.
 3. Whatever a branch has got is committed before further work begins, or else within `UNSAVED_S_MAX`.
 4. A recorded cancellation waits to recur. If a timeout does not recur, the request raises `TimeoutError`. If another
-   cancellation does not, its cause was a failure that is now retried, so the work runs.
+   cancellation does not, its cause was a failure that is now retried, so the work runs. In a branch that is not fully
+   followed, the cause may also have been an unseen timeout, so the attempt fails instead.
 5. A step's function may absorb a cancellation. A replay, which skips the function, ignores that cancellation too.
 6. A request is committed with the next outcome. Only after a pause of `UNRECORDED_PAUSE_S_MAX` is it committed before its work.
 7. If a step fails after the stop, and its error ends the handler, it is retried even if a `finally` block has acted on that.
@@ -25,6 +26,7 @@ from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.durable.call_machine import CallMachine, CallPhase
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
 from trilogue.durable.replay.caught import OpenFailure, OpenFailures
+from trilogue.durable.replay.failures import restore
 from trilogue.durable.replay.inputs import Input, are_same
 from trilogue.durable.replay.journal import FAILURES, CallJournal, JournalEntry, Kind, RequestOrigin, Subject
 from trilogue.durable.replay.recorder import Recorder
@@ -174,12 +176,10 @@ class Attempt:
             self._replayed[request.subject] += 1
             await self.deliver(request, failure := failures[position])
             if failure.kind == Kind.CANCELLED:
-                await self.order.defer(request)
+                await self._await_cancellation(request, failure.value, label)
                 request.entry = None
                 continue
             if failure.kind == Kind.FAILED:
-                from trilogue.durable.replay.failures import restore
-
                 error = restore(failure.value)
             else:
                 self.order.resume_timeouts(request.branch)
@@ -187,6 +187,15 @@ class Attempt:
                 error = TimeoutError(f"{label} was cancelled")
             error.add_note(f"In an earlier attempt, {label} failed, and the handler continued with other work.")
             raise error
+
+    async def _await_cancellation(self, request: BranchRequest, recorded_s: float, label: str) -> None:
+        is_followed = request.is_nested or all(one.is_followed for one in request.branch.lineage())
+        if not is_followed:
+            await asyncio.sleep(2 * recorded_s + PATIENCE_S)
+        await self.order.defer(request)
+        if not is_followed:
+            text = f"in an earlier attempt, {label} was cancelled in a task that a replay cannot follow"
+            raise self.mistake(f"{text}: create that task in the method with asyncio.create_task, and give it no new context")
 
     async def defer(self, request: BranchRequest) -> None:
         """Wait until the request's work may begin."""

@@ -43,6 +43,7 @@ class Branch:
     born: int = 0  # The value of `Branches.ticks` at its creation.
     resumed_s: float = 0  # When it got its last outcome, or its parent did.
     is_own: bool = False  # True if the handler's own code has created it, and not a library.
+    is_followed: bool = False  # True if its real parent and all its timers are known.
     is_inside: bool = False  # True during a request, whose tasks and timers are not the handler's.
     is_held: bool = False  # True while its request waits for other branches.
     is_joining: bool = False  # True while it waits for other branches to compensate.
@@ -163,7 +164,7 @@ class Branches:
     """The running branches. `task` is the handler's, or None if the handler runs without one."""
 
     def __init__(self, task: asyncio.Task[Any] | None, began_s: float) -> None:
-        self.root = Branch(b"", task, resumed_s=began_s)
+        self.root = Branch(b"", task, resumed_s=began_s, is_followed=True)
         self.by_task: dict[object, Branch] = {task: self.root}
         self.new_timers: dict[BranchTimer, None] = {}  # The pending timers that the listener has not taken from here.
         self.listener: Listener | None = None

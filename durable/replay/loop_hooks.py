@@ -1,4 +1,7 @@
-"""Shows a handler's tasks and timers to its `Branches`. Other tasks and timers of the event loop pass unchanged."""
+"""Shows a handler's tasks and timers to its `Branches`. Other tasks and timers of the event loop pass unchanged.
+
+Neither a branch nor a task of trilogue starts eagerly, because it would run before its creator has registered it.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +11,18 @@ from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from types import FrameType
 from typing import Any, Final
+from weakref import WeakSet
 
-from trilogue.durable.replay.asyncio_internals import SLEEP_MODULE, TIMER_MODULES, given_to, intercept_timers, task_creator
+from trilogue.durable.replay.asyncio_internals import (
+    SLEEP_MODULE,
+    TIMER_MODULES,
+    given_to,
+    intercept_task_factory,
+    intercept_timers,
+    task_creator,
+)
 from trilogue.durable.replay.branches import SLEEPS_IN_A_ROW_MAX, Branch, Branches, BranchTimer, current_task
+from trilogue.durable.replay.step_runs import current_run
 
 _scope: Final = ContextVar["Scope | None"]("scope", default=None)
 
@@ -18,7 +30,7 @@ _scope: Final = ContextVar["Scope | None"]("scope", default=None)
 class Scope:
     """The branches of a handler call's current event. They are created on first use, because most events need none."""
 
-    __slots__ = ("_began_s", "_ordered", "_ordering", "_task", "branches", "context", "on_task")
+    __slots__ = ("_began_s", "_ordered", "_ordering", "_seen", "_task", "branches", "context", "on_task")
 
     def __init__(
         self, task: asyncio.Task[Any] | None = None, on_task: Callable[[asyncio.Task[Any], str], bool] | None = None
@@ -31,6 +43,7 @@ class Scope:
         self._began_s = 0.0 if task is None else task.get_loop().time()
         self._ordering: FrameType | None = None  # The frame of the `as_completed` that is creating tasks.
         self._ordered: Iterator[Any] = iter(())
+        self._seen: WeakSet[asyncio.Task[Any]] | None = None
 
     @property
     def has_task(self) -> bool:
@@ -59,10 +72,27 @@ class Scope:
 
     def running_branch(self) -> Branch | None:
         """Return the branch whose own code is running, if any."""
-        if self._task is None or (task := current_task()) is None or (self.branches is None and task is not self._task):
+        if self._task is None or (task := current_task()) is None:
             return None
-        branch = self.own_branches().by_task.get(task)
+        branches = self.own_branches() if task is self._task else self.branches
+        branch = (branches and branches.by_task.get(task)) or self._adopt(task)
         return None if branch is None or branch.is_inside else branch
+
+    def note_task(self, task: asyncio.Task[Any]) -> None:
+        """Note that it is decided whether this task is a branch."""
+        if self._seen is None:
+            self._seen = WeakSet()
+        self._seen.add(task)
+
+    def _adopt(self, task: asyncio.Task[Any]) -> Branch | None:
+        """Make a branch of a task that `asyncio.Task(…)` or a callback has created. Its real parent is unknown."""
+        if current_run.get() is not None or task in (self._seen or ()):
+            return None
+        self.note_task(task)
+        frame = getattr(task.get_coro(), "cr_frame", None)
+        if frame is None or frame.f_globals.get("__name__", "").startswith("trilogue."):
+            return None
+        return self.own_branches().current()
 
     def in_given_order(self, as_completed: FrameType, work: Any) -> Any:
         """Return the coroutine for the next task of `asyncio.as_completed`, which would take them from a set in any order."""
@@ -82,8 +112,7 @@ def running_context() -> Any:
 
 def install(loop: asyncio.AbstractEventLoop) -> None:
     """Observe the loop's new tasks and timers, unless that is already done."""
-    if not isinstance(factory := loop.get_task_factory(), _TaskFactory):
-        loop.set_task_factory(_TaskFactory(factory))
+    intercept_task_factory(loop, lambda factory: factory if isinstance(factory, _TaskFactory) else _TaskFactory(factory))
     intercept_timers(loop, _set_timer)
 
 
@@ -113,24 +142,37 @@ def _set_timer(
 class _TaskFactory:
     def __init__(self, factory: Any) -> None:
         self._factory = factory
+        self._is_eager: bool | None = None if factory and hasattr(asyncio, "eager_task_factory") else False
 
     def __call__(self, loop: asyncio.AbstractEventLoop, work: Any, /, **options: Any) -> Any:
-        if (scope := _scope.get()) is None:
+        if (scope := _scope.get()) is None and self._is_eager is False:
             return self._create(loop, work, options)
         module, as_completed = task_creator()
+        create = self._create_lazily if module.startswith("trilogue.") else self._create
+        if scope is None:
+            return create(loop, work, options)
         parent = None if module.startswith("trilogue.actors.") else scope.running_branch()  # A client's tasks outlive calls.
         if parent is not None and as_completed is not None:
             work = scope.in_given_order(as_completed, work)
-        # An eager factory would run a branch before it is known.
-        task = self._create(loop, work, options) if parent is None or not self._is_eager else asyncio.Task(work, **options)
+        task = (create if parent is None else self._create_lazily)(loop, work, options)
         is_own = scope.on_task is None or scope.on_task(task, module)
+        if scope.has_task and current_task() is not None:
+            scope.note_task(task)
         if parent is not None:
-            scope.own_branches().spawn(parent, task, getattr(work, "__name__", "")).is_own = is_own
+            branch = scope.own_branches().spawn(parent, task, getattr(work, "__name__", ""))
+            branch.is_own = is_own
+            branch.is_followed = (context := options.get("context")) is None or context.get(_scope) is scope
         return task
-
-    @property
-    def _is_eager(self) -> bool:
-        return self._factory is getattr(asyncio, "eager_task_factory", False)
 
     def _create(self, loop: asyncio.AbstractEventLoop, work: Any, options: dict[str, Any]) -> Any:
         return self._factory(loop, work, **options) if self._factory else asyncio.Task(work, loop=loop, **options)
+
+    def _create_lazily(self, loop: asyncio.AbstractEventLoop, work: Any, options: dict[str, Any]) -> Any:
+        options.pop("eager_start", None)
+        if self._is_eager is None and loop.is_running():  # Only a trial shows what the program's factory does.
+            self._is_eager = Context().run(self._create, loop, _nothing(), dict.fromkeys(options)).done()
+        return asyncio.Task(work, loop=loop, **options) if self._is_eager else self._create(loop, work, options)
+
+
+async def _nothing() -> None:
+    pass

@@ -1,0 +1,114 @@
+"""However a method creates a task, a replay does not repeat a step that was cancelled in it."""
+
+import asyncio
+import contextvars
+import sys
+from dataclasses import dataclass
+
+import pytest
+
+from trilogue import App, Context
+from trilogue.client import UsageError
+from trilogue.testing import TestSystem
+
+
+def from_callback(work):
+    return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, asyncio.get_running_loop()))
+
+
+def under(factory):
+    def start(work):
+        asyncio.get_running_loop().set_task_factory(factory)
+        assert asyncio.get_running_loop().get_task_factory() is factory
+        return asyncio.create_task(work)
+
+    return start
+
+
+def under_chained_factory(work):
+    former = asyncio.get_running_loop().get_task_factory() or (lambda loop, work, **options: asyncio.Task(work, **options))
+    return under(lambda *arguments, **options: former(*arguments, **options))(work)
+
+
+async def in_child(work):
+    await asyncio.create_task(work)
+
+
+STARTS = {
+    "constructor": asyncio.Task,
+    "child of a constructed task": lambda work: asyncio.Task(in_child(work)),
+    "callback": from_callback,
+    "new context": lambda work: asyncio.create_task(work, context=contextvars.Context()),
+    "constructor with a new context": lambda work: asyncio.Task(work, context=contextvars.Context()),
+    "no factory": under(None),
+    "chained factory": under_chained_factory,
+}
+if sys.version_info >= (3, 12):
+    STARTS["eager constructor"] = lambda work: asyncio.Task(work, loop=asyncio.get_running_loop(), eager_start=True)
+    STARTS["eager factory"] = under(asyncio.eager_task_factory)
+    STARTS["own eager factory"] = under(lambda loop, work, **options: asyncio.eager_task_factory(loop, work, **options))
+if sys.version_info >= (3, 14):
+    STARTS["eager_start"] = lambda work: asyncio.create_task(work, eager_start=True)
+
+
+def run(method, calls=1):
+    app = App("tasks")
+
+    @app.actor
+    @dataclass
+    class Job:
+        async def run(self, ctx: Context) -> None:
+            await method(ctx)
+            await ctx.sleep("replay", 600)
+
+    with TestSystem(app) as system:
+        for _ in range(calls):
+            handle = system.client.actor(Job, "1").run.start()
+            system.advance(hours=1)
+            handle.result()
+
+
+async def slow(log):
+    log.append("slow")
+    await asyncio.sleep(30)
+
+
+@pytest.mark.parametrize("start", STARTS)
+def test_a_step_that_has_timed_out_runs_once(start, caplog):
+    log = []
+
+    async def work(ctx):
+        try:
+            await asyncio.wait_for(ctx.once("slow", slow, log), 4)
+        except TimeoutError:
+            await ctx.once("other", log.append, "other")
+        log.append("end")
+
+    run(lambda ctx: STARTS[start](work(ctx)), calls=2)
+    assert log == ["slow", "other", "end", "end"] * 2
+    assert [one.message for one in caplog.records if one.name == "asyncio"] == []
+
+
+def test_a_cancellation_that_does_not_recur_in_an_unfollowed_task_is_an_error():
+    log = []
+
+    async def work(ctx):
+        try:
+            async with asyncio.timeout(None if log else 10):
+                await ctx.once("slow", slow, log)
+        except TimeoutError:
+            await ctx.once("other", log.append, "other")
+
+    with pytest.raises(UsageError, match="step 'slow' was cancelled in a task that a replay cannot follow"):
+        run(lambda ctx: STARTS["new context"](work(ctx)))
+    assert log == ["slow", "other"]
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks need Python 3.12")
+def test_a_task_within_a_step_starts_eagerly_if_the_program_asks_for_that():
+    async def nothing(): ...
+
+    async def step():
+        assert STARTS["eager factory"](nothing()).done()
+
+    run(lambda ctx: ctx.once("step", step))

@@ -42,6 +42,8 @@ __all__ = [
     "ConflictingRetry",
     "HistoryTrimmed",
     "UnexpectedSeq",
+    "InvalidArguments",
+    "NoResult",
 ]
 
 if TYPE_CHECKING:
@@ -54,8 +56,10 @@ if TYPE_CHECKING:
         DurableDict,
         DurableList,
         HistoryTrimmed,
+        InvalidArguments,
         Limits,
         Message,
+        NoResult,
         SyncClient,
         TerminalError,
         TrilogueError,
@@ -79,6 +83,9 @@ else:  # A type checker that saw `__getattr__` would accept every misspelt name.
     def __getattr__(name: str) -> object:
         if name not in __all__:
             advice = "less common names are imported from trilogue.client, trilogue.cluster and trilogue.testing"
+            # `from trilogue import …` would drop the text of an `AttributeError`. A name in lower case may be a subpackage.
+            if name[:1].isupper() and sys._getframe(1).f_code.co_name == "_handle_fromlist":
+                raise ImportError(f"cannot import name {name!r} from {__name__!r}: {advice}", name=__name__)
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}: {advice}")
         cluster = import_module("trilogue.cluster")
         return getattr(cluster if name in cluster.__all__ else import_module("trilogue.client"), name)

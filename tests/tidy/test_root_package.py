@@ -34,6 +34,8 @@ def test_dir_lists_the_names_that_are_loaded_on_first_use(package):
 def test_the_error_for_an_unknown_name_says_where_to_look():
     with pytest.raises(AttributeError, match=r"no attribute 'Edit'.*trilogue\.client"):
         _ = trilogue.Edit
+    with pytest.raises(ImportError, match=r"cannot import name 'Edit'.*trilogue\.client"):
+        from trilogue import Edit  # noqa: F401
 
 
 def test_importing_the_root_loads_only_the_former_paths():

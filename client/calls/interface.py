@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import inspect
-import typing
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.errors import Forbidden, InvalidArguments, UsageError
 from trilogue.client.calls.call_messages import Arguments, CallMessage
 from trilogue.client.calls.outcomes import JSON, VALUE, error_of_failure, failure_in, unsent_call
+from trilogue.client.values.annotations import UNRESOLVED, method_hints, signature_of
 
 if TYPE_CHECKING:
     from trilogue.client.values.parameters import Parameter
@@ -36,7 +36,7 @@ class MethodInterface:
         self.label = f"{cls.__name__}.{name}"
         self.takes_context = takes_context
         self.is_read_only = is_read_only
-        parameters = [*inspect.signature(function).parameters.values()][1 + takes_context :]
+        parameters = [*signature_of(function).parameters.values()][1 + takes_context :]
         for one in parameters:
             if one.kind not in (_Kind.POSITIONAL_OR_KEYWORD, _Kind.KEYWORD_ONLY):
                 advice = "name each parameter, or start the method's name with an underscore to keep it private"
@@ -59,16 +59,9 @@ class MethodInterface:
 
         They are resolved on first use, so they may name classes that are defined later.
         """
-        function = inspect.unwrap(self.function)
-        written = {
-            name: hint for name, hint in function.__annotations__.items() if name in (*self.signature.parameters, "return")
-        }
-        holder = type("Hints", (), {"__annotations__": written})
-        scope = {**vars(self.cls), **inspect.getclosurevars(function).nonlocals, self.cls.__name__: self.cls}
-        scope = {name: value for name, value in scope.items() if isinstance(value, type)}
         try:
-            return typing.get_type_hints(holder, function.__globals__, scope, include_extras=True)
-        except (NameError, TypeError, AttributeError) as error:
+            return method_hints(self.cls, self.function, (*self.signature.parameters, "return"))
+        except UNRESOLVED as error:
             advice = "define or import its types at the top level of the module, and not under TYPE_CHECKING"
             raise UsageError(f"a type hint of {self.label} cannot be resolved ({error}): {advice}") from None
 
@@ -205,7 +198,8 @@ class ActorInterface:
         found = self.methods.get(wanted) if isinstance(wanted, str) else self._method_of(wanted)
         if found is None:
             what = repr(wanted) if isinstance(wanted, str) else getattr(wanted, "__qualname__", repr(wanted))
-            raise UsageError(f"{self.name} has no public method {what:.100}: its methods are {', '.join(self.methods)}")
+            advice = static_advice(self.cls, [str(getattr(wanted, "__name__", wanted))])
+            raise UsageError(f"{self.name} has no public method {what:.100}: its methods are {', '.join(self.methods)}{advice}")
         return found
 
     def _method_of(self, wanted: object) -> MethodInterface | None:
@@ -218,6 +212,14 @@ class ActorInterface:
             ):
                 return found
         return None
+
+
+def static_advice(cls: type, names: Iterable[str]) -> str:
+    """Return the end of an error's text if one of these names is a public static method or class method, or else nothing."""
+    for name in names:
+        if not name.startswith("_") and isinstance(one := inspect.getattr_static(cls, name, None), staticmethod | classmethod):
+            return f"; `{name}` is a @{type(one).__name__}, but only a method that takes `self` can be called"
+    return ""
 
 
 def interface_of(cls: object) -> ActorInterface:

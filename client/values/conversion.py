@@ -16,6 +16,7 @@ from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
 import pydantic
 from pydantic_core import core_schema
 
+from trilogue.client.values.annotations import Variables, is_alias, specialized, variables_of
 from trilogue.client.values.arrays import as_array, is_array, is_numpy
 from trilogue.client.values.hints import (
     ALIAS_DEPTH_MAX,
@@ -24,7 +25,6 @@ from trilogue.client.values.hints import (
     WRAPPERS,
     Hint,
     Option,
-    Variables,
     is_custom_metadata,
     is_record,
     lenient_adapter,
@@ -104,8 +104,8 @@ def _rewritten(source: Any, variables: Variables, has_validators: bool, depth: i
         return Annotated[again(arguments[0]), *metadata] if metadata else again(arguments[0])
     if isinstance(source, typing.NewType) or getattr(origin, "_name", None) in WRAPPERS:
         return again(arguments[0] if arguments else source.__supertype__)
-    if type(cls).__name__ == "TypeAliasType":
-        values = dict(zip(cls.__type_params__, arguments, strict=False))
+    if is_alias(cls):
+        values = variables_of(specialized(source, variables))
         return again(cls.__value__, variables=values, depth=depth + 1) if depth < ALIAS_DEPTH_MAX else Any
     if origin in (typing.Union, types.UnionType):
         union: Any = typing.Union

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Sequence
 from enum import Enum
+from functools import lru_cache
 from itertools import chain, repeat
 from typing import Any, Final, Literal
 
@@ -19,6 +21,7 @@ from trilogue.client.values.conversion import as_numpy, converted, validated
 from trilogue.client.values.equality import are_equal
 from trilogue.client.values.hints import (
     ANY,
+    CLASSES_CACHED_MAX,
     COLLECTIONS,
     UNDECLARED,
     Hint,
@@ -28,7 +31,7 @@ from trilogue.client.values.hints import (
     is_record,
     members_of,
 )
-from trilogue.client.values.models import RecordSchema, record_of
+from trilogue.client.values.models import RecordSchema, hints_within, record_of
 from trilogue.client.values.overlay import overlay_of
 from trilogue.client.values.scalars import SCALARS
 from trilogue.client.values.value_format import (
@@ -158,6 +161,8 @@ class Encoder:
                 return value, None
             if cls is tuple and self._tuples_as_lists:
                 value, cls = [*value], list
+        elif hint.is_tagged:
+            return self._tagged(value, hint)
         elif hint.is_custom and (output := self._serialized(value, hint)) is not None:
             return output[0], None
         option = hint.by_class.get(cls) or hint.option_for(cls)
@@ -185,6 +190,17 @@ class Encoder:
         if tag is None:
             self._memory.classes[tag := name_of(cls)] = cls
         return data, [tag, detail, marks]
+
+    def _tagged(self, value: Any, hint: Hint) -> Encoded:
+        """Check the value against its hint, but encode it for a reader that lacks the hint, if that is possible."""
+        untagged, has_serializers = _untagged(hint)
+        value = value if hint.option_for(type(value)) else _converted(value, hint)
+        encoded = self.encode(value, untagged)
+        memory = copy.copy(self._memory)
+        memory.tags_all |= has_serializers
+        with contextlib.suppress(BadValue):
+            encoded = Encoder(memory, self._is_careful, may_declare=True).encode(value, ANY)
+        return encoded
 
     def _collection(self, value: Any, hint: Hint) -> Encoded:
         """Encode a durable collection, or a list or a dict where a durable collection is declared."""
@@ -437,8 +453,18 @@ def serialized(value: Any, hint: Hint, omits_unset: bool = False) -> tuple[Any, 
         return None
 
 
+@lru_cache(CLASSES_CACHED_MAX)
+def _untagged(hint: Hint) -> tuple[Hint, bool]:
+    """Return the hint without its mark, and whether it has a custom serializer at any depth."""
+    untagged = copy.copy(hint)
+    untagged.is_tagged = False
+    return untagged, any(one.is_custom for one in hints_within(hint, enters_records=True))
+
+
 def _converted(value: Any, hint: Hint) -> Any:
     """Return an equal value of the declared type, such as 1.0 for 1, or raise `Mismatch`."""
+    if is_array(type(value)) and value.ndim and value.dtype.kind in "biuf" and hint.option_for(list):
+        return value.tolist()
     for convert in (converted, validated) if hint.takes_input else (converted,):
         with contextlib.suppress(Mismatch, ValueError, TypeError, OverflowError):
             found = float(value) if type(value) is int and float in hint.by_class else convert(value, hint)

@@ -8,7 +8,7 @@ import re
 import types
 import typing
 from collections import Counter, abc, deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from enum import Enum
 from functools import cached_property, lru_cache
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar, get_args, get_origin
@@ -18,6 +18,7 @@ import pydantic
 from pydantic.fields import FieldInfo
 from pydantic_core import to_jsonable_python
 
+from trilogue.client.values.annotations import TAGGED, Variables, annotations_of, is_alias, specialized, variables_of
 from trilogue.client.values.arrays import is_array, is_numpy
 from trilogue.client.values.collections.references import DURABLE, DURABLE_CLASSES
 from trilogue.client.values.scalars import SCALARS
@@ -29,7 +30,6 @@ VALIDATORS: Final = (pydantic.AfterValidator, pydantic.BeforeValidator, pydantic
 _INPUT_VALIDATORS: Final = (pydantic.BeforeValidator, pydantic.WrapValidator, pydantic.PlainValidator)
 WRAPPERS: Final = frozenset({"Required", "NotRequired", "ReadOnly", "Final"})
 ALIAS_DEPTH_MAX: Final = 6
-Variables = Mapping[Any, Any]
 
 
 class Option(NamedTuple):
@@ -63,7 +63,7 @@ class Hint:
         self.options: list[Option] = []
         self.checks: list[tuple[type, Callable[[Any], Any]]] = []
         self.literals: list[Any] = []
-        self.is_custom = self.is_open = False
+        self.is_custom = self.is_open = self.is_tagged = False
         self.has_validators = self.takes_input = False
         self._add(source, self.variables, depth)
         self.has_validators |= self.is_custom
@@ -138,17 +138,18 @@ class Hint:
             self.options += [Option(one, source=Literal) for one in dict.fromkeys(map(type, arguments))]
         elif isinstance(source, typing.NewType):
             self._add(source.__supertype__, variables, depth)
-        elif type(cls).__name__ == "TypeAliasType" and depth < ALIAS_DEPTH_MAX:
-            self._add(cls.__value__, dict(zip(cls.__type_params__, arguments, strict=False)), depth + 1)
+        elif is_alias(cls) and depth < ALIAS_DEPTH_MAX:
+            self._add(cls.__value__, variables_of(specialized(source, variables)), depth + 1)
         elif not isinstance(cls, type) or cls in (Any, object) or getattr(cls, "_is_protocol", False):
             self.is_open = True
         elif issubclass(cls, dict) and hasattr(cls, "__total__"):  # a TypedDict
-            self.options.append(Option(dict, source=source))
+            self.options.append(Option(dict, source=specialized(source, variables)))
         elif is_numpy(cls):  # The only part of an array is the type of its items.
             items = get_args(arguments[1]) if is_array(cls) and len(arguments) == 2 else ()
             self.options.append(Option(cls, tuple(Hint(one, variables, depth) for one in items), source=source))
         else:
             parts = tuple(Hint(one, variables, depth) for one in arguments if one is not ...)
+            source = specialized(source, variables)
             self.options.append(Option(cls, parts, cls is tuple and bool(parts) and ... not in arguments, source))
             has_schema = hasattr(cls, "__get_pydantic_core_schema__") and not is_record(cls) and not issubclass(cls, Enum)
             if cls not in DURABLE_CLASSES and (has_schema or not (is_record(cls) or _is_native(cls))):
@@ -158,6 +159,7 @@ class Hint:
         first = len(self.options)
         self._add(base, variables, depth)
         metadata = metadata_in(metadata)
+        self.is_tagged |= TAGGED in metadata
         classes = [one.cls for one in self.options[first:] if one.cls is not type(None)]
         checked = [cls for cls in classes if cls in PRIMITIVES or cls in SCALARS or cls in COLLECTIONS]
         if constraints := [one for one in metadata if _is_constraint(one)]:
@@ -230,25 +232,6 @@ def _plain(value: Any) -> Any:
 def is_record(cls: type) -> bool:
     """Whether the class is a dataclass or a pydantic model."""
     return dataclasses.is_dataclass(cls) or issubclass(cls, pydantic.BaseModel)
-
-
-def annotations_of(cls: type) -> dict[str, Any]:
-    """Return the type hints of the class's attributes. A hint that cannot be resolved becomes `Any`."""
-    found = {}
-    for base in reversed(cls.__mro__):
-        names = {base.__name__: base, **{name: one for name, one in vars(base).items() if isinstance(one, type)}}
-        for name, annotation in inspect.get_annotations(base).items():
-            holder = type("Holder", (), {"__annotations__": {name: annotation}, "__module__": base.__module__})
-            try:
-                found[name] = typing.get_type_hints(holder, localns=names, include_extras=True)[name]
-            except (NameError, TypeError):
-                found[name] = Any
-    return found
-
-
-def variables_of(source: Any) -> Variables:
-    """Return the values of the type variables in a hint such as ``Box[int]``."""
-    return dict(zip(getattr(get_origin(source), "__parameters__", ()), get_args(source), strict=False))
 
 
 @lru_cache(CLASSES_CACHED_MAX)

@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal, get_args, get_origin
 
 import typing_extensions
 
-from trilogue.client.values.hints import annotations_of
+from trilogue.client.values.annotations import annotations_of, is_alias, substituted, variables_of
 
 
 def json_hint(hint: Any, enclosing: tuple[type, ...] = ()) -> Any:
@@ -30,6 +30,10 @@ def json_hint(hint: Any, enclosing: tuple[type, ...] = ()) -> Any:
         fields |= {name: required[fields[name]] for name in hint.__required_keys__ if not _is_marked(fields[name])}
         make: Any = typing_extensions.TypedDict
         return make(hint.__name__, fields, total=False)
+    if is_alias(alias := origin or hint) and alias not in enclosing:
+        value = substituted(alias.__value__, variables_of(hint))
+        if (usable := json_hint(value, (*enclosing, alias))) is not value:
+            return usable
     if origin is None or origin is Literal:
         return hint
     count = 1 if origin is Annotated else len(arguments)

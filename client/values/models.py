@@ -12,6 +12,7 @@ from zlib import crc32
 import pydantic
 from pydantic.fields import FieldInfo
 
+from trilogue.client.values.annotations import annotations_of, variables_of
 from trilogue.client.values.classes import attributes_of, set_attributes, slots_of
 from trilogue.client.values.collections.references import DURABLE_CLASSES
 from trilogue.client.values.hints import (
@@ -19,10 +20,8 @@ from trilogue.client.values.hints import (
     CLASSES_CACHED_MAX,
     COLLECTIONS,
     Hint,
-    annotations_of,
     is_record,
     members_of,
-    variables_of,
 )
 from trilogue.client.values.value_format import PRIMITIVES
 

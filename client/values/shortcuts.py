@@ -64,7 +64,7 @@ def shortcut_for(hint: Hint, depth: int = 0) -> Shortcut:
     if hint.is_any:
         return Shortcut(_unchanged, _unchanged)
     options = [one for one in hint.options if one.cls not in PRIMITIVES]
-    if len(options) != 1 or hint.is_open or hint.checks or hint.literals or depth > _DEPTH_MAX:
+    if len(options) != 1 or hint.is_open or hint.is_tagged or hint.checks or hint.literals or depth > _DEPTH_MAX:
         return _NONE
     [option] = options
     cls = option.cls

@@ -7,20 +7,19 @@ import copyreg
 import dataclasses
 import enum
 import functools
-import inspect
 import io
 import pkgutil
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, Final, NewType
+from typing import Any, Final, ForwardRef, NewType
 
 import pydantic
 from ray import cloudpickle
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import MIB
-from trilogue.client.values.hints import annotations_of
+from trilogue.client.values.annotations import UNRESOLVED, annotations_of, is_alias, substituted, written_bases, written_hints
 from trilogue.durable.handlers.group import Group
 
 SHIPPED_BYTES_MAX: Final = 90 * MIB  # Ray refuses a class of over 95 MiB.
@@ -41,18 +40,25 @@ class _Pickler(_Base):  # type: ignore[misc]
         super().__init__(file)
         self.functions: list[FunctionType] = []
         self.classes: set[type] = set()
+        self._aliases: dict[Any, dict[str, Any]] = {}
         self._in_main = {*map(id, vars(sys.modules["__main__"]).values())}
 
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, FunctionType):
             self.functions.append(value)
-        elif isinstance(value, type):
+            with _readable_hints(value):
+                return super().reducer_override(value)
+        if isinstance(value, type):
             self.classes.add(value)
         elif type(value) is _CACHED and (value.__module__ == "__main__" or "<locals>" in getattr(value, "__qualname__", "")):
             parameters = value.cache_parameters()
             return cached, (value.__wrapped__, parameters["maxsize"], parameters["typed"])
         elif type(value) is NewType and value.__module__ == "__main__":
             return new_type, (value.__name__, value.__supertype__)
+        elif isinstance(value, ForwardRef):  # It may hold compiled code, and all globals of its module.
+            return functools.partial(ForwardRef, module=value.__forward_module__), (value.__forward_arg__,)
+        elif is_alias(value) and not _is_importable(value):
+            return self._reduce_alias(value)
         reduced = super().reducer_override(value)
         if isinstance(value, type) and value.__module__ == "__main__" and reduced is not NotImplemented:
             _resolve_hints(value, reduced)
@@ -60,13 +66,41 @@ class _Pickler(_Base):  # type: ignore[misc]
             raise TypeError(f"a {type(value).__name__} is pickled only by its name")
         return reduced
 
+    def _reduce_alias(self, alias: Any) -> Any:
+        kind: Any = type(alias)
+        name, parameters, value = alias.__name__, alias.__type_params__, Any
+        with contextlib.suppress(*UNRESOLVED):
+            value = alias.__value__
+        if kind.__module__ != "typing":  # The backport is not lazy, so it cannot contain itself.
+            return functools.partial(kind, type_params=parameters), (name, value)
+        return type_alias, (name, parameters, self._aliases.setdefault(alias, {"value": value}))
+
+
+def _is_importable(alias: Any) -> bool:
+    return alias.__module__ != "__main__" and getattr(sys.modules.get(alias.__module__), alias.__name__, None) is alias
+
+
+@contextlib.contextmanager
+def _readable_hints(function: Any) -> Iterator[None]:
+    """Let cloudpickle read a function's deferred hints, even if some cannot be evaluated."""
+    if (annotate := getattr(function, "__annotate__", None)) is not None:
+        function.__annotations__ = written_hints(function)
+    try:
+        yield
+    finally:
+        if annotate is not None:
+            function.__annotate__ = annotate
+
 
 def _resolve_hints(cls: type, reduced: tuple[Any, ...]) -> None:
     """Put resolved type hints into a class's pickled state. A worker could not look up the main script's names in them."""
     match reduced:
-        case _, _, (dict(attributes), *_), *_ if own := inspect.get_annotations(cls):
-            hints = annotations_of(cls)
-            attributes["__annotations__"] = {name: hints[name] for name in own}
+        case _, _, (dict(attributes), *_), *_:
+            if own := written_hints(cls):
+                hints = annotations_of(cls)
+                attributes["__annotations__"] = {name: hints[name] for name in own}
+            if bases := written_bases(cls):
+                attributes["__orig_bases__"] = bases
 
 
 def cached(function: Callable[..., Any], maxsize: int | None, typed: bool) -> Any:
@@ -78,6 +112,21 @@ def new_type(name: str, supertype: Any) -> Any:
     """Rebuild a `NewType`. Pickles name this function: do not rename it."""
     create: Any = NewType
     return create(name, supertype)
+
+
+def type_alias(name: str, parameters: tuple[Any, ...], held: dict[str, Any]) -> Any:
+    """Rebuild a `type` alias. Pickles name this function: do not rename it.
+
+    If the alias is recursive, `held` gets its value later. Only the statement creates an alias that is evaluated lazily.
+    """
+
+    def value(variables: Sequence[Any] = ()) -> Any:
+        return substituted(held["value"], dict(zip(parameters, variables, strict=True)))
+
+    own = f"[{', '.join(one.__name__ for one in parameters)}]" if parameters else ""
+    scope = {"__name__": "__main__", "_value": value}
+    exec(f"type {name}{own} = _value({own})", scope)
+    return scope[name]
 
 
 def _is_pickled_by_name_in_main(value: Any) -> bool:
@@ -95,9 +144,12 @@ def pack(group: Group) -> bytes:
     pickler = _Pickler(file)
     try:
         pickler.dump(group)
+    except UsageError:  # A method's hint cannot be resolved.
+        raise
     except Exception as error:
         names = (f"`{name}`, which {user} uses," for user, name, value in _variables(pickler) if _size_of(value) is None)
-        raise UsageError(f"{next(names, group.name)} cannot be sent to the workers ({error}): {_ADVICE}") from error
+        culprit = next(names, f"the code of the app {group.name}")
+        raise UsageError(f"{culprit} cannot be sent to the workers ({error}): {_ADVICE}") from error
     if file.tell() > SHIPPED_BYTES_MAX:
         sizes = {name: _size_of(value) or 0 for _, name, value in _variables(pickler)}
         largest = max(sizes, key=sizes.__getitem__, default=group.name)

@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.call_messages import check_name
 from trilogue.client.calls.schedules import Duration
+from trilogue.client.values.annotations import signature_of, written_hints
 from trilogue.durable.agents.run_ids import RunClaim, RunId, RunIds, digest
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.replay.once import Steps, in_step
@@ -172,7 +173,7 @@ def with_context(function: Callable[Concatenate[Context, P], Awaitable[T]]) -> C
         raise UsageError(
             "@with_context takes an `async def` function: put it below @function_tool, or the guardrail's decorator"
         )
-    signature = inspect.signature(function)
+    signature = signature_of(function)
     first, others = next(iter(signature.parameters.values()), None), [*signature.parameters.values()][1:]
     if first is None or not (first.annotation in (first.empty, Context) or str(first.annotation).split(".")[-1] == "Context"):
         raise UsageError(f"the first parameter of {function.__name__} must be `ctx: Context`, because it has @with_context")
@@ -181,7 +182,7 @@ def with_context(function: Callable[Concatenate[Context, P], Awaitable[T]]) -> C
     async def call(*arguments: P.args, **options: P.kwargs) -> T:
         return await function(_context_of(function.__name__), *arguments, **options)
 
-    call.__annotations__ = {name: hint for name, hint in function.__annotations__.items() if name != first.name}
+    call.__annotations__ = {name: hint for name, hint in written_hints(function).items() if name != first.name}
     vars(call).update({"__signature__": signature.replace(parameters=others), _TAKES_CONTEXT: True})
     return call
 

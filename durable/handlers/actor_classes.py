@@ -12,8 +12,9 @@ from typing import Any, Final, TypeVar
 from trilogue.actors.protocol.delivery.permits import CONCURRENCY_MAX
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.call_messages import check_name
-from trilogue.client.calls.interface import INTERFACE, ActorInterface, MethodInterface
+from trilogue.client.calls.interface import INTERFACE, ActorInterface, MethodInterface, static_advice
 from trilogue.client.connection.queries import check_count
+from trilogue.client.values.annotations import signature_of, written_hints
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.handlers.context_parameter import is_context, is_named_context
 from trilogue.durable.handlers.group import Group, Handler, is_async_function
@@ -92,7 +93,7 @@ def add_actor_class(group: Group, cls: type, name: str | None, retry: RetryPolic
         raise UsageError(f"retry={retry!r}: pass a RetryPolicy, such as RetryPolicy(attempts=5)")
     methods = {key: _method(group, cls, key, function) for key, function in _public_functions(cls).items()}
     if not methods:
-        raise UsageError(f"{cls.__name__} has no public method, so nothing could call it")
+        raise UsageError(f"{cls.__name__} has no public method, so nothing could call it{static_advice(cls, vars(cls))}")
     policies = {key: getattr(one.function, _RETRY) for key, one in methods.items() if hasattr(one.function, _RETRY)}
     interface = ActorInterface(cls, name, group.name, methods)
     runner = ActorRunner(interface, retry, policies, concurrency)
@@ -117,7 +118,7 @@ def _check_class(cls: Any, name: str | None, group: Group) -> str:
     """Return the name that the class has in session names, or raise `UsageError`."""
     if not isinstance(cls, type):
         raise UsageError(f"@app.actor applies to a class, not to {cls!r:.100}; to set its name, write @app.actor(name=…)")
-    own_fields = inspect.get_annotations(cls).keys() and "__dataclass_fields__" not in vars(cls)
+    own_fields = written_hints(cls).keys() and "__dataclass_fields__" not in vars(cls)
     if not hasattr(cls, "model_fields") and (not dataclasses.is_dataclass(cls) or own_fields):
         advice = "put @dataclass below @app.actor, and declare the state as fields with defaults"
         raise UsageError(f"{cls.__name__} must be a dataclass or a pydantic model: {advice}")
@@ -144,7 +145,7 @@ def _public_functions(cls: type) -> dict[str, Callable[..., Any]]:
 
 
 def _method(group: Group, cls: type, name: str, function: Callable[..., Any]) -> MethodInterface:
-    label, parameters = f"{cls.__name__}.{name}", [*inspect.signature(function).parameters.values()]
+    label, parameters = f"{cls.__name__}.{name}", [*signature_of(function).parameters.values()]
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise UsageError(f"{label} has a `yield`, but a call has one result: stream with ctx.send")
     if not parameters:

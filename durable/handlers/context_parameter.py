@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import Annotated, Any, Final, get_args, get_origin
 
+from trilogue.client.values.annotations import is_alias
 from trilogue.durable.handlers.context import Context
 
 _DEPTH_MAX: Final = 8
@@ -63,7 +64,7 @@ class _Scope:
 
     def __init__(self, cls: type, function: Any) -> None:
         self._function = function
-        self._classes = {name: one for name, one in vars(cls).items() if isinstance(one, type)}
+        self._classes = {name: one for name, one in vars(cls).items() if isinstance(one, type) or is_alias(one)}
 
     def members(self, hint: Any, depth: int) -> Iterator[Any]:
         """Yield the members of a union, without their aliases and metadata."""
@@ -77,7 +78,7 @@ class _Scope:
                 yield from self.members(one, depth + 1)
         elif isinstance(hint, typing.NewType):
             yield from self.members(hint.__supertype__, depth + 1)
-        elif type(hint).__name__ == "TypeAliasType":
+        elif is_alias(hint):
             yield from self.members(hint.__value__, depth + 1)
         else:
             yield hint

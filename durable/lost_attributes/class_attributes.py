@@ -16,6 +16,7 @@ from typing import Any, Final, get_origin
 
 import pydantic
 
+from trilogue.client.values.annotations import written_hints
 from trilogue.client.values.arrays import is_array
 from trilogue.client.values.hints import Hint, is_record, members_of
 from trilogue.client.values.models import RecordSchema
@@ -74,8 +75,8 @@ def mistakes_in(cls: type) -> Iterator[str]:
         lost = set()
     for base in own_bases(cls):
         if _is_undecorated(base) and dataclasses.is_dataclass(base):
-            lost |= {name for name in inspect.get_annotations(base) if not (name.isupper() or _is_marked(base, name, "Final"))}
-            lost -= {name for name in inspect.get_annotations(base) if _is_marked(base, name, "ClassVar")} - changes.assigned
+            lost |= {name for name in written_hints(base) if not (name.isupper() or _is_marked(base, name, "Final"))}
+            lost -= {name for name in written_hints(base) if _is_marked(base, name, "ClassVar")} - changes.assigned
     for name in sorted(lost):
         if is_unstored(cls, name) and not name.startswith("_"):
             yield lost_text(cls, name)
@@ -165,7 +166,7 @@ def _is_mutable(value: Any) -> bool:
 
 def _is_marked(cls: type, name: str, marker: str) -> bool:
     """Whether an attribute's hint, which may be postponed, is `ClassVar` or `Final`."""
-    hints = (inspect.get_annotations(base).get(name) for base in own_bases(cls))
+    hints = (written_hints(base).get(name) for base in own_bases(cls))
     return any(re.match(rf"['\"]?(\w+\.)?{marker}\b", str(hint)) for hint in hints)
 
 
@@ -179,5 +180,5 @@ def _is_undecorated(cls: type) -> bool:
 
 
 def _undecorated_owner(cls: type, name: str) -> type | None:
-    owners = (base for base in own_bases(cls) if _is_undecorated(base) and name in inspect.get_annotations(base))
+    owners = (base for base in own_bases(cls) if _is_undecorated(base) and name in written_hints(base))
     return None if _is_marked(cls, name, "ClassVar") else next(owners, None)

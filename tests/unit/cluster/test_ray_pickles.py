@@ -48,7 +48,7 @@ CROSSES_RAY = {
     "client.handlers.calls": "Group Handler(pattern,state,function,is_async) Event Context",
     "client.handlers.retries": "RetryPolicy DeadLetter",
     "cluster.app": "App",
-    "cluster.on_ray.shipping": "cached new_type",
+    "cluster.on_ray.shipping": "cached new_type type_alias",
     "client.client": "Client",
     "client.sync": "SyncClient",
     "actors.protocol.messages": "Message Ack Edit",

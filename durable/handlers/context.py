@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import inspect
 import math
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
@@ -29,6 +28,7 @@ from trilogue.client.calls.schedules import Duration, microseconds_in
 from trilogue.client.calls.unfinished import Expression
 from trilogue.client.connection.queries import LIMIT_MAX, check_count
 from trilogue.client.outbox.outbox import as_bytes, with_headers
+from trilogue.client.values.annotations import signature_of
 from trilogue.durable.handlers.emitting import as_event
 from trilogue.durable.handlers.resources import resource_in
 from trilogue.durable.handlers.running_call import RunningCall
@@ -365,7 +365,7 @@ def _is_step_policy(retry: object, work: Callable[..., Any]) -> bool:
     if not isinstance(retry, RetryPolicy):
         return False
     with contextlib.suppress(TypeError, ValueError):  # Some built-in functions have no signature.
-        if "retry" in inspect.signature(work).parameters:
+        if "retry" in signature_of(work).parameters:
             return False
     if retry.dead_letter is not None:
         raise UsageError("a step's retry policy cannot have a dead_letter: catch the step's last failure instead")

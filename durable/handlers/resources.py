@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import LaunchError, UsageError
+from trilogue.client.values.annotations import signature_of
 
 logger = logging.getLogger("trilogue.client.handlers.resources")  # Programs configure this logger by name.
 
@@ -32,7 +33,7 @@ def check_set_up(set_up: object) -> None:
     if not callable(set_up):
         raise UsageError(f"@app.resource applies to a function that returns or yields the resource, not to {set_up!r:.100}")
     try:
-        inspect.signature(set_up).bind()
+        signature_of(set_up).bind()
     except TypeError as error:
         raise UsageError(f"the resource {name_of(set_up)} must take no arguments: {error}") from None
 

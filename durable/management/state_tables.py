@@ -26,9 +26,10 @@ from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.chunked_log import is_manifest
 from trilogue.client.commits.partition_io import with_partition_for
 from trilogue.client.commits.state_io import current_state
+from trilogue.client.values.annotations import annotations_of, variables_of
 from trilogue.client.values.arrays import as_lists, is_numpy, is_numpy_scalar
 from trilogue.client.values.collections.references import DURABLE_CLASSES, State
-from trilogue.client.values.hints import Hint, Option, annotations_of, is_record, variables_of
+from trilogue.client.values.hints import Hint, Option, is_record
 from trilogue.client.values.scalars import SCALARS
 from trilogue.durable.management.listing import PAGE_BYTES, Selection, pages
 from trilogue.durable.states import StateCodec

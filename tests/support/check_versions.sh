@@ -34,7 +34,7 @@ for name; do
             tests/integration/test_in_process.py ;;
         lowest-extras) check "$name" "${OLDEST_PYTHON:-python3.11}" lowest-direct "[http,agents,data]" \
             tests/unit/gateway/test_gateway.py tests/integration/test_agents.py ;;
-        newest-python) check "$name" "${NEWEST_PYTHON:-python3.13}" highest "[http,agents,data]" \
+        newest-python) check "$name" "$(tests/support/newest_python.sh)" highest "[http,agents,data]" \
             tests/unit/gateway/test_gateway.py tests/integration/test_agents.py ;;
         *) echo "unknown environment $name: give lowest, lowest-extras or newest-python" >&2; exit 2 ;;
     esac

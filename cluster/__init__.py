@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from trilogue.durable.handlers.context import Context
     from trilogue.durable.handlers.event import Event
     from trilogue.durable.management.rebuilding import RebuildReport
+    from trilogue.durable.management.unfinished_calls import UnfinishedCall
     from trilogue.durable.retries import DeadLetter, RetryPolicy
 
 __all__ = [
@@ -44,6 +45,7 @@ __all__ = [
     "import_messages",
     "ImportReport",
     "caller_may_signal",
+    "UnfinishedCall",
 ]
 _HOMES = {
     "Cluster": "cluster.on_ray.launcher",
@@ -61,6 +63,7 @@ _HOMES = {
     "read_only": "durable.handlers.actor_classes",
     "retried": "durable.handlers.actor_classes",
     "RebuildReport": "durable.management.rebuilding",
+    "UnfinishedCall": "durable.management.unfinished_calls",
     "TerminalError": "actors.protocol.errors",
     "import_messages": "cluster.importing.job",
     "ImportReport": "cluster.importing.job",

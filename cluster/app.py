@@ -22,6 +22,7 @@ from trilogue.durable.handlers.actor_classes import add_actor_class
 from trilogue.durable.handlers.group import Function, Group
 from trilogue.durable.management import listing, operator_commands, rebuilding
 from trilogue.durable.management.rebuilding import RebuildReport
+from trilogue.durable.management.unfinished_calls import CallQuery, UnfinishedCall, classes_of, unfinished_calls
 from trilogue.durable.retries import DEFAULT_RETRY, RetryPolicy
 from trilogue.durable.workers.worker_thread import WorkerThread
 
@@ -188,6 +189,31 @@ class App:
         such handler, and `Forbidden` if the token is restricted.
         """
         return _call_with(client, partial(listing.ids, selection=listing.select(self.group, of)))
+
+    @overload
+    def calls(
+        self, client: Client, of: type | None = None, *, status: str | None = None, waits_for: str | None = None
+    ) -> Coroutine[Any, Any, list[UnfinishedCall]]: ...
+
+    @overload
+    def calls(
+        self, client: SyncClient, of: type | None = None, *, status: str | None = None, waits_for: str | None = None
+    ) -> list[UnfinishedCall]: ...
+
+    def calls(
+        self, client: Client | SyncClient, of: type | None = None, *, status: str | None = None, waits_for: str | None = None
+    ) -> Any:
+        """Return the first unfinished call of each actor, sorted by class and id. With a `Client`, await it.
+
+        The result is not a snapshot. Raises `Forbidden` if the token is restricted.
+
+        Args:
+            client: An open client.
+            of: Only this actor class.
+            status: Only calls with this `UnfinishedCall.status`.
+            waits_for: Only calls that wait for a "signal", "sleep" or "actor", or for one by name, as in "signal:approval".
+        """
+        return _call_with(client, partial(unfinished_calls, query=CallQuery(classes_of(self.group, of), status, waits_for)))
 
     # As for `state`: the result is `Any` to a type checker, because pyarrow has no type hints.
     @overload

@@ -5,6 +5,8 @@
     $trilogue/checkpoints/GROUP~K        where the next worker of each share resumes (``checkpoints``)
     $trilogue/alarms/GROUP/SPAN~K        [due_us, session]: check this session at that time. One session per ten minutes
     $trilogue/parked/GROUP~K             sessions that were parked, for `trilogue handlers status`
+    $trilogue/parked/GROUP:suspended~K   actors that were suspended (``suspended_list``)
+    $trilogue/parked/GROUP:scans~K       the last scan that has completed that list
     $trilogue/takeovers/GROUP~K          the shares whose last worker did not finish their backlog
     $trilogue/workers/GROUP~K            each worker's patterns and warnings; only in partition 0
 
@@ -100,6 +102,7 @@ class Claim(NamedTuple):
     since_us: int  # When the handler call began.
     deaths: int  # How many workers have died while they held a claim on this session. Progress of the session resets the count.
     is_seized: bool = False  # True if this claim replaced an expired claim.
+    progress_us: int = 0  # When the call last made progress. An amendment by release 0.4.0 drops this.
 
 
 class RecordLogs(NamedTuple):
@@ -264,7 +267,8 @@ class HandlerCommit(NamedTuple):
         """Serialize the commit without what `only_amends` allows, and without what a worker changes between commits."""
         logs = self.logs or NO_LOGS
         rest = self._replace(cancelled={}, alarm_us=0, call_seqs=(), timers={} if logs.timers else self.timers, logs=None)
-        return pack(rest._replace(signals=())), logs.journal, logs.timers
+        claim = self.claim and self.claim._replace(progress_us=0)
+        return pack(rest._replace(signals=(), claim=claim)), logs.journal, logs.timers
 
     def passing_cancelled(self, outcome: bytes, number: int) -> HandlerCommit:
         """Return commit `number`, which ends the next message, a cancelled call, with this outcome."""
@@ -392,6 +396,8 @@ class GroupSessionNames:
         self.partitions = partitions
         self.checkpoints = self._here(f"{CHECKPOINTS}{group}")
         self.parked = self._here(f"{PARKED}{group}")
+        self.suspended = self._here(f"{PARKED}{group}:suspended")  # Each release copies this prefix in a division.
+        self.scans = self._here(f"{PARKED}{group}:scans")
         self.takeovers = self._here(f"{TAKEOVERS}{group}")
         self.workers = self._here(f"{WORKERS}{group}")
         # Name prefixes.

@@ -129,7 +129,7 @@ def _stuck_in_words(stuck: StuckSessions, data: Sequence[str]) -> GroupProblem:
         ),
         "parked": ("parked after a failure", f"`{details}` shows the error; fix it, then run `{retry}`"),
         "retrying": ("retrying a failed call", f"`{details}` shows the error and the next attempt"),
-        "hung": ("whose call has been running", f"if that is too long, `{details}` shows how to end the call"),
+        "hung": ("whose call has made no progress", f"if that is too long, `{details}` shows how to end the call"),
     }[stuck["kind"]]
     many = f"{'' if stuck['exact'] else 'at least '}{counted(count, 'session')}"
     since = f"for {'up to ' if count > 1 else ''}{duration(stuck['for_s'])}"

@@ -114,8 +114,8 @@ ROWS: Final = {
         Panel("Parked sessions", "short", _each("group", "handler_parked_sessions")),
     ),
     "Slow and failing calls": (
-        Panel("Calls running for 10 s or more", "short", _each("group", "handler_hung_sessions")),
-        Panel("Longest running call", "s", _each("group", "handler_hung_seconds")),
+        Panel("Calls without progress for 10 s", "short", _each("group", "handler_hung_sessions")),
+        Panel("Longest time without progress", "s", _each("group", "handler_hung_seconds")),
         Panel("Blocked workers", "short", _each("group", "handler_blocked_workers")),
         Panel("Retrying sessions", "short", _each("group", "handler_retrying_sessions")),
     ),
@@ -233,7 +233,7 @@ ALERTS: Final = (
         "max by (system, group) (@handler_hung_seconds) > 900",
         "5m",
         "warning",
-        "a call of {group} has been running for more than 15 minutes: see `trilogue handlers status`",
+        "a call of {group} has made no progress for more than 15 minutes: see `trilogue handlers status`",
     ),
     Alert(
         "WorkerBlocked",

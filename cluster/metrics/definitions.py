@@ -150,8 +150,8 @@ OF_GROUPS: Final[tuple[Metric[GroupStatus], ...]] = (
     Metric("handler_oldest_seconds", "Age of the oldest unhandled message", lambda s: s["behind"]["oldest_s"]),
     Metric("handler_parked_sessions", "Sessions whose handler has failed", _count_parked(lambda one: not one["paused"])),
     Metric("handler_retrying_sessions", "Failed sessions with a further attempt", _count_parked(_is_retrying)),
-    Metric("handler_hung_sessions", "Sessions whose call has been running for at least 10 s", lambda s: len(s["hung"])),
-    Metric("handler_hung_seconds", "How long the oldest of those calls has been running", _longest_hung_s),
+    Metric("handler_hung_sessions", "Sessions whose call has made no progress for at least 10 s", lambda s: len(s["hung"])),
+    Metric("handler_hung_seconds", "How long the oldest of those calls has made no progress", _longest_hung_s),
     Metric("handler_blocked_workers", "Workers whose event loop is blocked by one of those calls", _blocked_workers),
 )
 OF_GATEWAYS: Final[tuple[Metric[GatewayStatus], ...]] = (

@@ -12,7 +12,7 @@ from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commits import REMOVED, SPAN_US, GroupSessionNames, pack
 from trilogue.client.commits.partition_io import PartitionAccess, with_all_partitions
-from trilogue.durable.bookkeeping.checkpoints import Checkpoint
+from trilogue.durable.bookkeeping.checkpoints import ALWAYS_LISTED, Checkpoint
 from trilogue.durable.bookkeeping.trimming import trim_all
 from trilogue.durable.handlers.group import Group
 
@@ -26,7 +26,7 @@ async def begin_group(client: Client, group: Group) -> None:
             await _trim_removed_results(access, names, number)
         if not number or body == REMOVED:
             frame = await access.committed() if group.begins_now else 0
-            first = Checkpoint(frame, wall_us() // SPAN_US, {}, group.patterns, frame)
+            first = Checkpoint(frame, wall_us() // SPAN_US, {}, group.patterns, frame, listed_since=ALWAYS_LISTED)
             await access.write_next(names.checkpoints, number + 1, pack(first))
 
     await with_all_partitions(parts_of(client), group.name, lambda partitions: asyncio.gather(*starmap(begin, partitions)))

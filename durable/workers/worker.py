@@ -63,6 +63,7 @@ from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER
 from trilogue.durable.bookkeeping.event_expiry import expire_events
 from trilogue.durable.bookkeeping.kept_outcomes import release_kept
 from trilogue.durable.bookkeeping.parked_list import retry_parked, review_parked
+from trilogue.durable.bookkeeping.suspended_list import SuspendedList
 from trilogue.durable.catalogue.publishing import check_class_names, publish_classes
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.resources import Resources, opened
@@ -126,6 +127,7 @@ _Read = ReadMessagesEffect | SearchMessagesEffect
 REVIEW_FIRST_S: Final = 15.0
 LONG_AWAIT_US: Final = 60_000_000  # Such an actor may have slept, so its caller's running time begins again.
 REVIEW_S: Final = 600.0
+SUSPENDED_REVIEW_S: Final = 10.0
 _CLAIMS_FIRST: Final = Claiming.FIRST  # A global is faster to read than an enum's attribute.
 _live_tokens: set[bytes] = set()  # The claim tokens of this process's running workers.
 
@@ -359,6 +361,7 @@ class _PartitionWorker:
         self._later_calls: deque[CallHandlerEffect] = deque()  # Of sessions that are not prompt.
         self._sends = Sends(self._send, self._written)
         self._events = EventWriters(self, names)
+        self._suspended = SuspendedList(access, names)
         self._turns = worker.turns
         self._has_turn = False
         self._is_scheduled = self._has_ended = False
@@ -489,7 +492,11 @@ class _PartitionWorker:
                     await review_parked(self._access, self._names)
                     await release_kept(self._access, self._names)
                     await expire_events(self._access, self._names)
-            await asyncio.sleep(REVIEW_S)
+            end_s = self._loop.time() + REVIEW_S
+            while (left_s := end_s - self._loop.time()) > 0:
+                if self._dispatcher.shares & 1:
+                    await self._suspended.review()
+                await asyncio.sleep(min(left_s + 0.001, SUSPENDED_REVIEW_S))
 
     async def _poll_feed(self, above: int | None) -> Any:
         link, slot = self._access.links.link(self._access.log), self._worker.slot
@@ -621,8 +628,7 @@ class _PartitionWorker:
         elif isinstance(effect, CheckCommitEffect):
             self._checks.add(effect.handled.session, effect)
         elif isinstance(effect, WriteCheckpointEffect):  # That of a former partition goes to its ended log, and fails.
-            notify = partial(self._written, effect)
-            self._access.writes.post(self._access.log, effect.session, WRITER, effect.number, [effect.body], notify)
+            self._write_checkpoint(effect)
         elif isinstance(effect, WriteBookmarksEffect):
             self.tasks.spawn(self._write_bookmarks(effect), "trilogue-bookmarks")
         elif isinstance(effect, WarnEffect):
@@ -646,6 +652,19 @@ class _PartitionWorker:
             access, names = self._partition_of(handled.session)
             session = names.renamed(session)
         access.writes.post(access.layout.log_of(session), session, sender_id, first_n, bodies, partial(notify, send))
+
+    def _write_checkpoint(self, write: WriteCheckpointEffect) -> None:
+        access, notify = self._access, partial(self._written, write)
+        post = partial(access.writes.post, access.log, write.session, WRITER, write.number, [write.body], notify)
+
+        async def list_first() -> None:
+            await self._suspended.add(write.suspended)
+            post()
+
+        if write.suspended:
+            self.tasks.spawn(list_first(), "trilogue-suspended")
+        else:
+            post()
 
     async def _write_bookmarks(self, write: WriteBookmarksEffect) -> None:
         sender_id = sender_id_of(BOOKMARK_SENDER, secrets.token_hex(16))

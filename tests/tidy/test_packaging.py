@@ -137,6 +137,7 @@ def test_cluster_exports_exactly_the_public_names() -> None:
         "TerminalError",
         "DeadLetter",
         "RebuildReport",
+        "UnfinishedCall",
         "import_messages",
         "ImportReport",
         "read_only",

@@ -1,9 +1,9 @@
-"""`trilogue call`, `result`, `state`, `timeline` and `classes`. Results and states are printed as JSON."""
+"""`trilogue call`, `result`, `state`, `timeline`, `calls` and `classes`. Results and states are printed as JSON."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -11,7 +11,8 @@ from trilogue.actors.printable import printable_block
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.cli.commands.declaring import Commands
 from trilogue.cli.commands.options import Address, Data, Json, flag, named_by, option, read_standard_input, seconds_option
-from trilogue.cli.commands.output import FAILURE, end_with, json_lines
+from trilogue.cli.commands.output import FAILURE, end_with, json_lines, print_table
+from trilogue.cli.commands.sessions import local_time
 from trilogue.cluster.locate import locate
 from trilogue.cluster.terminal import json_text, reporting_interruption, run, shell_command_line, write_lines
 
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from trilogue.durable.catalogue.entries import ClassDescription, Schema
 
 app = Commands()
+WAITS_SHOWN_MAX: Final = 3
 
 ClassName = Annotated[str, typer.Argument(metavar="CLASS", help="The actor's class.")]
 ActorId = Annotated[str, typer.Argument(metavar="ID", help="The actor's id.")]
@@ -114,6 +116,27 @@ def timeline(
     end_with(found, json, timeline_lines(found, named_by(address, data)))
 
 
+@app.command(help="List the first unfinished call of each actor, and what it waits for.")
+def calls(
+    class_name: Annotated[str | None, typer.Argument(metavar="[CLASS]", help="Only this class.")] = None,
+    status: Annotated[
+        str | None, option("STATUS", "Only waiting, running, hung, suspended, failing, parked or paused calls.", "--status")
+    ] = None,
+    waits_for: Annotated[
+        str | None, option("KIND[:NAME]", "Only calls that wait for a signal, sleep or actor, such as signal:approval.")
+    ] = None,
+    limit: Annotated[int, option("N", "Print at most N calls.", min=1, max=1_000_000)] = 100,
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    from trilogue.cli.operations import actor_calls
+
+    with reporting_interruption("listing the calls"):
+        report = run(actor_calls.calls(locate(address, data), class_name, status, waits_for, limit))
+    end_with(report, json, _print_calls if report["calls"] else "no unfinished call matches")
+
+
 @app.command(help="List the actor classes and their methods. --json includes the JSON Schemas.")
 def classes(
     class_name: Annotated[str | None, typer.Argument(metavar="[CLASS]", help="Only this class.")] = None,
@@ -145,6 +168,18 @@ def _end_call(report: dict[str, Any], json: bool, fetch_command: Callable[[int],
         lines = [f"trilogue: {report['timeout']}{fetch}"]
     write_lines(*lines, stderr=True)
     raise typer.Exit(FAILURE)
+
+
+def _print_calls(report: dict[str, Any]) -> None:
+    def row(one: dict[str, Any]) -> tuple[bool, list[object]]:
+        waits = ", ".join(one["waits_for"][:WAITS_SHOWN_MAX]) + (", …" if one["waits_for"][WAITS_SHOWN_MAX:] else "")
+        times = (one[key] and local_time(1000 * one[key]) for key in ("at_ms", "due_ms"))
+        cells = [one["class"], one["id"], one["seq"], one["method"], one["status"], waits, *times, one["queued"]]
+        return one["status"] not in ("hung", "failing", "parked"), cells
+
+    print_table(("class", "id", "seq", "method", "status", "waits for", "stored", "due", "queued"), map(row, report["calls"]))
+    if report["more"]:
+        write_lines("more calls match: raise --limit")
 
 
 def _lines_of(described: ClassDescription) -> list[str]:

@@ -231,7 +231,10 @@ def _hung_in_words(group: str, hung: HungSession, named: Sequence[object]) -> li
     if hung.get("blocks_worker"):
         advice = f"if it does not end, `{pause}` and restart the worker; then `resume` or `skip` the session"
         return [(f"{heading} blocking {since}", "red"), (f"          {advice}", None)]
-    return [(f"{heading} running on {since}", "yellow"), (f"          if that is too long, `{skip}`; or `{pause}`", None)]
+    return [
+        (f"{heading} running without progress on {since}", "yellow"),
+        (f"          if that is too long, `{skip}`; or `{pause}`", None),
+    ]
 
 
 def _parked_in_words(group: str, parked: ParkedSession, named: Sequence[object]) -> list[tuple[str, str | None]]:

@@ -8,7 +8,7 @@ from typer.core import TyperGroup
 
 SECTIONS: Final = {
     "Run a system": ("dev", "up", "down", "gateway"),
-    "Durable actors": ("call", "result", "state", "timeline", "classes", "handlers"),
+    "Durable actors": ("call", "result", "state", "timeline", "calls", "classes", "handlers"),
     "Messages": ("send", "send-batch", "tail", "sessions"),
     "Monitor and measure": ("status", "top", "logs", "metrics", "doctor", "bench"),
     "Copy, check and recover data": ("export", "import", "backup", "restore", "verify", "rescue"),

@@ -49,6 +49,10 @@ def _entry_lines(entry: TimelineEntry) -> Iterator[str]:
         result = f": {_text_of(step['result'])}" if step["result"] else ""
         error = f" (error: {step['error']})" if step["error"] else ""
         yield f"{_INDENT}step {step['name']} {step['status']}{result}{error}"
+    if more := entry["steps_more"]:
+        yield f"{_INDENT}omitted: {more:,} of {more + len(entry['steps']):,} steps"
+    if entry["awaited_calls"] > 1:
+        yield f"{_INDENT}{entry['awaited_calls_ended']:,} of {entry['awaited_calls']:,} awaited calls have ended"
     for signal in entry["signals"]:
         yield f"{_INDENT}signal {signal['name']} is not received yet: {_text_of(signal['value'])}"
     yield _INDENT + _outcome_text(entry)

@@ -1,4 +1,4 @@
-"""`trilogue call`, `result`, `state`, `timeline` and `classes`: work with actors through the catalogue, without their code."""
+"""`trilogue call`, `result`, `state`, `timeline`, `calls` and `classes`: work with actors without their code."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import contextlib
 import json
 import math
 from collections.abc import AsyncIterator, Awaitable, Iterator, Sequence
+from dataclasses import replace
 from typing import Any, Literal, NamedTuple
 
 from trilogue.actors.protocol.errors import CallTimeout, Forbidden, InvalidArguments, TrilogueError, Unsent, UsageError
@@ -31,6 +32,7 @@ from trilogue.durable.management import operator_commands
 from trilogue.durable.management.sleeping_calls import WaitStatus, sleeps_of
 from trilogue.durable.management.timeline.building import Timeline, timeline_of
 from trilogue.durable.management.timeline.reading import read_past
+from trilogue.durable.management.unfinished_calls import CallQuery, calls_report, unfinished_calls
 from trilogue.durable.states import MISSING_CHUNKS
 
 Mode = Literal["wait", "start", "one-way"]
@@ -130,6 +132,17 @@ async def timeline(system: LocatedSystem, class_name: str, actor_id: str, before
     async with client_of(system) as client:
         group = _group_of(await _catalogue(client), class_name)
         return timeline_of(await read_past(parts_of(client), group, session, before, limit), math.inf)
+
+
+async def calls(
+    system: LocatedSystem, only: str | None, status: str | None, waits_for: str | None, limit: int
+) -> dict[str, Any]:
+    """Report the unfinished calls of all classes, or of the one that is named."""
+    query = CallQuery({}, status, waits_for, limit + 1)
+    async with client_of(system) as client:
+        catalogue = await _catalogue(client)
+        groups = {name: _group_of(catalogue, name) for name in (catalogue.names if only is None else [only])}
+        return calls_report(await unfinished_calls(client, replace(query, classes=groups)), limit)
 
 
 async def classes(system: LocatedSystem, only: str | None) -> list[ClassDescription]:

@@ -19,6 +19,8 @@ from trilogue.client.commits.commits import SPAN_US, unpack
 
 CHECKPOINT_BYTES_MAX: Final = 960 << 10
 BOOKMARK_SENDER: Final = "bookmarks"
+ALWAYS_LISTED: Final = 1
+"""The `Checkpoint.listed_since` of a new group."""
 
 
 class CheckpointPart(NamedTuple):
@@ -48,6 +50,7 @@ class Checkpoint(NamedTuple):
     begin: int  # The group ignores all frames up to this number.
     parts: Sequence[CheckpointPart] = ()
     bookmarked_span: int = 0  # No later span has bookmarks that this checkpoint needs.
+    listed_since: int = 0  # From this checkpoint on, all writers have kept the ``suspended_list``. 0 if this one's has not.
 
     def parts_for(self, shares: int, number: int) -> list[CheckpointPart]:
         """Return the parts that have any of these shares. `number` is this checkpoint's."""
@@ -73,6 +76,7 @@ class Checkpoint(NamedTuple):
             own.begin,
             parts,
             max(self.bookmarked_span, own.bookmarked_span),
+            self.listed_since or number + 1,
         )
 
 

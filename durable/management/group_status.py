@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import sys
 from collections.abc import Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
@@ -25,7 +27,7 @@ from trilogue.durable.management.sleeping_calls import Sleep, sleeps_of
 from trilogue.durable.workers.notices import pattern_conflict, read_notices
 
 HUNG_S: Final = 10
-"""A call that has been running for this long is reported as hung."""
+"""A running call that has made no progress (``sleeping_calls``) for this long is reported as hung."""
 ENTRIES_PER_PARKED_MAX: Final = 10
 """A bounded status reads at most this many entries per wanted session, because listed sessions may have resumed."""
 SCAN_RUNS: Final = 4_000
@@ -33,7 +35,10 @@ SCAN_RUNS: Final = 4_000
 
 
 class BacklogStatus(TypedDict):
-    """The messages that wait for a group, except in sleeping sessions. If `exact` is false, the counts are lower bounds."""
+    """The messages that wait for a group, except in sleeping sessions, and except long calls that make progress.
+
+    If `exact` is false, the counts are lower bounds.
+    """
 
     sessions: int
     messages: int
@@ -57,7 +62,7 @@ class ParkedSession(TypedDict):
 
 
 class HungSession(TypedDict):
-    """A session whose call has been running for at least `HUNG_S`. The call is message `seq` or `timer`, if that is known."""
+    """A session whose call has made no progress for `HUNG_S`. The call is message `seq` or `timer`, if that is known."""
 
     session: str
     seq: int | None
@@ -173,7 +178,7 @@ class _PartitionSurvey:
         heads = await self._access.heads(sessions)
         commits = await commits_of(self._access, self._names, sessions)
         now_us, firsts = wall_us(), list[SeqRange]()
-        slow = {session: commit for session, commit in commits.items() if _may_sleep(commit, now_us)}
+        slow = {session: commit for session, commit in commits.items() if may_sleep(commit, now_us)}
         sleeps = await sleeps_of(self._access, self._names.group, slow, now_us)
         for session, head in heads.items():
             sleep = sleeps.get(session, Sleep())
@@ -181,9 +186,10 @@ class _PartitionSurvey:
                 continue
             begins_after = self._begins_after.get(session)
             commit = commits.get(session) or HandlerCommit(head if begins_after is None else begins_after)
-            if waiting := max(0, head - commit.cursor):
-                firsts.append(SeqRange(session, commit.cursor, commit.cursor + 1))
-                self.behind["messages"] += waiting
+            waiting = max(0, head - commit.cursor)
+            if (served := commit.cursor + self._is_progressing(commit, sleep, now_us)) < head:
+                firsts.append(SeqRange(session, served, served + 1))
+                self.behind["messages"] += head - served
             if commit.parked is not None:
                 self.parked[session] = _parked_session(session, commit.parked, commit.cursor, waiting, now_us)
             if (hung := self._hung_session(session, commit, sleep, waiting, now_us)) is not None and hung["for_s"] >= HUNG_S:
@@ -193,11 +199,17 @@ class _PartitionSurvey:
         oldest = await _oldest(self._access, firsts, now_us)
         behind["oldest_s"], behind["oldest"] = max((behind["oldest_s"], behind["oldest"]), oldest)
 
+    def _is_progressing(self, commit: HandlerCommit, sleep: Sleep, now_us: int) -> bool:
+        """Return whether the next message is a long call that makes progress."""
+        if (claim := commit.claim) is None or claim.worker not in self.workers or commit.steps_timer:
+            return False
+        return sleep.stalled_s(claim, now_us) < HUNG_S <= (now_us - claim.since_us) / 1e6
+
     def _hung_session(self, session: str, commit: HandlerCommit, sleep: Sleep, waiting: int, now_us: int) -> HungSession | None:
         """Describe the session's running call, if it has one. A call that blocks its worker cannot write a claim."""
         claim, blocking = commit.claim, self._blocking.get(session)
         if claim is not None and claim.worker in self.workers and sleep.wait is None:
-            worker, for_s = claim.worker, (now_us - max(claim.since_us, sleep.woken_us)) / 1e6
+            worker, for_s = claim.worker, sleep.stalled_s(claim, now_us)
         elif blocking is not None:
             worker, for_s = blocking["worker"], blocking["for_s"]
         else:
@@ -209,9 +221,9 @@ class _PartitionSurvey:
         return found
 
 
-def _may_sleep(commit: HandlerCommit, now_us: int) -> bool:
-    """Return whether to ask if the commit's event is sleeping. That may take reads, which a recent claim is not worth."""
-    return bool(commit.steps) and (commit.claim is None or now_us - commit.claim.since_us >= HUNG_S * 1e6)
+def may_sleep(commit: HandlerCommit, now_us: int) -> bool:
+    """Return whether to ask if the commit's event is sleeping. That may take reads, which recent progress is not worth."""
+    return bool(commit.steps) and (commit.claim is None or Sleep().stalled_s(commit.claim, now_us) >= HUNG_S)
 
 
 def _running_event(commit: HandlerCommit, waiting: int, now_us: int) -> tuple[int | None, str | None]:
@@ -255,12 +267,13 @@ def _parked_session(session: str, parked: Parked, cursor: int, waiting: int, now
 
 
 async def unfinished(
-    access: PartitionAccess, names: GroupSessionNames, sessions_max: int | None = None
+    access: PartitionAccess, names: GroupSessionNames, sessions_max: int | None = None, *, patterns: Sequence[str] = ()
 ) -> tuple[dict[str, int | None], bool]:
     """Return the sessions that a new worker would check, and whether that list is complete.
 
     As in `Checkpoint.busy`, each session maps to the seq just before the first message that was seen in it. With
     `sessions_max`, the log is read in small steps, and only that many sessions are returned, the busy ones first.
+    With `patterns`, the log is searched only for those, and to its end, however long that takes.
     """
     [(_, body)] = await access.newest([names.checkpoints])
     checkpoint, upto = checkpoint_of(body, wall_us()), await access.committed()
@@ -269,16 +282,18 @@ async def unfinished(
     clock = asyncio.get_running_loop().time
     end_s = clock() + access.limits.status_ms / 1000
     most = min(sessions_max or access.limits.status_sessions_max, access.limits.status_sessions_max)
+    if patterns:
+        end_s, most = math.inf, sys.maxsize
     bookmarked = await _bookmarked(access, names, checkpoint)
     found |= {session: None for session in bookmarked[:most] if session not in found}
-    step = 4 if sessions_max else upto
+    step = 4 if sessions_max or patterns else upto
     while frame < upto and len(found) < most and clock() < end_s:
         frame, runs = await access.frames(frame, min(upto, frame + step))
-        if sessions_max:
+        if sessions_max or patterns:
             step = max(1, min(4 * step, step * SCAN_RUNS // (len(runs) + 1), upto))
         for _, session, _, _, first_seq, *_ in runs:
             is_new = found.get(session) is None and not session.startswith(HIDDEN)
-            if is_new and any(matches(session, pattern) for pattern in checkpoint.patterns):
+            if is_new and any(matches(session, pattern) for pattern in patterns or checkpoint.patterns):
                 found[session] = first_seq - 1
     if sessions_max and len(found) > sessions_max:
         return dict(islice(found.items(), sessions_max)), False

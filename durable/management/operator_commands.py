@@ -73,7 +73,7 @@ async def _remove(client: Client, group: str, partitions: list[Partition]) -> in
         await trim_all(access, names.all_kept_outcomes)
         await trim_all(access, names.all_alarms)
         notices = [] if names.partition else [names.workers]
-        heads = await access.heads([names.checkpoints, names.parked, names.takeovers, *notices])
+        heads = await access.heads([names.checkpoints, names.parked, names.suspended, names.scans, names.takeovers, *notices])
         if not await access.write_next(names.checkpoints, heads[names.checkpoints] + 1, REMOVED):
             raise UsageError(f"a worker of {group} has started meanwhile: stop it, and remove the group again")
         for session, head in heads.items():

@@ -4,6 +4,8 @@
 2. An event in a worker's memory sleeps if its journal has open requests, and each is a wait that is not due, or a call to an
    actor that sleeps. Work outside of steps leaves no trace, so it cannot be seen beside such a request.
 3. If a journal or a commit cannot be read within the bounds, the event does not count as sleeping.
+4. An event makes *progress* when it wakes, when a step returns, and when an awaited call begins, ends or makes progress.
+   Of many awaited actors, only the first are asked, unless all of those sleep.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from trilogue.actors.protocol.errors import Forbidden
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.client.commits import record_io
 from trilogue.client.commits.chunked_log import manifest_of
-from trilogue.client.commits.commits import NO_LOGS, HandlerCommit, listed_seqs, unpack
+from trilogue.client.commits.commits import NO_LOGS, Claim, HandlerCommit, listed_seqs, unpack
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.signals import LISTED_NAMES_MAX
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of
@@ -28,8 +30,12 @@ from trilogue.durable.replay.waits import wait_named_by
 from trilogue.durable.workers.long_calls import is_due
 
 DEPTH_CALLS_MAX: Final = 16
+FIRST_CALLS_MAX: Final = 64
 JOURNAL_READ_BYTES_MAX: Final = 4 << 20
 JOURNALS_AT_ONCE_MAX: Final = 16
+GROWING_US: Final = 3_000_000
+GROWING_JOURNAL_BYTES_MAX: Final = 256 << 10
+"""A larger journal is not read within `GROWING_US` of its last entry, because its event is most likely working."""
 
 
 class WaitStatus(TypedDict):
@@ -47,6 +53,11 @@ class Sleep(NamedTuple):
 
     wait: WaitStatus | None = None
     woken_us: int = 0
+    progress_us: int = 0  # The latest `Claim.progress_us` of any of them.
+
+    def stalled_s(self, claim: Claim, now_us: int) -> float:
+        """Return for how long the event with this claim has made no progress (rule 4)."""
+        return (now_us - max(claim.since_us, claim.progress_us, self.woken_us, self.progress_us)) / 1e6
 
 
 class _Actor(NamedTuple):
@@ -54,7 +65,7 @@ class _Actor(NamedTuple):
     session: str
 
 
-class _OpenRequests(NamedTuple):
+class OpenRequests(NamedTuple):
     """The requests of a journal that have no outcome."""
 
     is_working: bool  # Whether any is a step, or a wait that is due.
@@ -85,22 +96,33 @@ class _Search:
         found |= {actor: _of_suspended(one, self._now_us) for actor, one in begun.items() if one.suspension is not None}
         in_memory = [actor for actor, one in begun.items() if one.suspension is None]
         opened = await asyncio.gather(*(self._open_requests(actor, commits[actor]) for actor in in_memory))
-        awaited = {session for one in opened if not one.is_working for session, _ in one.calls}
-        children = await self._commits_of(awaited) if awaited and depth < DEPTH_CALLS_MAX else {}
-        sleeps = await self.sleeps(children, depth + 1) if children else {}
-        by_session = {actor.session: (one.cursor, sleeps[actor]) for actor, one in children.items()}
-        return found | {actor: _of_running(one, by_session) for actor, one in zip(in_memory, opened, strict=True)}
+        children = await self._children({session for one in opened for session, _ in one.calls[:FIRST_CALLS_MAX]}, depth)
+        undecided = (
+            one
+            for one in opened
+            if not one.is_working and all(child.wait for child in _awaited(one.calls[:FIRST_CALLS_MAX], children).values())
+        )
+        children |= await self._children({name for one in undecided for name, _ in one.calls} - children.keys(), depth)
+        return found | {actor: _of_running(one, commits[actor], children) for actor, one in zip(in_memory, opened, strict=True)}
 
-    async def _open_requests(self, actor: _Actor, commit: HandlerCommit) -> _OpenRequests:
+    async def _children(self, sessions: Collection[str], depth: int) -> dict[str, tuple[int, Sleep]]:
+        """Return the cursor and the `Sleep` of each of these awaited actors."""
+        commits = await self._commits_of(sessions) if sessions and depth < DEPTH_CALLS_MAX else {}
+        sleeps = await self.sleeps(commits, depth + 1) if commits else {}
+        return {actor.session: (one.cursor, sleeps[actor]) for actor, one in commits.items()}
+
+    async def _open_requests(self, actor: _Actor, commit: HandlerCommit) -> OpenRequests:
         logs = commit.logs or NO_LOGS
         entries: Sequence[bytes] | None = logs.entries
-        if logs.journal and not entries and manifest_of(logs.journal).cost_bytes <= JOURNAL_READ_BYTES_MAX:
+        size_bytes = manifest_of(logs.journal).cost_bytes
+        if size_bytes > GROWING_JOURNAL_BYTES_MAX and commit.claim and self._now_us - commit.claim.progress_us < GROWING_US:
+            entries = ()
+        elif logs.journal and not entries and size_bytes <= JOURNAL_READ_BYTES_MAX:
             access = self._access_to(actor.session)
             async with self._reads:
                 with contextlib.suppress(Forbidden):
                     entries = await record_io.journal_of(access, access.names_of(actor.group), actor.session, commit)
-        journal = CallJournal() if logs.journal and not entries else journal_of(commit.steps, entries or ())
-        return _open_in(journal, commit, self._now_us)
+        return open_requests(commit, entries or (), self._now_us)
 
     async def _commits_of(self, sessions: Collection[str]) -> dict[_Actor, HandlerCommit]:
         found: dict[_Actor, HandlerCommit] = {}
@@ -135,7 +157,9 @@ def _of_suspended(commit: HandlerCommit, now_us: int) -> Sleep:
     return Sleep(WaitStatus(since_ms=since_us // 1000, until_ms=until_ms, sleeps=[*sleeps], signals=[*receives], actors=[]))
 
 
-def _open_in(journal: CallJournal, commit: HandlerCommit, now_us: int) -> _OpenRequests:
+def open_requests(commit: HandlerCommit, entries: Sequence[bytes], now_us: int) -> OpenRequests:
+    """Return the open requests of the commit's event. `entries` are those of its journal's log, if that could be read."""
+    journal = CallJournal() if (commit.logs or NO_LOGS).journal and not entries else journal_of(commit.steps, entries)
     is_working, waits, calls = False, dict[bytes, int](), list[tuple[str, int]]()
     omitted, seqs = listed_seqs(commit.call_seqs)
     for subject in dict.fromkeys(one.subject for one in journal.entries if one.kind in (Kind.REQUESTED, Kind.CALLED)):
@@ -150,19 +174,25 @@ def _open_in(journal: CallJournal, commit: HandlerCommit, now_us: int) -> _OpenR
         else:
             is_working = True
     woken_us = max((one.value[0] for one in journal.entries if one.kind == Kind.WOKEN), default=0)
-    return _OpenRequests(is_working, waits, calls, woken_us)
+    return OpenRequests(is_working, waits, calls, woken_us)
 
 
-def _of_running(requests: _OpenRequests, children: Mapping[str, tuple[int, Sleep]]) -> Sleep:
-    """Apply rule 2. `children` has the cursor and the `Sleep` of each awaited actor."""
+def _awaited(calls: Sequence[tuple[str, int]], children: Mapping[str, tuple[int, Sleep]]) -> dict[str, Sleep]:
     awaited: dict[str, Sleep] = {}
-    for session, seq in requests.calls:
+    for session, seq in calls:
         cursor, sleep = children.get(session, (0, Sleep()))
         if not 0 < seq <= cursor:  # The journal gets an outcome some time after the call has ended.
             awaited[session] = sleep
+    return awaited
+
+
+def _of_running(requests: OpenRequests, commit: HandlerCommit, children: Mapping[str, tuple[int, Sleep]]) -> Sleep:
+    """Apply rules 2 and 4."""
+    awaited = _awaited(requests.calls, children)
+    progress_us = max([commit.claim.progress_us if commit.claim else 0, *(one.progress_us for one in awaited.values())])
     woken_us = max([requests.woken_us, *(one.woken_us for one in awaited.values())])
     if requests.is_working or not (awaited or requests.waits) or any(one.wait is None for one in awaited.values()):
-        return Sleep(woken_us=woken_us)
+        return Sleep(None, woken_us, progress_us)
     named = [*dict.fromkeys(map(wait_named_by, requests.waits))]
     wait = WaitStatus(
         since_ms=None,
@@ -171,4 +201,4 @@ def _of_running(requests: _OpenRequests, children: Mapping[str, tuple[int, Sleep
         signals=[name for is_sleep, name in named if not is_sleep][:LISTED_NAMES_MAX],
         actors=[*awaited][:LISTED_NAMES_MAX],
     )
-    return Sleep(wait, woken_us)
+    return Sleep(wait, woken_us, progress_us)

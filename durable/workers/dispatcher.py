@@ -103,7 +103,15 @@ from trilogue.durable.workers.effects import (
 from trilogue.durable.workers.failures import Failures
 from trilogue.durable.workers.imports import displaced_writes, pause_before
 from trilogue.durable.workers.log_keeper import parked_without_log, with_cached_timers
-from trilogue.durable.workers.long_calls import first_stopped, is_due, is_late, kept_message, overtakes_stop, precede
+from trilogue.durable.workers.long_calls import (
+    first_stopped,
+    has_progressed,
+    is_due,
+    is_late,
+    kept_message,
+    overtakes_stop,
+    precede,
+)
 from trilogue.durable.workers.next_commits import commit_after, has_run_cancelled, passing_deleted, starting_after, with_callers
 from trilogue.durable.workers.partition_progress import NEVER, PartitionProgress
 from trilogue.durable.workers.pending_events import (
@@ -421,6 +429,8 @@ class Dispatcher:
             self._block(handled, Phase.CHECKING, CheckCommitEffect(handled, claim))
             return True
         if commit.suspension is not None and not is_due(commit, self.now_us):
+            if handled.handler.runner is not None:
+                self.progress.suspended.add(handled.session)
             if commit.suspension.due_us and not commit.alarm_us:
                 self._commit(handled, commit)
             return handled.is_blocked or handled.delay_ms > 0
@@ -790,7 +800,9 @@ class Dispatcher:
             self.effects.append(ResumeCallEffect(waiter, True))
         else:
             deaths = deaths_of(handled, last) if result.is_claim else 0
-            claim = Claim(self._worker, self._token, handled.called_us, deaths, handled.claims.expired == handled.number)
+            progress_us = self.now_us if has_progressed(last, result) else last.claim.progress_us if last.claim else 0
+            is_seized = handled.claims.expired == handled.number
+            claim = Claim(self._worker, self._token, handled.called_us, deaths, is_seized, progress_us)
             parked = last.parked if cursor == last.cursor else None
             self._commit(handled, commit._replace(parked=parked, claim=claim), sends, waiter)
 

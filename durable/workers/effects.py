@@ -365,6 +365,7 @@ class WriteCheckpointEffect(NamedTuple):
     number: int
     body: bytes
     trims: list[TrimSessionEffect]  # Of the alarms that are obsolete once the checkpoint is stored.
+    suspended: Sequence[str] = ()  # These sessions must first be added to the ``suspended_list``.
 
 
 class WriteBookmarksEffect(NamedTuple):

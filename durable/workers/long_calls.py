@@ -17,8 +17,8 @@ from collections.abc import Sequence
 from trilogue.client.commits.commits import NO_LOGS, HandlerCommit, Parked
 from trilogue.client.commits.signals import STOP, CallSignal, Timeouts, remaining, with_taken
 from trilogue.durable.call_machine import WaitReport
-from trilogue.durable.replay.inline_form import journal_of
-from trilogue.durable.replay.journal import KeptMessage, Kind
+from trilogue.durable.replay.inline_form import CALLS, journal_of
+from trilogue.durable.replay.journal import KeptMessage, Kind, entry_of
 from trilogue.durable.workers.effects import CallResult, HandledSession
 from trilogue.durable.workers.pending_events import next_message
 
@@ -28,6 +28,13 @@ def is_due(commit: HandlerCommit, now_us: int) -> bool:
     assert commit.suspension is not None
     signals = 0 if commit.steps_timer else sum(one.seq == commit.cursor + 1 for one in commit.signals)
     return 0 < commit.suspension.due_us <= now_us or signals > commit.suspension.seen
+
+
+def has_progressed(last: HandlerCommit, result: CallResult) -> bool:
+    """Return whether the result records a step's result, an awaited call or its outcome. A log also shows a wait's end."""
+    if result.journal:
+        return any(entry_of(one).kind in (Kind.RETURNED, Kind.CALLED, Kind.WOKEN) for one in result.journal)
+    return len(result.steps) > max(1, len(last.steps)) or result.steps.get(CALLS) != last.steps.get(CALLS)
 
 
 def with_signals(commit: HandlerCommit, last: HandlerCommit, report: WaitReport | None) -> HandlerCommit:

@@ -107,6 +107,8 @@ class PartitionProgress:
         # The checkpoint load or write that is in flight. Responses to any other are ignored.
         self._checkpointing: Effect | None = None
         self._bookmarked: set[str] = set()  # The unfinished sessions that have a bookmark in `_span`.
+        self.suspended: set[str] = set()  # The actors that the next checkpoint adds to the ``suspended_list``.
+        self._listed_since = 0
         # timer wake-ups
         self._alarms: list[Alarm] = []  # A heap.
         self._span = 0
@@ -244,6 +246,7 @@ class PartitionProgress:
         self._checkpoints = number
         self._checkpoint_us = self._sessions.now_us
         self.begin = newest.begin
+        self._listed_since = newest.listed_since or number + 1
         self.frame = min(part.frame if {*self._patterns} <= {*part.patterns} else self.begin for part in parts)
         span = min(part.span for part in parts)
         self._load_alarms(span, span)
@@ -305,7 +308,8 @@ class PartitionProgress:
                 return
             busy = {session: seq for session, seq in busy.items() if session not in preceded}
             frame = min([frame, *preceded.values()])
-        checkpoint = Checkpoint(frame, self._span, busy, self._patterns, self.begin, (), self._span if self._bookmarked else 0)
+        bookmarked_span = self._span if self._bookmarked else 0
+        checkpoint = Checkpoint(frame, self._span, busy, self._patterns, self.begin, (), bookmarked_span, self._listed_since)
         if newest is not None:
             checkpoint = newest.merged(checkpoint, sessions.shares, number)
         self._checkpoint_us = sessions.now_us
@@ -317,7 +321,8 @@ class PartitionProgress:
         trims: list[TrimSessionEffect] = []
         if checkpoint.frame >= self._held_frame and checkpoint.span >= self._held_span:
             trims, self._held = self._held, []
-        self._checkpointing = WriteCheckpointEffect(self._names.checkpoints, number + 1, body, trims)
+        self._checkpointing = WriteCheckpointEffect(self._names.checkpoints, number + 1, body, trims, sorted(self.suspended))
+        self.suspended.clear()
         self.has_changed = False
         sessions.effects.append(self._checkpointing)
 
@@ -399,6 +404,7 @@ class PartitionProgress:
             self.take_alarms(run)
 
     def _fire(self, alarm: Alarm) -> None:
+        self.has_changed = True  # Only a checkpoint shows operators that a timer's event has begun.
         # A bookmarked session had a commit. If that is gone, the session was forgotten, and all its messages are new.
         self._sessions.fire_alarm(alarm.due_us, alarm.session, 0 if alarm.is_bookmark else None)
 

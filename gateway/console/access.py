@@ -2,7 +2,7 @@
 
 1. The right to read a session shows its messages, and an actor's calls with their outcomes and events.
 2. States, schedules, steps, waits, signals and tracebacks also need the right to read the actor's commits, which contain them.
-3. The system's health needs the right to watch.
+3. The system's health and the list of unfinished calls need the right to watch.
 4. An *operator* of a session may watch the system, and may trim that session. Such a token could delete the calls anyway.
 5. A browser may use the console's routes only from the console's own origin, even if the gateway allows others.
 """

@@ -21,6 +21,7 @@ from trilogue.client.parts import ClientParts
 from trilogue.durable.bookkeeping.parked_list import commits_of
 from trilogue.durable.catalogue.entries import Catalogue
 from trilogue.durable.management.timeline.reading import read_page, read_past
+from trilogue.durable.management.unfinished_calls import CallQuery, calls_report, unfinished_calls
 from trilogue.gateway.actor_calls import ActorRoutes
 from trilogue.gateway.authentication import AdmittedRequest
 from trilogue.gateway.console import access, actions, call_events, views
@@ -33,6 +34,7 @@ PAGE_ENTRIES_MAX: Final = 200
 STATE_BYTES_MAX: Final = 256 << 10
 """A state whose change log is larger is loaded only on request, because a page polls for it."""
 LARGE_STATE_BYTES_MAX: Final = 128 << 20
+LISTING_S_MAX: Final = 20.0
 _DECODING_S: Final = 4 * INLINE_S_MAX
 Route = Callable[[AdmittedRequest], Awaitable[HttpResponse]]
 
@@ -48,12 +50,14 @@ class ConsoleRoutes:
         self._has_keys = has_keys
         self._system = SystemView(client, tasks, has_keys)
         self._large_state = asyncio.Lock()
+        self._listing = asyncio.Lock()
         self._reads: dict[str, Route] = {
             "me": self._me,
             "system": self._health,
             "doctor": self._findings,
             "classes": self._classes,
             "marks": self._marks,
+            "calls": self._calls,
             "timeline": self._timeline,
             "events": self._events,
             "state": self._state,
@@ -98,6 +102,24 @@ class ConsoleRoutes:
         sessions = [session_of(class_name, one) for one in ids]
         await call.access.require("read", sessions)
         return json_response({"marks": await _read_marks(self._parts, await self._actors.group_of(class_name), sessions)})
+
+    async def _calls(self, call: AdmittedRequest) -> HttpResponse:
+        """Respond with the unfinished calls of those actors whose commits the member may read."""
+        access.check_may_watch(call.rights)
+        query = dict(query_of(call.request, ("class", "status", "waits_for")))
+        catalogue = await self._actors.current_catalogue()
+        classes = {name: catalogue.group_of(name) for name in catalogue.names if query.get("class", name) == name}
+        await call.access.refresh()
+
+        def may_see(group: str, session: str) -> bool:
+            return call.access.may("read", session) and self._may_read_commits(call, group, session)
+
+        wanted = CallQuery(classes, query.get("status"), query.get("waits_for"), PAGE_ENTRIES_MAX + 1, may_see)
+        try:
+            async with asyncio.timeout(LISTING_S_MAX), self._listing:
+                return json_response(calls_report(await unfinished_calls(self._client, wanted), PAGE_ENTRIES_MAX))
+        except TimeoutError:
+            return problem(503, "the calls could not be listed in time: use `trilogue calls`")
 
     async def _timeline(self, call: AdmittedRequest) -> HttpResponse:
         query = dict(query_of(call.request, ("class", "id", "before", "limit")))

@@ -21,7 +21,7 @@ from trilogue.client.values.collections.stored import EMPTY_DICT, EMPTY_LIST, PU
 from trilogue.durable.catalogue.entries import Catalogue
 from trilogue.durable.management.timeline.building import TimelineEntry, timeline_of
 from trilogue.durable.management.timeline.reading import ActorPast, Page
-from trilogue.durable.management.timeline.values import summary_of, value_of
+from trilogue.durable.management.timeline.values import steps_of, summary_of, value_of
 from trilogue.gateway.responses import HttpResponse, json_response
 
 VALUE_BYTES_MAX: Final = 4 << 10
@@ -64,7 +64,8 @@ def timeline_response(past: ActorPast, limit: int, has_internals: bool, may_oper
 def _without_internals(entry: TimelineEntry) -> TimelineEntry:
     """Keep an error only if it is the call's outcome, which its caller can fetch too."""
     error = entry["error"] if entry["is_answered"] and entry["result"] is None else None
-    shown: TimelineEntry = {**entry, "steps": [], "wait": None, "signals": [], "error": error and {**error, "traceback": ""}}
+    shown: TimelineEntry = {**entry, **steps_of({}, 0), "wait": None, "signals": []}
+    shown["error"] = error and {**error, "traceback": ""}
     return {**shown, "method": None, "arguments": {}, "detail": "", "caller": ""} if entry["kind"] == "deleted" else shown
 
 

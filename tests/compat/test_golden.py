@@ -792,6 +792,8 @@ def test_a_suspended_call_keeps_its_timeouts_and_signals_and_takes_none_twice(tr
     """The release has stored the first approval as JSON, but had no worker for it."""
     handle = handle_of(travels, id, "approve")
     if id == "unapproved":
+        [listed] = travels.report("calls", "Trip", "--waits-for", "signal:approval")["calls"]
+        assert (listed["id"], listed["method"], listed["seq"]) == (id, "approve", 1)
         assert handle.signal("price", Decimal("9.50"), key="offer")
         assert handle.signal("missed")
         assert handle.signal("approval", False)

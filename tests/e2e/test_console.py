@@ -460,6 +460,23 @@ class TestLongCalls:
         expect(call.locator(".events li").last).to_have_text('"paying"')
         expect(call.get_by_role("button")).to_have_count(0)
 
+    def test_a_search_by_its_signal_leads_to_an_unfinished_call(self, page, gateway, client, order, order_id):
+        name = f"{order_id} {MARKUP}"
+        order.refund.start(name)
+        client.actor(Order, f"{order_id}-other").refund.start("other")
+        visit_order(page, gateway, order_id)
+        page.get_by_role("link", name="Calls", exact=True).click()
+        page.get_by_label("Class").select_option("Order")
+        page.get_by_label("Waits for").fill(f"signal:{name}")
+        page.get_by_role("button", name="Search").click()
+        expect(page.locator("tbody tr")).to_have_count(1)
+        expect(page.locator("tbody tr")).to_contain_text(f"#1 refundsuspendedsignal:{name}")
+        expect(page.get_by_label("Class")).to_have_value("Order")
+        assert page.locator("main img, #planted").count() == 0
+        page.screenshot(path="/tmp/hB.png")
+        page.get_by_role("link", name=f"Order/{order_id}").click()
+        expect(page.locator("#status")).to_have_text("suspended")
+
     def test_an_operator_stops_a_suspended_call_that_has_lost_its_message(self, page, keyed_gateway, client, order, order_id):
         handle = order.refund.start(lines=1_000)
         visit_order(page, keyed_gateway, order_id)

@@ -39,6 +39,10 @@ class Order:
     async def delegate(self, ctx: Context) -> str | None:
         return await ctx.actor(Order, "child").approve()
 
+    async def spread(self, ctx: Context, count: int) -> None:
+        await asyncio.gather(*(ctx.actor(Order, "part").note("") for _ in range(count)))
+        await ctx.receive("approval")
+
     async def nap(self, ctx: Context, seconds: float) -> str:
         await ctx.sleep("nap", seconds)
         return "rested"
@@ -63,6 +67,24 @@ def start(data, **options):
 def until_suspended(trilogue, *keys):
     for key in keys:
         eventually(lambda: trilogue("timeline", "Order", key, "--json")["status"] == "suspended", DEADLINE_S, f"{key} sleeps")  # noqa: B023
+
+
+def test_commands_list_unfinished_calls_as_text_and_count_what_they_omit(tmp_path, trilogue):
+    with start(tmp_path / "data"), app.start(), SyncClient("ann") as client:
+        assert trilogue("calls") == (0, "no unfinished call matches\n")
+        client.actor(Order, "17").approve.start(ODD_NAME)
+        client.actor(Order, "job").spread.start(210)
+        until_suspended(trilogue, "17", "job")
+
+        code, text = trilogue("calls", "--limit", "1")
+        assert re.search(r"Order +17 +1 +approve +suspended +signal:approval \\x1b\[2J\\u202e .*\nmore calls", text), text
+        assert (code, "\x1b" in text) == (0, False)
+        [call] = app.calls(client, waits_for="signal:approval")
+        row = {"class": "Order", "id": "job", "seq": 1, "method": "spread", "status": "suspended", "queued": 0, "due_ms": None}
+        row |= {"waits_for": ["signal:approval"], "at_ms": pytest.approx(1000 * call.stored_at.timestamp(), abs=1)}
+        assert trilogue("calls", "Order", "--waits-for", "signal:approval", "--json") == {"calls": [row], "more": False}
+        assert [trilogue("calls", *words)[0] for words in (["Ordre"], ["--status", "late"])] == [2, 2]
+        assert re.search("omitted: 11 of 211 steps\n +210 of 210 awaited calls", trilogue("timeline", "Order", "job")[1])
 
 
 def test_commands_show_a_wait_as_text_report_no_backlog_and_stop_the_call(tmp_path, trilogue):

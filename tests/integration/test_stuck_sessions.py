@@ -92,9 +92,9 @@ def test_a_hung_call_is_named_everywhere_and_changes_no_exit_code_of_a_status(tr
     wait_until_stuck(trilogue, hung=5)
     code, text = trilogue("status")
     assert code == 0
-    assert re.search(r"shop has 5 sessions whose call has been running for up to .*'Order/\d\\x1b\[2J' and 2 more", text)
+    assert re.search(r"shop has 5 sessions whose call has made no progress for up to .*'Order/\d\\x1b\[2J' and 2 more", text)
     code, text = trilogue("handlers", "status")
-    assert (code, text.count("at message 1: its call has been running on"), "\x1b" in text) == (0, 5, False)
+    assert (code, text.count("at message 1: its call has been running without progress on"), "\x1b" in text) == (0, 5, False)
     [finding] = findings(trilogue)
     assert "trilogue handlers status" in finding["advice"]
     found = metrics(trilogue)

@@ -26,7 +26,7 @@ from trilogue.client.commits import amending
 from trilogue.cluster import App
 from trilogue.cluster.locate import LocatedSystem, ask, connection_to
 from trilogue.durable.bookkeeping import parked_list
-from trilogue.durable.management import group_status, operator_commands
+from trilogue.durable.management import group_status, operator_commands, unfinished_calls
 from trilogue.durable.management.timeline import reading as timeline_reading
 from trilogue.durable.workers import group_start, worker
 from trilogue.testing.in_process import InProcessActors
@@ -125,7 +125,8 @@ def in_system(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
         for module in (session_actor, store_actor):
             monkeypatch.setattr(module, "settle_process", lambda: None)
         ahead_ns = time.time_ns() - monotonic_ns()
-        for module in (worker, group_start, amending, parked_list, group_status, operator_commands, timeline_reading):
+        management = group_status, operator_commands, timeline_reading, unfinished_calls
+        for module in (worker, group_start, amending, parked_list, *management):
             monkeypatch.setattr(module, "wall_us", lambda: (monotonic_ns() + ahead_ns) // 1000)
 
         async def bounded() -> None:

@@ -29,7 +29,7 @@ from trilogue.durable.management.timeline.evidence import (
 from trilogue.durable.management.timeline.reading import ActorPast
 from trilogue.durable.management.timeline.values import (
     CallSummary,
-    TimelineStep,
+    TimelineSteps,
     Value,
     arguments_of,
     result_of,
@@ -59,7 +59,7 @@ class WaitingSignal(TypedDict):
     value: Value
 
 
-class TimelineEntry(CallSummary):
+class TimelineEntry(CallSummary, TimelineSteps):
     """One call. `seq` is None for a scheduled call, whose `at_ms` is its due time. `attempts` is a lower bound."""
 
     key: str
@@ -74,7 +74,6 @@ class TimelineEntry(CallSummary):
     retry_ms: int | None
     running_s: float | None
     may_cancel: bool
-    steps: list[TimelineStep]
     wait: WaitStatus | None
     signals: list[WaitingSignal]
     is_stopping: bool  # Whether the call has a stop, and has not ended yet.
@@ -123,7 +122,7 @@ def timeline_of(past: ActorPast, value_bytes_max: float) -> Timeline:
         first_seq=page.first_seq,
         last_seq=page.last_seq,
         handled_seq=commit.cursor,
-        status=_actor_status(past),
+        status=actor_status(past),
         reason=parked.reason if parked is not None and not has_failed(parked) else "",
         has_worker=None if past.workers is None else bool(past.workers),
         schedules=[_schedule_entry(one, value_bytes_max) for one in schedules],
@@ -141,13 +140,15 @@ def _running_s(past: ActorPast) -> float | None:
     return max(0.0, (past.now_us - max(claim.since_us, past.sleep.woken_us)) / 1e6)
 
 
-def _actor_status(past: ActorPast) -> str:
+def actor_status(past: ActorPast) -> str:
+    """Return the status of the actor, which is that of its first unfinished call."""
     commit = past.commits[-1]
     if commit.parked is not None and commit.needs_operator:
         return "paused" if commit.parked.is_paused else "parked"
     if (running_s := _running_s(past)) is not None:
         is_asleep = past.sleep.wait is not None and past.blocked_s is None
-        return "hung" if running_s >= HUNG_S and not is_asleep else "running"
+        stalled_s = running_s if commit.claim is None else min(running_s, past.sleep.stalled_s(commit.claim, past.now_us))
+        return "hung" if stalled_s >= HUNG_S and not is_asleep else "running"
     if commit.suspension is not None and past.sleep.wait is not None:
         return "suspended"
     if commit.parked is not None:
@@ -233,7 +234,7 @@ class _Entries:
         self, key: EventKey, record: EventEvidence, summary: CallSummary, caller: str, at_us: int, outcome: bytes | None
     ) -> TimelineEntry:
         parked, is_current = self._commit.parked, key == self._current
-        status = record.ending or (_actor_status(self._past) if is_current else "waiting")
+        status = record.ending or (actor_status(self._past) if is_current else "waiting")
         result, error = None, error_in(record.reason)
         if outcome is not None and (failure := failure_in(outcome)) is not None:
             status = "stopped" if outcome == STOPPED_OUTCOME else "cancelled" if is_cancellation(outcome) else "failed"
@@ -244,7 +245,6 @@ class _Entries:
         has_further_attempt = status in ("succeeded", "running", "hung", "suspended") or (
             status == "failed" and outcome is not None
         )
-        steps = steps_of(record.steps, self._bytes_max, record.entries)
         wait = self._past.sleep.wait if is_current and status != "hung" else None
         signals = [one for one in self._commit.signals if one.seq == key and one.name != STOP and outcome is None]
         return TimelineEntry(
@@ -261,8 +261,7 @@ class _Entries:
             retry_ms=parked.retry_us // 1000 if status == "failing" and parked is not None else None,
             running_s=_running_s(self._past) if status in ("running", "hung") and wait is None else None,
             may_cancel=False,
-            # The outcome of the last awaited call is not recorded, so it is unknown once the event has ended.
-            steps=[{**one, "status": "done"} if record.ending and one["status"] == "waiting" else one for one in steps],
+            **steps_of(record.steps, self._bytes_max, record.entries, has_ended=record.ending is not None),
             wait=wait,
             signals=[WaitingSignal(name=one.name, value=value_of(one.value, self._bytes_max)) for one in signals],
             is_stopping=isinstance(key, int) and stop_of(key) in self._commit.signals,

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Mapping, Sequence
+from itertools import islice
 from typing import Any, Final, Literal, TypedDict
 
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage
@@ -44,6 +45,15 @@ class TimelineStep(TypedDict):
     status: Literal["succeeded", "failed", "waiting", "done"]
     result: Value | None
     error: str | None
+
+
+class TimelineSteps(TypedDict):
+    """Some of a call's steps, waits and awaited calls. The awaited calls are counted whether or not they are omitted."""
+
+    steps: list[TimelineStep]
+    steps_more: int
+    awaited_calls: int
+    awaited_calls_ended: int
 
 
 def value_of(stored: Any, bytes_max: float) -> Value:
@@ -94,12 +104,27 @@ def summary_of(call: CallMessage, bytes_max: float) -> CallSummary:
     )
 
 
-def steps_of(records: Mapping[str, bytes], bytes_max: float, entries: Sequence[bytes] = ()) -> list[TimelineStep]:
-    """Describe the last `STEPS_MAX` steps, waits and awaited calls in a commit's records, or in the `entries` of its log."""
+def steps_of(
+    records: Mapping[str, bytes], bytes_max: float, entries: Sequence[bytes] = (), *, has_ended: bool = False
+) -> TimelineSteps:
+    """Describe `STEPS_MAX` of the requests in a commit's records, or in the `entries` of its log.
+
+    Up to half of them are the first that are still open, because those hold up the call. The others are the last ones.
+    """
     journal = journal_of(records, entries)
     kinds = Kind.CALLED, Kind.WAITING, Kind.RETURNED, *FAILURES
     subjects = dict.fromkeys(one.subject for one in journal.entries if one.kind in kinds)
-    return [_request(journal, subject, bytes_max) for subject in [*subjects][-STEPS_MAX:]]
+    ended = {one.subject for one in journal.entries if one.kind in (Kind.RETURNED, Kind.WOKEN)} | journal.failures.keys()
+    waiting = [] if has_ended else [subject for subject in subjects if subject not in ended]
+    shown = {*islice(dict.fromkeys([*waiting[: STEPS_MAX // 2], *islice(reversed(subjects), STEPS_MAX)]), STEPS_MAX)}
+    steps = [_request(journal, subject, bytes_max) for subject in subjects if subject in shown]
+    return TimelineSteps(
+        # The outcome of the last awaited call is not recorded, so it is unknown once the event has ended.
+        steps=[{**one, "status": "done"} if has_ended and one["status"] == "waiting" else one for one in steps],
+        steps_more=len(subjects) - len(steps),
+        awaited_calls=len(journal.calls),
+        awaited_calls_ended=len(journal.calls) - sum(isinstance(subject, int) for subject in waiting),
+    )
 
 
 def _request(journal: CallJournal, subject: Subject, bytes_max: float) -> TimelineStep:

@@ -3,6 +3,7 @@
 // A view is {title, feeds, draw}. It stays while only the page of its list changes, so that its forms keep their text.
 
 import { actorView } from "./actor.js"
+import { callsView } from "./calls.js"
 import { $, h, render, visible } from "./dom.js"
 import { moment, sentence } from "./format.js"
 import { Feed, get, hasToken, signIn, signOut } from "./network.js"
@@ -12,7 +13,7 @@ import { sessionView } from "./session.js"
 import { systemView } from "./system.js"
 
 const VIEWS = new Map(Object.entries({
-  system: systemView, actors: actorsView, actor: actorView, sessions: sessionsView, session: sessionView,
+  system: systemView, actors: actorsView, actor: actorView, calls: callsView, sessions: sessionsView, session: sessionView,
 }))
 const unknownView = () => ({ title: "Not found", feeds: [], draw: () => empty("The console has no such page.") })
 
@@ -78,7 +79,8 @@ function bar(isSignedIn) {
   return [
     h("a.brand", { href: "#/", "aria-label": "trilogue" },
       h("img", { src: "icon.svg", alt: "", width: 24, height: 24 }), h("span", "trilogue")),
-    isSignedIn && h("nav", me.data.watch && tab("system", "System"), tab("actors", "Actors"), tab("sessions", "Sessions")),
+    isSignedIn && h("nav", me.data.watch && tab("system", "System"), tab("actors", "Actors"),
+      me.data.watch && tab("calls", "Calls"), tab("sessions", "Sessions")),
     isSignedIn && me.data.tokens && h("div.member", h("span.faint", named(me.data.name)), button("Sign out", leave)),
   ]
 }

@@ -3,7 +3,7 @@
 import { actionButton } from "./actions.js"
 import { h, redraw } from "./dom.js"
 import { eventsOf } from "./events.js"
-import { counted, duration, fromNow, sentence } from "./format.js"
+import { count, counted, duration, fromNow, sentence } from "./format.js"
 import { Feed, get } from "./network.js"
 import {
   argumentsOf, badge, button, card, empty, facts, isOmitted, kindTag, linkTo, named, pager, shortened, signature, time, toggle,
@@ -24,11 +24,14 @@ const valuesOf = ({ result, arguments: given, steps, signals }) =>
 const awaitedBy = ({ sleeps, signals, actors }) => Object.entries({ sleep: sleeps, signal: signals, actor: actors })
   .flatMap(([kind, names]) => names.map(name => [kind, name]))
 
+const endedCalls = ({ awaited_calls: all, awaited_calls_ended: ended }) =>
+  all > 1 && `${count(ended)} of ${count(all)} awaited calls have ended`
+
 function outcomeLine(entry) {
   if (entry.result) return `→ ${valueLine(entry.result)}`
   if (entry.wait) return shortened(`waits for ${awaitedBy(entry.wait).map(pair => pair.join(" ")).join(", ")}`)
   if (entry.error && entry.status !== "succeeded") return shortened(errorLine(entry.error))
-  return entry.method === null ? "" : entry.detail
+  return entry.method === null ? "" : endedCalls(entry) || entry.detail
 }
 
 function attemptsOf({ attempts, retry_ms: retryMs, running_s: runningS, status, is_stopping: isStopping }) {
@@ -79,13 +82,14 @@ function detailsOf(entry, actor, events, showAll) {
   const errorTerm = ["succeeded", "running", "suspended"].includes(entry.status) ? "Earlier error" : "Error"
   return h("div.details",
     facts([
-      ["Progress", attemptsOf(entry)],
+      ["Progress", [attemptsOf(entry), endedCalls(entry)].filter(Boolean).join(" · ")],
       ...(entry.wait ? waitFacts(entry.wait) : []),
       ["Waiting signals", entry.signals.length > 0 && h("ol.signals", entry.signals.map(signalRow))],
       ["Caller", entry.caller && named(entry.caller)],
       ["Details", entry.detail && h("p.text", entry.detail)],
       ["Arguments", argumentsOf(entry)],
       ["Steps", steps.length > 0 && h("ol.steps", steps.map(stepRow))],
+      ["Omitted", entry.steps_more > 0 && `${count(entry.steps_more)} of ${count(entry.steps_more + steps.length)} steps`],
       ["Events", events],
       ["Result", entry.result && valueBlock(entry.result)],
       [errorTerm, error && h("pre.traceback", error.traceback || errorLine(error))],

@@ -436,6 +436,19 @@ async def test_the_systems_view_names_the_worst_actors_first_and_only_readable_o
 
 
 @in_system
+async def test_a_watcher_lists_the_unfinished_calls_of_the_actors_whose_commits_it_may_read(system: System) -> None:
+    async with serving(system, has_key=True) as console:
+        for actor_id in ("17", "18"):
+            await system.client.actor(Order, actor_id).approve.start("text")
+        await asyncio.sleep(5)
+        for read, ids in ((["*", COMMITS], ["17", "18"]), (["Order/18", COMMITS], ["18"]), (["*"], [])):
+            found = await console.member(watch=True, read=read).get("calls", waits_for="signal:approval")
+            assert [one["id"] for one in found.json["calls"]] == ids
+        assert (await console.member(read=["*", COMMITS]).get("calls")).status == 403
+        assert (await console.member(watch=True).get("calls", waits_for="approval")).status == 400
+
+
+@in_system
 async def test_only_an_operator_of_the_session_may_act(system: System) -> None:
     async with serving(system, has_key=True) as console:
         await system.client.actor(Order, "17").add()

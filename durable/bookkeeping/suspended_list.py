@@ -1,0 +1,151 @@
+"""The list of a group's suspended actors in one partition. The list only points to sessions; their commits decide. Rules:
+
+1. A worker lists the actors that it has found suspended before it writes the checkpoint that omits them.
+2. An entry is *obsolete* if its actor has no unfinished event. Once many are obsolete or repeated, the others are appended
+   again, and the list is trimmed. So its length follows the number of suspended actors.
+3. A worker of release 0.4.0 lists nothing, and drops `Checkpoint.listed_since`. The list is *complete* if that has never
+   happened, or if a *scan* of all actors has begun since, and has listed the suspended ones. Until then, readers scan too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import secrets
+from collections.abc import Iterable, Sequence
+from contextlib import aclosing, suppress
+from datetime import UTC, datetime
+from functools import partial
+from typing import Final
+
+from trilogue.actors.protocol.errors import TrilogueError, Unavailable
+from trilogue.actors.protocol.ids import sender_id_of
+from trilogue.client.commits.commits import GroupSessionNames, pack
+from trilogue.client.commits.partition_io import PartitionAccess, retry_forever
+from trilogue.client.reading.bulk import SeqRange
+from trilogue.durable.bookkeeping.checkpoints import ALWAYS_LISTED, Checkpoint, checkpoint_of
+from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of
+
+SAMPLE_ENTRIES: Final = 16
+OBSOLETE_SHARE_MAX: Final = 0.25
+SCAN_INTERVAL_S_MIN: Final = 600.0  # While workers of both releases run, every scan is soon outdated.
+_BEGINNING: Final = datetime.fromtimestamp(0, UTC)
+
+
+async def possibly_suspended(access: PartitionAccess, names: GroupSessionNames, prefixes: Iterable[str]) -> set[str]:
+    """Return at least the suspended sessions with these prefixes that the newest checkpoint omits."""
+    _, is_complete = await _completeness(access, names)
+    if not is_complete:
+        return {*await _scanned(access, names, prefixes)}
+    entries = await _entries(access, names)
+    while True:
+        found = await _sessions_in(access, names, entries)
+        former, entries = entries, await _entries(access, names)
+        if entries.start == former.start:  # Otherwise a review has moved the entries meanwhile.
+            return {*found}
+
+
+class SuspendedList:
+    """One worker's writes to the list."""
+
+    def __init__(self, access: PartitionAccess, names: GroupSessionNames) -> None:
+        self._access = access
+        self._names = names
+        self._sender: tuple[str, int] | None = None  # (id, next n). The stores remember every sender, so it is reused.
+        self._reviewed_heads: dict[str, int] = {}
+        self._distinct: int | None = None  # How many sessions the list had when it was last read.
+        self._scanned_s = -math.inf
+
+    async def add(self, sessions: Sequence[str]) -> None:
+        """Append the sessions. During an outage, wait for the system."""
+        size = min(PAGE_SESSIONS, self._access.limits.run_messages_max)
+        for at in range(0, len(sessions), size):
+            await retry_forever(partial(self._append, [session.encode() for session in sessions[at : at + size]]))
+
+    async def _append(self, bodies: list[bytes]) -> None:
+        sender_id, n = self._sender or (sender_id_of("suspended", secrets.token_hex(16)), 1)
+        self._sender = None  # Its next number is unknown unless this write succeeds.
+        if (await self._access.write_run(self._names.suspended, sender_id, n, bodies)).code:
+            raise Unavailable(f"a write to {self._names.suspended} was refused")
+        self._sender = sender_id, n + len(bodies)
+
+    async def review(self) -> None:
+        """Apply rules 2 and 3, unless the group has been idle. What fails is left to the next review."""
+        with suppress(TrilogueError):
+            heads = await self._access.heads([self._names.checkpoints, self._names.suspended])
+            if heads != self._reviewed_heads:
+                if heads[self._names.suspended]:
+                    await self._shorten()
+                if await self._complete():
+                    self._reviewed_heads = heads
+
+    async def _shorten(self) -> None:
+        access, names = self._access, self._names
+        if not (entries := await _entries(access, names)):
+            return
+        if self._distinct is None:
+            self._distinct = len(await _sessions_in(access, names, entries))
+        if len(entries) > 2 * self._distinct or await self._obsolete_share(entries) > OBSOLETE_SHARE_MAX:
+            kept = await _unfinished_among(access, names, await _sessions_in(access, names, entries))
+            await self.add(kept)
+            await access.history.trim(names.suspended, entries.stop)
+            self._distinct = len(kept)
+
+    async def _obsolete_share(self, entries: range) -> float:
+        access, names = self._access, self._names
+        seqs = entries[:: math.ceil(len(entries) / SAMPLE_ENTRIES)]
+        sample = [session for seq in seqs for session in await _sessions_in(access, names, range(seq, seq + 1))]
+        return 1 - len(await _unfinished_among(access, names, sample)) / len(seqs)
+
+    async def _complete(self) -> bool:
+        """Scan if that is due, and return whether the list is complete."""
+        access, names, clock = self._access, self._names, asyncio.get_running_loop().time
+        checkpoint, is_complete = await _completeness(access, names)
+        if is_complete or not checkpoint.listed_since or clock() < self._scanned_s + SCAN_INTERVAL_S_MIN:
+            return is_complete
+        await self.add(await _scanned(access, names, (one[:-1] for one in checkpoint.patterns if one.endswith("/*"))))
+        await access.history.trim(names.scans, await access.note(names.scans, pack(checkpoint.listed_since)))
+        self._scanned_s = clock()
+        return True
+
+
+async def _completeness(access: PartitionAccess, names: GroupSessionNames) -> tuple[Checkpoint, bool]:
+    """Return the newest checkpoint, and whether the list is complete (rule 3)."""
+    (_, body), (_, scan) = await access.newest([names.checkpoints, names.scans])
+    checkpoint = checkpoint_of(body, 0)
+    return checkpoint, checkpoint.listed_since == ALWAYS_LISTED or scan == pack(checkpoint.listed_since)
+
+
+async def _entries(access: PartitionAccess, names: GroupSessionNames) -> range:
+    """Return the seqs of the untrimmed entries."""
+    position = (await access.history.seek([names.suspended], _BEGINNING))[names.suspended]
+    return range(position.first_available, position.last_seq + 1)
+
+
+async def _sessions_in(access: PartitionAccess, names: GroupSessionNames, entries: range) -> list[str]:
+    """Return this partition's distinct sessions in these entries."""
+    bodies, after, upto = list[bytes](), entries.start - 1, entries.stop - 1
+    while after < upto and (runs := (await access.read([SeqRange(names.suspended, after, upto)]))[0]):
+        bodies += (body for run in runs for body in run.bodies)
+        after = runs[-1].first_seq + len(runs[-1].bodies) - 1
+    return [*filter(names.has, map(bytes.decode, dict.fromkeys(bodies)))]
+
+
+async def _unfinished_among(access: PartitionAccess, names: GroupSessionNames, sessions: Sequence[str]) -> list[str]:
+    found: list[str] = []
+    for at in range(0, len(sessions), PAGE_SESSIONS):
+        commits = await commits_of(access, names, sessions[at : at + PAGE_SESSIONS])
+        found += (session for session, commit in commits.items() if commit.steps)
+    return found
+
+
+async def _scanned(access: PartitionAccess, names: GroupSessionNames, prefixes: Iterable[str]) -> list[str]:
+    found, page = list[str](), list[str]()
+    for prefix in prefixes:
+        async with aclosing(access.named(prefix, reserved=False)) as sessions:
+            async for bounds in sessions:
+                page.append(bounds.session)
+                if len(page) == PAGE_SESSIONS:
+                    found += await _unfinished_among(access, names, page)
+                    page = []
+    return found + await _unfinished_among(access, names, page)

@@ -1,0 +1,226 @@
+"""Lists the first unfinished call of each actor. No worker is needed.
+
+Such an actor is in the checkpoint or the log after it, or else in the list of parked or of suspended sessions. A worker lists
+an actor before its checkpoint omits it, so they are read in this order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from itertools import count, islice
+from typing import Any, Final
+
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.runtime.clocks import wall_us
+from trilogue.client.calls.call_messages import unpack_call
+from trilogue.client.calls.pending_schedules import method_of
+from trilogue.client.client import Client, parts_of
+from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
+from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions
+from trilogue.client.commits.record_io import journal_of
+from trilogue.client.commits.signals import LISTED_NAMES_MAX
+from trilogue.client.reading.bulk import SeqRange
+from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of, noted_as_parked
+from trilogue.durable.bookkeeping.suspended_list import possibly_suspended
+from trilogue.durable.handlers.group import Group
+from trilogue.durable.management.group_status import may_sleep, unfinished
+from trilogue.durable.management.sleeping_calls import Sleep, open_requests, sleeps_of
+from trilogue.durable.management.timeline.building import actor_status
+from trilogue.durable.management.timeline.evidence import has_failed
+from trilogue.durable.management.timeline.reading import ActorPast, Page
+from trilogue.durable.management.timeline.values import NAME_CHARACTERS_MAX
+from trilogue.durable.replay.waits import wait_named_by
+from trilogue.durable.workers.long_calls import is_due, kept_message
+
+STATUSES: Final = "waiting", "running", "hung", "suspended", "failing", "parked", "paused"
+WAIT_KINDS: Final = "signal", "sleep", "actor"
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
+_TIME_US_MAX: Final = (datetime(9999, 1, 1, tzinfo=UTC) - _EPOCH) // timedelta(microseconds=1)
+
+
+@dataclass(frozen=True, kw_only=True)
+class UnfinishedCall:
+    """An actor's first unfinished call, as `App.calls` returns it."""
+
+    class_name: str
+    """The actor's class."""
+    id: str
+    """The actor's id."""
+    method: str | None
+    """The method's name, or None if the call's message is deleted."""
+    seq: int | None
+    """The seq for `ActorMethod.handle`, or None for a scheduled call."""
+    status: str
+    """One of waiting, running, hung, suspended, failing, parked and paused."""
+    waits_for: tuple[str, ...]
+    """Up to 32 of its waits and awaited actors, such as "signal:approval", "sleep:cooling off" or "actor:Order/17"."""
+    stored_at: datetime | None
+    """When the call's message was stored, in UTC, if it has one."""
+    due: datetime | None
+    """When its next sleep, timeout or retry is due, in UTC."""
+    queued: int
+    """How many calls wait behind it."""
+
+
+@dataclass(frozen=True)
+class CallQuery:
+    """Selects the first `limit` calls of `classes`, which maps each to its group. `may_see` gets a group and a session."""
+
+    classes: Mapping[str, str]
+    status: str | None = None
+    waits_for: str | None = None
+    limit: int | None = None
+    may_see: Callable[[str, str], bool] = lambda _group, _session: True
+
+    def __post_init__(self) -> None:
+        if self.status is not None and self.status not in STATUSES:
+            raise UsageError(f"{self.status!r:.100} is no status of an unfinished call: use one of {', '.join(STATUSES)}")
+        kind, colon, name = str(self.waits_for).partition(":")
+        if self.waits_for is not None and (kind not in WAIT_KINDS or (colon and not name)):
+            advice = "use signal, sleep or actor, or add a name, as in signal:approval"
+            raise UsageError(f"a call cannot wait for {self.waits_for!r:.100}: {advice}")
+
+    def selects(self, wait: str) -> bool:
+        """Return whether `waits_for` names this wait or its kind."""
+        return self.waits_for in (wait, wait.partition(":")[0])
+
+
+def classes_of(group: Group, of: type | None) -> dict[str, str]:
+    """Return `CallQuery.classes` for one of the group's classes, or for all. Raises `UsageError`."""
+    classes = {one.runner.interface.name: one.state for one in group.handlers if one.runner is not None}
+    if of is not None and of not in classes.values():
+        raise UsageError(f"{of!r:.100} is no actor class of {group.name}: pass one of the classes [{', '.join(classes)}]")
+    return {name: group.name for name, cls in classes.items() if of in (None, cls)}
+
+
+async def unfinished_calls(client: Client, query: CallQuery) -> list[UnfinishedCall]:
+    """Return the selected calls, sorted by their sessions. Raises `Unavailable` or `Forbidden`."""
+
+    async def of_group(partitions: list[Partition]) -> list[list[UnfinishedCall]]:
+        return await asyncio.gather(*(_PartitionCalls(*one, query).read() for one in partitions))
+
+    found: list[list[UnfinishedCall]] = []
+    for group in dict.fromkeys(query.classes.values()):
+        found += await with_all_partitions(parts_of(client), group, of_group)
+    return [*islice(heapq.merge(*found, key=lambda one: f"{one.class_name}/{one.id}"), query.limit)]
+
+
+def calls_report(calls: Sequence[UnfinishedCall], limit: int) -> dict[str, Any]:
+    """Return the first `limit` calls as the object that `trilogue calls --json` prints, whose keys are stable."""
+    rows = [asdict(one) for one in calls[:limit]]
+    for row in rows:
+        row["class"] = row.pop("class_name")
+        for key, time in (("at_ms", row.pop("stored_at")), ("due_ms", row.pop("due"))):
+            row[key] = time and (time - _EPOCH) // timedelta(milliseconds=1)
+    return {"calls": rows, "more": len(calls) > limit}
+
+
+class _PartitionCalls:
+    """Reads the selected calls of one group and partition, a page of sessions at a time."""
+
+    def __init__(self, access: PartitionAccess, names: GroupSessionNames, query: CallQuery) -> None:
+        self._access = access
+        self._names = names
+        self._query = query
+
+    async def read(self) -> list[UnfinishedCall]:
+        access, names, query = self._access, self._names, self._query
+        prefixes = tuple(f"{name}/" for name, group in query.classes.items() if group == names.group)
+        begins_after, _ = await unfinished(access, names, patterns=[f"{prefix}*" for prefix in prefixes])
+        listed = {*begins_after, *await noted_as_parked(access, names), *await possibly_suspended(access, names, prefixes)}
+        sessions = sorted(session for session in listed if session.startswith(prefixes))
+        found: list[UnfinishedCall] = []
+        for at in range(0, len(sessions), PAGE_SESSIONS):
+            page = [*filter(partial(query.may_see, names.group), sessions[at : at + PAGE_SESSIONS])]
+            actors = [one for one in await self._actors(page, begins_after) if query.status in (None, actor_status(one))]
+            messages = await self._messages(actors)
+            found += [call for one in actors if (call := await self._call_of(one, messages.get(one.page.session)))]
+            if query.limit is not None and len(found) >= query.limit:
+                break
+        return found
+
+    async def _actors(self, sessions: list[str], begins_after: Mapping[str, int | None]) -> list[ActorPast]:
+        """Describe those of the sessions that have an unfinished call."""
+        access, group = self._access, self._names.group
+        workers, blocking = await access.workers_and_blocking_calls(group)
+        blocked_s = {one["session"]: one["for_s"] for one in blocking}
+        heads, commits = await access.heads(sessions), await commits_of(access, self._names, sessions)
+        now_us, found = wall_us(), []
+        sleeps = await sleeps_of(access, group, {key: one for key, one in commits.items() if may_sleep(one, now_us)}, now_us)
+        for session, head in heads.items():
+            commit = commits.get(session) or HandlerCommit(head if (seq := begins_after.get(session)) is None else seq)
+            if commit.unfinished_timer or _next_seq(commit) <= head:
+                page, sleep = Page(session, 0, head, []), sleeps.get(session, Sleep())
+                found.append(ActorPast(group, page, [commit], {}, [*workers], blocked_s.get(session), now_us, sleep))
+        return found
+
+    async def _messages(self, actors: Sequence[ActorPast]) -> dict[str, tuple[str | None, int]]:
+        """Return {session: (method, time)} for each actor's next message that is still stored."""
+        seqs = {one.page.session: _next_seq(one.commits[-1]) for one in actors if not one.commits[-1].unfinished_timer}
+        unread, found = [SeqRange(session, seq - 1, seq) for session, seq in seqs.items()], {}
+        while unread:
+            read = await self._access.read(unread)
+            found.update({run.session: (_method_in(run.bodies[0]), run.stored_at_us) for runs in read for run in runs})
+            unread = unread[len(read) :]
+        return found
+
+    async def _call_of(self, actor: ActorPast, message: tuple[str | None, int] | None) -> UnfinishedCall | None:
+        session, commit = actor.page.session, actor.commits[-1]
+        waits, due_us = await self._waits_of(session, commit, actor.now_us)
+        if self._query.waits_for is not None and not any(map(self._query.selects, waits)):
+            return None
+        if timer := commit.unfinished_timer:
+            message = method_of(timer), 0
+        elif message is None and (kept := kept_message(commit, await self._journal_of(session, commit))):
+            message = _method_in(kept.body), kept.stored_at_us
+        method, stored_at_us = message or (None, 0)
+        class_name, _, actor_id = session.partition("/")
+        return UnfinishedCall(
+            class_name=class_name,
+            id=actor_id,
+            method=method,
+            seq=None if timer else _next_seq(commit),
+            status=actor_status(actor),
+            waits_for=tuple(sorted(waits, key=self._query.selects, reverse=True)[:LISTED_NAMES_MAX]),
+            stored_at=_time_of(stored_at_us),
+            due=_time_of(due_us),
+            queued=max(0, actor.page.last_seq - commit.cursor - len(commit.cancelled) - (not timer)),
+        )
+
+    async def _waits_of(self, session: str, commit: HandlerCommit, now_us: int) -> tuple[list[str], int]:
+        """Return all that the call waits for, and its due time or 0. A signal that is stored is no longer awaited."""
+        if commit.parked is not None and has_failed(commit.parked) and commit.claim is None:
+            return [], commit.parked.retry_us
+        if commit.suspension is not None and not is_due(commit, now_us):
+            _, due_us, _, sleeps, receives = commit.suspension
+            if max(len(sleeps), len(receives)) < LISTED_NAMES_MAX:
+                return [*(f"signal:{name}" for name in receives), *(f"sleep:{name}" for name in sleeps)], due_us
+        requests = open_requests(commit, await self._journal_of(session, commit), now_us)
+        stored = {one.name for one in commit.signals if one.seq == commit.cursor + 1 and not commit.unfinished_timer}
+        waits: dict[str, int] = {}
+        for subject, due_us in requests.waits.items():
+            is_sleep, name = wait_named_by(subject)
+            if is_sleep or name not in stored:
+                waits.setdefault(f"{'sleep' if is_sleep else 'signal'}:{name}", due_us)
+        waits |= {f"actor:{awaited}": 0 for awaited, _ in requests.calls}
+        return [*waits], min(filter(None, waits.values()), default=0)
+
+    async def _journal_of(self, session: str, commit: HandlerCommit) -> Sequence[bytes]:
+        return await journal_of(self._access, self._names, session, commit) or ()
+
+
+def _next_seq(commit: HandlerCommit) -> int:
+    return next(seq for seq in count(commit.cursor + 1) if seq not in commit.cancelled)
+
+
+def _method_in(body: bytes) -> str | None:
+    return None if (call := unpack_call(body)) is None else call.method[:NAME_CHARACTERS_MAX]
+
+
+def _time_of(time_us: int) -> datetime | None:
+    return _EPOCH + timedelta(microseconds=min(time_us, _TIME_US_MAX)) if time_us else None

@@ -65,6 +65,7 @@ nav:
   - Durable actors:
       - Classes and calls: actors.md
       - Long calls: long-calls.md
+      - Batch jobs and limits: jobs.md
       - Examples: examples.md
       - State and steps: state.md
       - Testing: testing.md

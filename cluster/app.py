@@ -228,7 +228,7 @@ class App:
             client: An open client.
             of: Only this actor class.
             status: Only calls with this `UnfinishedCall.status`.
-            waits_for: Only calls that wait for a "signal", "sleep" or "actor", or for one by name, as in "signal:approval".
+            waits_for: Only calls that wait for a "signal", "sleep", "actor" or "limit", or for one by name: "signal:approval".
         """
         return _call_with(client, partial(unfinished_calls, query=CallQuery(classes_of(self.group, of), status, waits_for)))
 

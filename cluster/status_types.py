@@ -7,6 +7,7 @@ SessionActors. A key is `NotRequired` if it can be absent, for example because a
 from collections.abc import Sequence
 from typing import Any, Literal, NotRequired, TypedDict
 
+from trilogue.actors.protocol.delivery.named_limits import LimitStatus
 from trilogue.actors.status import ActorStatus, ServerStatus
 
 GatewayState = Literal["open", "silent", "stopped"]
@@ -274,6 +275,7 @@ class SystemStatus(RunFacts):
     unserved: NotRequired[list[UnservedGroup]]  # only in `trilogue status`, if there are any
     stuck: NotRequired[list[StuckSessions]]  # likewise
     unexamined: NotRequired[list[str]]  # likewise: the groups whose sessions could not be read in time
+    limits: NotRequired[dict[str, list[LimitStatus]]]  # likewise: the named limits in use, by group
     spare_sessions: list[str]
     failovers: int | None  # None if no Supervisor responds
     stores: list[StoreSummary]

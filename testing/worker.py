@@ -22,6 +22,7 @@ from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.runtime.clocks import wall_us
+from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commit_codec import commit_of
@@ -97,7 +98,7 @@ class ProbedWorker(HandlerWorker):
         self.stop(Crashed())
 
     def _new_outcomes(self, parts: ClientParts) -> CallOutcomes:
-        return _ProbedOutcomes(parts, self.seen)
+        return _ProbedOutcomes(parts, self.tasks, self.seen)
 
     def _new_partition(self, access: PartitionAccess) -> _PartitionWorker:
         self.partitions.append(ProbedPartition(self, access))
@@ -107,8 +108,8 @@ class ProbedWorker(HandlerWorker):
 class _ProbedOutcomes(CallOutcomes):
     """Times out awaited calls by the virtual clock."""
 
-    def __init__(self, parts: ClientParts, seen: Observations) -> None:
-        super().__init__(parts)
+    def __init__(self, parts: ClientParts, tasks: Tasks, seen: Observations) -> None:
+        super().__init__(parts, tasks)
         self._seen = seen
 
     @contextlib.asynccontextmanager

@@ -123,7 +123,7 @@ def calls(
         str | None, option("STATUS", "Only waiting, running, hung, suspended, failing, parked or paused calls.", "--status")
     ] = None,
     waits_for: Annotated[
-        str | None, option("KIND[:NAME]", "Only calls that wait for a signal, sleep or actor, such as signal:approval.")
+        str | None, option("KIND[:NAME]", "Only calls that wait for a signal, sleep, actor or limit, such as signal:approval.")
     ] = None,
     limit: Annotated[int, option("N", "Print at most N calls.", min=1, max=1_000_000)] = 100,
     address: Address = None,

@@ -17,6 +17,7 @@ from trilogue.cli.commands.output import PROBLEMS_SHOWN, end_with
 from trilogue.cli.console import OutputConsole
 from trilogue.cli.operations import handler_groups
 from trilogue.cluster.app import start_workers
+from trilogue.cluster.health.groups import limit_in_words
 from trilogue.cluster.locate import check_system_responds, locate
 from trilogue.cluster.on_ray.worker_homes import join_system
 from trilogue.cluster.terminal import duration, reporting_interruption, run, shell_command_line, write_lines
@@ -196,6 +197,8 @@ def _print_groups(groups: Sequence[GroupStatus], named: Sequence[object]) -> Non
         if not one["workers"]:
             write(f"  worker  none: start some with `{shell_command_line('handlers', 'run', *named)} MODULE:APP`", "red")
         write(f"  behind  {_behind_in_words(one['behind'])}")
+        for limit in one.get("limits", ()):
+            write(f"  limit   {limit_in_words(limit)}")
         for warning in one["warnings"]:
             write(f"  warning {warning}", "yellow")
         # A call that blocks its worker may be the reason why the others hang.

@@ -19,7 +19,7 @@ from trilogue.cli.commands.output import console, end_with, print_lines, print_t
 from trilogue.cli.operations.merged_logs import recent_events
 from trilogue.cluster.config.descriptions import describe_policy
 from trilogue.cluster.config.settings import split_listen
-from trilogue.cluster.health.groups import group_problems_in_words, with_group_problems
+from trilogue.cluster.health.groups import group_problems_in_words, limit_in_words, with_group_problems
 from trilogue.cluster.health.problems import margins_in_words, register_in_words, warnings_in_words
 from trilogue.cluster.locate import locate
 from trilogue.cluster.status import gather, healthy, weakness
@@ -60,6 +60,7 @@ def _print_status(found: SystemStatus, named: Sequence[object]) -> None:
         ("backup", _backup_in_words(found)),
         ("Ray", f"{ray['address']}, {ray['temp_dir'] or 'joined'}" if ray else None),
         ("logs", found["logs"]),
+        *(("limit", f"{group}/{limit_in_words(one)}") for group, limits in found.get("limits", {}).items() for one in limits),
     )
     print_lines(*(f"{label:10}{value}" for label, value in facts if value), "")
     headers = (

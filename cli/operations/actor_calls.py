@@ -29,11 +29,11 @@ from trilogue.cluster.locate import LocatedSystem, check_system_responds, client
 from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue, ClassDescription, NotInCatalogue, read_catalogue
 from trilogue.durable.catalogue.readable import readable, result_json
 from trilogue.durable.management import operator_commands
-from trilogue.durable.management.sleeping_calls import WaitStatus, sleeps_of
 from trilogue.durable.management.timeline.building import Timeline, timeline_of
 from trilogue.durable.management.timeline.reading import read_past
 from trilogue.durable.management.unfinished_calls import CallQuery, calls_report, unfinished_calls
 from trilogue.durable.states import MISSING_CHUNKS
+from trilogue.durable.workers.sleeping_calls import WaitStatus, sleeps_of
 
 Mode = Literal["wait", "start", "one-way"]
 

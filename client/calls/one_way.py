@@ -31,6 +31,7 @@ class OutgoingCall(NamedTuple):
     timeout_s: float | None
     send: object
     name: str = ""
+    has_default_timeout: bool = False
 
 
 class OneWaySender(Protocol):
@@ -132,6 +133,7 @@ class OneWayMethod(Generic[P, R]):
 
     _replies: tuple[ReplyTarget | None, ReplyTarget | None] | None = None
     _timeout_s: float | None = DEFAULT_TIMEOUT_S
+    _has_default_timeout = True
     _name = ""
     _expression: Expression | None = None  # Set on the result of `options`.
 
@@ -170,7 +172,8 @@ class OneWayMethod(Generic[P, R]):
             reply_to: Receives the return value as its first argument, if it takes one.
             on_error: Receives the text "Type: message" if the call raises. With `on_error`, a failed call is retried only if
                 its method declares a retry policy, just like an awaited call.
-            timeout_s: How long an awaited call may wait for its turn, or None for no limit. The default is 60 s.
+            timeout_s: How long an awaited call may wait for its turn, or None for no limit. By default, it waits until its
+                actor has been stuck for about 60 s, which waiting for a permit or a named limit is not.
             name: Identifies an awaited call among the event's calls to this method of this actor. In a later attempt, the call
                 with this name gets its outcome, whatever its arguments and its position. It has 1 to 255 characters. Using it
                 again raises `UsageError`, unless its call has failed.
@@ -182,6 +185,7 @@ class OneWayMethod(Generic[P, R]):
             changed._replies = self._target(reply_to) or result_target, self._target(on_error) or error_target
         if timeout_s is not _UNCHANGED:
             changed._timeout_s = check_timeout(timeout_s)
+            changed._has_default_timeout = False
         if name is not None:
             changed._name = check_name("call", name)
         changed._expression = self._sender._begin_expression(Expression(self._method.label, "options"))
@@ -228,7 +232,9 @@ class OneWayMethod(Generic[P, R]):
         self._use()
         name = self._method.name
         send = self._sender._send_call(self._session, kind, pack_call(kind, name, arguments, False, detail))
-        call = OutgoingCall(self._group, self._session, name, arguments, self._timeout_s, send, self._name)
+        call = OutgoingCall(
+            self._group, self._session, name, arguments, self._timeout_s, send, self._name, self._has_default_timeout
+        )
         return ActorCall(self._sender, self._method, call, no_result)
 
     def _target(self, receiver: Callable[..., Any] | None) -> ReplyTarget | None:

@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
+from trilogue.actors.protocol.delivery.named_limits import LimitStatus
 from trilogue.actors.protocol.errors import TrilogueError, counted
 from trilogue.client import Client
 from trilogue.cluster.locate import LocatedSystem
@@ -31,7 +32,7 @@ class GroupProblem(NamedTuple):
 
 
 async def with_group_problems(system: LocatedSystem, status: SystemStatus) -> SystemStatus:
-    """Return the status with the keys `unserved`, `stuck` and `unexamined`, as far as they are not empty.
+    """Return the status with the keys `unserved`, `stuck`, `unexamined` and `limits`, as far as they are not empty.
 
     This takes at most `LOOK_S_MAX`. It adds nothing while a partition is closed, or if the token is restricted.
     """
@@ -48,6 +49,8 @@ async def with_group_problems(system: LocatedSystem, status: SystemStatus) -> Sy
         found["stuck"] = stuck
     if unexamined := [group for group, one in groups.items() if one is None]:
         found["unexamined"] = unexamined
+    if limits := {group: one["limits"] for group, one in groups.items() if one is not None and "limits" in one}:
+        found["limits"] = limits
     return found
 
 
@@ -106,6 +109,14 @@ def group_problems_in_words(status: SystemStatus) -> Iterator[GroupProblem]:
         command = shell_command_line("handlers", "status", *data)
         text = f"{_listed(groups[:SESSIONS_NAMED_MAX], len(groups))} could not be checked for hung and parked sessions in time"
         yield GroupProblem("handlers", f"{text}; `{command}` waits longer", "")
+
+
+def limit_in_words(limit: LimitStatus) -> str:
+    """Describe a named limit that is in use."""
+    spent = f"{limit['spent']:,.10g} of {limit['rate']:,.10g} per {limit['per_s']:g} s spent, " if limit["rate"] else ""
+    running = f"{limit['running']:,} of {limit['concurrency']:,}" if limit["concurrency"] else f"{limit['running']:,}"
+    since = f" for up to {duration(limit['longest_wait_s'])}" if limit["waiting"] else ""
+    return f"{limit['name']}: {spent}{running} running, {limit['waiting']:,} waiting{since}"
 
 
 def _unserved_in_words(group: UnservedGroup, data: Sequence[str], *, is_up: bool) -> GroupProblem:

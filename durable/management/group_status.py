@@ -11,6 +11,7 @@ from functools import partial
 from itertools import islice
 from typing import Final, NotRequired, TypedDict
 
+from trilogue.actors.protocol.delivery.named_limits import LimitStatus
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.ids import HIDDEN, sender_of
@@ -23,8 +24,9 @@ from trilogue.client.commits.timers import UnreadTimers
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER, Checkpoint, checkpoint_of
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of, read_from_both_ends
-from trilogue.durable.management.sleeping_calls import Sleep, sleeps_of
 from trilogue.durable.workers.notices import pattern_conflict, read_notices
+from trilogue.durable.workers.queued_calls import read_limits
+from trilogue.durable.workers.sleeping_calls import Sleep, sleeps_of
 
 HUNG_S: Final = 10
 """A running call that has made no progress (``sleeping_calls``) for this long is reported as hung."""
@@ -84,6 +86,7 @@ class GroupStatus(TypedDict):
     parked_more: NotRequired[int]  # An estimate of how many were left out because of `parked_max`. Present only if not 0.
     warnings: list[str]
     patterns_differ: bool
+    limits: NotRequired[list[LimitStatus]]  # The named limits that are in use. Present only if there are any.
 
 
 async def status(client: Client, group: str, *, parked_max: int | None = None) -> GroupStatus:
@@ -114,7 +117,9 @@ async def _status(group: str, parked_max: int | None, partitions: list[Partition
         oldest=oldest,
         exact=all(one.behind["exact"] for one in parts),
     )
-    notices = await read_notices(*partitions[0], workers)
+    access, names = partitions[0]
+    notices = await read_notices(access, names, workers)
+    limits, _ = await read_limits(access, group)
     warnings = [*dict.fromkeys(text for one in notices.values() for text in one.warnings)]
     if (conflict := pattern_conflict(notices)) is not None:
         warnings.insert(0, conflict)
@@ -127,6 +132,8 @@ async def _status(group: str, parked_max: int | None, partitions: list[Partition
         warnings=[f"{group}: {text}" for text in warnings],
         patterns_differ=conflict is not None,
     )
+    if limits:
+        found["limits"] = limits
     if more := sum(one.parked_more for one in parts):
         found["parked_more"] = more
     return found
@@ -223,7 +230,7 @@ class _PartitionSurvey:
 
 def may_sleep(commit: HandlerCommit, now_us: int) -> bool:
     """Return whether to ask if the commit's event is sleeping. That may take reads, which recent progress is not worth."""
-    return bool(commit.steps) and (commit.claim is None or Sleep().stalled_s(commit.claim, now_us) >= HUNG_S)
+    return bool(commit.steps) if commit.claim is None else Sleep().stalled_s(commit.claim, now_us) >= HUNG_S
 
 
 def _running_event(commit: HandlerCommit, waiting: int, now_us: int) -> tuple[int | None, str | None]:

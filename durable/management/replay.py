@@ -13,6 +13,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
+from trilogue.actors.protocol.delivery.named_limits import LimitSettings
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.records import ERASED, Run, part_of
 from trilogue.actors.protocol.invariants import violated
@@ -27,6 +28,7 @@ from trilogue.client.commits.trails import TIMERS_MAX, Trail, digest_with, trail
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.values.collections.references import SplitState, State
 from trilogue.durable.call_machine import CallMachine
+from trilogue.durable.handlers.limit import limit_host
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.management.replayed_answers import ReplayedAnswers
 from trilogue.durable.replay import loop_hooks
@@ -53,6 +55,7 @@ class Replay:
         answers: ReplayedAnswers | None = None,
     ) -> None:
         self.after = after
+        self.loop = asyncio.get_running_loop()
         self.limits = access.limits
         self.resources = resources
         self._access = access
@@ -144,8 +147,7 @@ class Replay:
         effect = CallHandlerEffect(self._handled, commit, timer, [run] if run else (), CallMachine(), Claiming.NEVER)
         call = HandlerCall(effect._replace(state=self._state, splits=True, journal=journal, may_log=True), self)
         loop_hooks.install(asyncio.get_running_loop())
-        call.scope = loop_hooks.Scope(asyncio.current_task()).enter()
-        result = await call.run()
+        result = await asyncio.create_task(self._run(call))  # As in a worker, the event has its own context variables.
         if (task := asyncio.current_task()) is not None and task.cancelling():  # `run` has swallowed the cancellation.
             raise asyncio.CancelledError
         if self._needs_steps and self._steps_upto < self._number:
@@ -162,6 +164,11 @@ class Replay:
         if self._answers is not None:
             await self._answers.replayed(run, result)
         return None
+
+    async def _run(self, call: HandlerCall) -> CallResult:
+        limit_host.set(self)
+        call.scope = loop_hooks.Scope(asyncio.current_task()).enter()
+        return await call.run()
 
     async def _with_steps(self, stored: HandlerCommit | None) -> tuple[HandlerCommit, Sequence[bytes]]:
         """Return the commit and the journal from which the next event starts. `stored` has its steps."""
@@ -197,6 +204,9 @@ class Replay:
 
     def warn(self, key: str, text: str) -> None:
         """Ignore the warning, which the workers report."""
+
+    async def use_limit(self, settings: LimitSettings, cost: int) -> Callable[[], None]:
+        self._refuse(f"uses the limit {settings.name} outside of a step, so a rebuild would call that service again")
 
     async def is_newest(self, handled: HandledSession) -> bool:
         return True

@@ -15,6 +15,7 @@ from functools import partial
 from itertools import count, islice
 from typing import Any, Final
 
+from trilogue.actors.protocol.delivery.named_limits import LimitWait
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.calls.call_messages import unpack_call
@@ -29,16 +30,17 @@ from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of, 
 from trilogue.durable.bookkeeping.suspended_list import possibly_suspended
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.management.group_status import may_sleep, unfinished
-from trilogue.durable.management.sleeping_calls import Sleep, open_requests, sleeps_of
 from trilogue.durable.management.timeline.building import actor_status
 from trilogue.durable.management.timeline.evidence import has_failed
 from trilogue.durable.management.timeline.reading import ActorPast, Page
 from trilogue.durable.management.timeline.values import NAME_CHARACTERS_MAX
 from trilogue.durable.replay.waits import wait_named_by
 from trilogue.durable.workers.long_calls import is_due, kept_message
+from trilogue.durable.workers.queued_calls import read_limits
+from trilogue.durable.workers.sleeping_calls import Sleep, open_requests, sleeps_of
 
 STATUSES: Final = "waiting", "running", "hung", "suspended", "failing", "parked", "paused"
-WAIT_KINDS: Final = "signal", "sleep", "actor"
+WAIT_KINDS: Final = "signal", "sleep", "actor", "limit"
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _TIME_US_MAX: Final = (datetime(9999, 1, 1, tzinfo=UTC) - _EPOCH) // timedelta(microseconds=1)
 
@@ -58,7 +60,7 @@ class UnfinishedCall:
     status: str
     """One of waiting, running, hung, suspended, failing, parked and paused."""
     waits_for: tuple[str, ...]
-    """Up to 32 of its waits and awaited actors, such as "signal:approval", "sleep:cooling off" or "actor:Order/17"."""
+    """Up to 32 of its waits, such as "signal:approval", "sleep:cooling off", "limit:model" or "actor:Order/17"."""
     stored_at: datetime | None
     """When the call's message was stored, in UTC, if it has one."""
     due: datetime | None
@@ -82,7 +84,7 @@ class CallQuery:
             raise UsageError(f"{self.status!r:.100} is no status of an unfinished call: use one of {', '.join(STATUSES)}")
         kind, colon, name = str(self.waits_for).partition(":")
         if self.waits_for is not None and (kind not in WAIT_KINDS or (colon and not name)):
-            advice = "use signal, sleep or actor, or add a name, as in signal:approval"
+            advice = "use signal, sleep, actor or limit, or add a name, as in signal:approval"
             raise UsageError(f"a call cannot wait for {self.waits_for!r:.100}: {advice}")
 
     def selects(self, wait: str) -> bool:
@@ -127,6 +129,7 @@ class _PartitionCalls:
         self._access = access
         self._names = names
         self._query = query
+        self._limits: dict[str, LimitWait] = {}  # Of the current page.
 
     async def read(self) -> list[UnfinishedCall]:
         access, names, query = self._access, self._names, self._query
@@ -139,6 +142,7 @@ class _PartitionCalls:
             page = [*filter(partial(query.may_see, names.group), sessions[at : at + PAGE_SESSIONS])]
             actors = [one for one in await self._actors(page, begins_after) if query.status in (None, actor_status(one))]
             messages = await self._messages(actors)
+            _, self._limits = await read_limits(access, names.group, page)
             found += [call for one in actors if (call := await self._call_of(one, messages.get(one.page.session)))]
             if query.limit is not None and len(found) >= query.limit:
                 break
@@ -208,6 +212,8 @@ class _PartitionCalls:
             if is_sleep or name not in stored:
                 waits.setdefault(f"{'sleep' if is_sleep else 'signal'}:{name}", due_us)
         waits |= {f"actor:{awaited}": 0 for awaited, _ in requests.calls}
+        if session in self._limits and (limit := self._limits[session].name):
+            waits[f"limit:{limit}"] = 0
         return [*waits], min(filter(None, waits.values()), default=0)
 
     async def _journal_of(self, session: str, commit: HandlerCommit) -> Sequence[bytes]:

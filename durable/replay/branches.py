@@ -87,7 +87,6 @@ class BranchTimer:
         self.is_due = False
         self.is_done = False
         self.is_held = False
-        self.is_exempt = False
         self._position = branch.subject, branch.spawned, branch.fired, len(branch.timers), is_sleep
         self._branches = branches
         self._callback = callback
@@ -113,11 +112,6 @@ class BranchTimer:
             self._handle.cancel()
             self._unlist()
 
-    def exempt(self) -> None:
-        """Let the timer fire at its time, whatever the journal says."""
-        self._unlist()
-        self.is_exempt = True
-
     def restart(self) -> None:
         """Let the whole delay begin again."""
         self._handle.cancel()
@@ -136,15 +130,14 @@ class BranchTimer:
         self._callback()
 
     def _unlist(self) -> None:
-        if not self.is_exempt:
-            self.branch.timers.remove(self)
-            self._branches.new_timers.pop(self, None)
-            if self._branches.listener is not None:
-                self._branches.listener.timer_ended(self)
+        self.branch.timers.remove(self)
+        self._branches.new_timers.pop(self, None)
+        if self._branches.listener is not None:
+            self._branches.listener.timer_ended(self)
 
     def _come_due(self) -> None:
         self.is_due = True
-        if self._branches.listener is None or self.is_exempt:
+        if self._branches.listener is None:
             self.fire()
         else:
             self._branches.listener.timer_due(self)

@@ -55,11 +55,6 @@ class Scope:
         _scope.set(self)
         return self
 
-    def exempt_timers(self) -> None:
-        """Declare that the timers so far are the worker's, and not the handler's."""
-        for timer in [*self.own_branches().root.timers]:
-            timer.exempt()
-
     def leave(self) -> None:
         """Stop following branches."""
         self._task = self._ordering = self.context = None

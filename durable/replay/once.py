@@ -24,6 +24,7 @@ from trilogue.client.commits.commits import unpack
 from trilogue.client.values.value_format import SEALED, BadValue, Memory, join, pack_mark, split, unpack_mark
 from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.attempt import Attempt
+from trilogue.durable.replay.attempt_timeouts import attempt_timeout
 from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.failures import describe, restore
 from trilogue.durable.replay.inputs import Input, Inputs, are_same
@@ -232,7 +233,7 @@ async def _retried(attempt: Callable[[], Awaitable[Any]], policy: RetryPolicy) -
     cancellations = 0 if task is None else task.cancelling()
     while True:
         try:
-            async with asyncio.timeout(policy.timeout_s):
+            async with attempt_timeout(policy.timeout_s):
                 return await attempt()
         except Exception as error:
             failures += 1

@@ -5,6 +5,8 @@
    actors includes a call that has not begun, so rule 1 ends every deadlock.
 3. An outcome that retention has deleted is read from the ``bookkeeping.kept_outcomes``.
 4. The call of a stopped caller is cancelled, or gets a stop. If its worker runs an earlier release, it may run on.
+5. The default timeout ends only when two *looks* in a row have found the called actor stuck at the same call, without being
+   queued (``queued_calls``) in between. Looks are half a timeout apart, or more while the call itself is the queued one.
 """
 
 from __future__ import annotations
@@ -12,10 +14,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
+from contextvars import Context
 from functools import partial
+from itertools import islice
 from typing import Final, Generic, TypeVar
 
 from trilogue.actors.protocol.errors import NoResult, Unavailable, VersionMismatch
+from trilogue.actors.protocol.layout import Layout
+from trilogue.actors.runtime.clocks import wall_us
+from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
 from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.commits.amending import CommitConflict
@@ -25,6 +32,7 @@ from trilogue.client.commits.partition_io import PartitionAccess, retry_forever,
 from trilogue.client.commits.signalling import check_workers
 from trilogue.client.parts import ClientParts
 from trilogue.durable.bookkeeping.kept_outcomes import find_kept
+from trilogue.durable.workers.sleeping_calls import Sleep, look_at_actors
 
 T = TypeVar("T")
 
@@ -34,6 +42,8 @@ CANCEL_AGAIN_S: Final = 1.0
 """The interval between attempts to cancel a call. An attempt fails if the called actor commits at the same moment."""
 CANCEL_AGAIN_S_MAX: Final = 60.0
 """The interval doubles up to this if an attempt fails for a reason that may last."""
+LOOK_AGAIN_S_MAX: Final = 600.0
+LOOKS_AT_ONCE_MAX: Final = 1_000
 
 
 class _Round(Generic[T]):
@@ -72,11 +82,38 @@ class _ByActor(Generic[T]):
                 del self._rounds[actor]
 
 
+class _Looks:
+    """Looks at called actors, many at a time."""
+
+    def __init__(self, parts: ClientParts, tasks: Tasks) -> None:
+        self._parts = parts
+        self._tasks = tasks
+        self._wanted: dict[str, asyncio.Future[tuple[int, Sleep]]] = {}
+
+    def at(self, session: str) -> Awaitable[tuple[int, Sleep]]:
+        """Return the actor's cursor, and what its next event waits for."""
+        if not self._wanted:
+            Context().run(self._tasks.spawn, self._look(), "trilogue-looks")
+        if session not in self._wanted:
+            self._wanted[session] = asyncio.get_running_loop().create_future()
+        return asyncio.shield(self._wanted[session])
+
+    async def _look(self) -> None:
+        def once(layout: Layout) -> Awaitable[dict[str, tuple[int, Sleep]]]:
+            return look_at_actors(PartitionAccess(self._parts, 0, layout), sessions, wall_us())
+
+        while sessions := [*islice(self._wanted, LOOKS_AT_ONCE_MAX)]:
+            found = await retry_forever(partial(self._parts.links.across, once))
+            for session in sessions:
+                self._wanted.pop(session).set_result(found.get(session, (0, Sleep())))
+
+
 class CallOutcomes:
     """The awaited calls of one worker."""
 
-    def __init__(self, parts: ClientParts) -> None:
+    def __init__(self, parts: ClientParts, tasks: Tasks) -> None:
         self._parts = parts
+        self._looks = _Looks(parts, tasks)
         self._overdue = _ByActor(self._cancel)  # Separate commits would conflict.
         self._unwanted = _ByActor(self._stop)
         self._expired = _ByActor(self._find_kept)
@@ -92,17 +129,35 @@ class CallOutcomes:
             return outcome
 
     async def _wait(self, call: OutgoingCall, seq: int) -> bytes:
-        fetch = partial(self._parts.caller.untraced_outcome, call.group, call.session, seq, None)
-        timeout_s, again_s = call.timeout_s, CANCEL_AGAIN_S
-        while True:
-            with contextlib.suppress(TimeoutError):
-                async with self._limited(call, seq, timeout_s):
-                    return await retry_forever(fetch)
+        wait, again_s = self._until_stuck if call.has_default_timeout else self._within, CANCEL_AGAIN_S
+        outcome = await wait(call, seq, call.timeout_s)
+        while outcome is None:
             verdict = await self._overdue.answer(call, seq)
             if verdict is Verdict.CANCELLED:
                 return cancelled_outcome(Cancellation.TIMED_OUT)
             again_s = CANCEL_AGAIN_S if verdict is None else min(2 * again_s, CANCEL_AGAIN_S_MAX)
-            timeout_s = None if verdict is Verdict.BEGUN else again_s
+            outcome = await self._within(call, seq, None if verdict is Verdict.BEGUN else again_s)
+        return outcome
+
+    async def _until_stuck(self, call: OutgoingCall, seq: int, timeout_s: float | None) -> bytes | None:
+        """Return the outcome, or None if the default timeout ends first (rule 5)."""
+        assert timeout_s is not None
+        interval_s, stuck_at, looked_us = timeout_s / 2, None, wall_us()
+        while (outcome := await self._within(call, seq, interval_s)) is None:
+            before_us, looked_us = looked_us, wall_us()
+            cursor, sleep = await self._looks.at(call.session)
+            is_queued = sleep.queued_us > before_us
+            if cursor == stuck_at and not is_queued:
+                return None
+            stuck_at = None if is_queued else cursor
+            interval_s = min(2 * interval_s, LOOK_AGAIN_S_MAX) if is_queued and seq == cursor + 1 else timeout_s / 2
+        return outcome
+
+    async def _within(self, call: OutgoingCall, seq: int, timeout_s: float | None) -> bytes | None:
+        with contextlib.suppress(TimeoutError):
+            async with self._limited(call, seq, timeout_s):
+                return await retry_forever(partial(self._parts.caller.untraced_outcome, call.group, call.session, seq, None))
+        return None
 
     @contextlib.asynccontextmanager
     async def _limited(self, call: OutgoingCall, seq: int, timeout_s: float | None) -> AsyncIterator[None]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
-from collections.abc import AsyncIterator, Callable, Coroutine, Hashable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Hashable
 from contextvars import Context
 from dataclasses import dataclass, field
 from functools import partial
@@ -37,6 +37,8 @@ COPY_MESSAGE_S: Final = 5.0  # A call that has awaited actors for this long copi
 UNWINDING_S_MAX: Final = 1.0  # The task of a suspended call is cancelled if it takes longer than this to end.
 LOOK_AGAIN_S_MIN: Final = 0.01
 LOOK_AGAIN_S_MAX: Final = 60.0
+
+Release = Callable[[], None]
 
 
 class SuspensionPolicy(NamedTuple):
@@ -145,6 +147,7 @@ class _Running:
     adjusting: asyncio.Lock | None = None
     changed_s: float = 0.0  # When a step or a wait last began or ended.
     end_isolation: Callable[[], None] | None = None  # Set while the call is suspected of killing workers.
+    deaths: int = 0  # How many, until it first waits for a named limit.
 
 
 class RunningCalls:
@@ -211,20 +214,32 @@ class RunningCalls:
                 self._look_soon(one)
             await self._adjust(one)
 
-    @contextlib.contextmanager
-    def waiting_for_limit(self, handled: HandledSession | None) -> Iterator[None]:
-        """Mark a block in which the session's call waits for a named limit."""
+    async def wait_for_limit(self, handled: HandledSession | None, acquire: Callable[[], Awaitable[Release]]) -> Release:
+        """Let the session's call acquire a use of a named limit. A crash during that wait is not the call's fault."""
+        if handled is None or (one := self._running.get(handled)) is None:
+            return await acquire()
         run = current_run.get()
-        if handled is None or (one := self._running.get(handled)) is None or run is None or run.has_used_limit:
-            yield
-            return
-        run.has_used_limit = True
-        one.limit_waits += 1
+        is_first = run is not None and not run.has_used_limit
+        if run is not None:
+            run.has_used_limit = True
+        deaths, one.deaths = one.deaths, 0
+        if deaths:
+            await one.call.keep(deaths - 1)
+        one.limit_waits += is_first
         one.changed_s = self._loop.time()
         try:
-            yield
+            release = await acquire()
         finally:
-            one.limit_waits -= 1
+            one.limit_waits -= is_first
+        try:
+            if deaths:
+                await one.call.keep(deaths)
+                if one.call.is_over:
+                    raise asyncio.CancelledError
+        except BaseException:
+            release()
+            raise
+        return release
 
     def _look_soon(self, one: _Running, delay_s: float | None = None) -> None:
         """Suspend the call after a delay, unless a branch is busy. Such a branch gives no notice, so the look is repeated."""
@@ -317,6 +332,7 @@ class RunningCalls:
     async def _run_claimed(self, effect: CallHandlerEffect, one: _Running) -> None:
         async with self._isolation.slot(effect.deaths) as end_isolation:
             one.end_isolation = end_isolation if effect.deaths else None
+            one.deaths = effect.deaths
             await self._run(effect, one)
             await self._host.committed(effect.handled)
 

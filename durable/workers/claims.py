@@ -8,7 +8,7 @@
     calls.
 19. A claim left by a dead worker counts as one *death* for the session. Any message that the dead worker's call may have
     received is then handled in a call of its own, which claims the session first. After `DEATHS_MAX` deaths without progress
-    the event has failed permanently.
+    the event has failed permanently. While such a call waits for a named limit, its claim counts one death fewer.
 20. While the dispatcher is *careful* (``recovery``), every call claims its session before it runs.
 21. A call is cancelled when its commit is outdated. An operator's alarm makes the dispatcher check for a newer commit.
 """

@@ -691,6 +691,13 @@ class Dispatcher:
             handled.machine.commit_doubted(must_renew=True)
             self._advance(handled)
 
+    def doubt_commits(self) -> None:
+        """Check the commits of all running calls, so that none that was superseded begins work after a wait (rule 21)."""
+        for handled in [*self.busy.values()]:
+            if handled.machine is not None:
+                handled.machine.commit_doubted()
+                self._advance(handled)
+
     def checked(self, effect: CheckCommitEffect, number: int, is_alive: bool) -> None:
         """Handle a `CheckCommitEffect` result: the newest commit's `number`, and whether the claiming worker is alive."""
         handled = effect.handled
@@ -799,7 +806,7 @@ class Dispatcher:
             self._note_call_seqs(handled, last)
             self.effects.append(ResumeCallEffect(waiter, True))
         else:
-            deaths = deaths_of(handled, last) if result.is_claim else 0
+            deaths = deaths_of(handled, last) if result.is_claim else result.deaths
             progress_us = self.now_us if has_progressed(last, result) else last.claim.progress_us if last.claim else 0
             is_seized = handled.claims.expired == handled.number
             claim = Claim(self._worker, self._token, handled.called_us, deaths, is_seized, progress_us)

@@ -82,6 +82,7 @@ class CallResult(NamedTuple):
     waits: WaitReport | None = None
     is_stopped: bool = False  # True if the event has ended because of its stop.
     is_undoing: bool = False  # True if it has failed because a request has failed after its stop.
+    deaths: int = 0  # What the claim counts, unless `is_claim`.
 
 
 class Claiming(Enum):

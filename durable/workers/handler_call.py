@@ -573,10 +573,10 @@ class HandlerCall:
         with nullcontext() if tracer.spans is None else tracer.spans.step(name):
             return await self.host.work(self.session, name, function)
 
-    async def keep(self) -> None:
-        """See `AttemptHost`."""
+    async def keep(self, deaths: int = 0) -> None:
+        """See `AttemptHost`. The commit's claim counts this many `deaths`."""
         if not self.is_over:
-            await self._commit(self._result())
+            await self._commit(self._result()._replace(deaths=deaths) if deaths else self._result())
 
     def _result(self, failure: Parked | None = None) -> CallResult:
         sends, self._done_sends = self._done_sends, []

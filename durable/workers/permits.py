@@ -132,7 +132,7 @@ class Permits:
         return effect._replace(runs=runs_up_to(effect.runs, cursor + plain)), None
 
     def uses_of(self, settings: LimitSettings) -> LimitUses:
-        """Return this worker's uses of a named limit, to add one."""
+        """Return this worker's uses of a named limit."""
         name = settings.name
         if self._is_closed:
             raise ClientClosed("the worker has stopped")
@@ -143,7 +143,6 @@ class Permits:
             uses = self._named[name] = LimitUses(settings, silent_s, partial(self._note_use, name))
         elif uses.settings != settings:
             self._warn(f"limit {name}", f"the limit {name} has two definitions, of which the first in use applies: rename one")
-        self._is_wanted.set()
         return uses
 
     def close(self) -> None:
@@ -224,6 +223,7 @@ class Permits:
     def _note_use(self, name: str) -> None:
         self._declare_soon()
         self._changed_names.add(name)
+        self._is_wanted.set()
 
     def _declare_soon(self) -> None:
         if not (self._changed or self._changed_names or self._is_closed):

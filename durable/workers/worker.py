@@ -73,7 +73,7 @@ from trilogue.durable.replay import loop_hooks
 from trilogue.durable.replay.step_runs import current_run
 from trilogue.durable.retries import is_expected, needs_newer_code
 from trilogue.durable.workers.call_outcomes import CallOutcomes
-from trilogue.durable.workers.call_tasks import Children, Isolation, RunningCalls, SuspensionPolicy
+from trilogue.durable.workers.call_tasks import SWEEP_S, Children, Isolation, RunningCalls, SuspensionPolicy
 from trilogue.durable.workers.contested import Contested
 from trilogue.durable.workers.dispatcher import Dispatcher
 from trilogue.durable.workers.effects import (
@@ -283,7 +283,7 @@ class HandlerWorker:
 
     def _new_outcomes(self, parts: ClientParts) -> CallOutcomes:
         """The worker of `trilogue.testing` overrides this."""
-        return CallOutcomes(parts)
+        return CallOutcomes(parts, self.tasks)
 
     def _new_partition(self, access: PartitionAccess) -> _PartitionWorker:
         """Start the work on one partition. The worker of `trilogue.testing` overrides this."""
@@ -448,6 +448,7 @@ class _PartitionWorker:
 
     async def _follow(self) -> None:
         dispatcher, limits = self._dispatcher, self.limits
+        link, tenure = self._access.links.link(self._access.log), None
         while True:
             if dispatcher.shares and dispatcher.progress.feed_after is None:
                 await self._until(lambda: dispatcher.progress.feed_after is not None, limits.feed_tick_ms)
@@ -459,6 +460,10 @@ class _PartitionWorker:
             shares, version = shares_and_version(*more)
             self._worker.version.report(self._names.partition, version)
             self._set_shares(shares if ownership == FeedOwnership.ON else 0, upto)
+            if tenure != (tenure := (link.connection, dispatcher.shares)) and dispatcher.busy:
+                # Another worker may have had these shares for a moment. Its last claims may still be on their way.
+                dispatcher.doubt_commits()
+                self._loop.call_later(SWEEP_S, lambda: self._now().doubt_commits())
             if above is None or ownership == FeedOwnership.OFF:
                 continue
             if pages is None:
@@ -884,8 +889,8 @@ class _PartitionWorker:
         session = running_session.get() or ""
         handled = self._dispatcher.busy.get(session)
         party = "" if handled is None else str(handled.party_key or handled.handler.pattern)
-        with self._calls.waiting_for_limit(handled):
-            return await self._worker.permits.uses_of(settings).acquire(cost, party, session)
+        uses = self._worker.permits.uses_of(settings)
+        return await self._calls.wait_for_limit(handled, partial(uses.acquire, cost, party, session))
 
     async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
         warn_if_held("awaits an actor")

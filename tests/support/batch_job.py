@@ -70,7 +70,7 @@ class Service:
 
 
 class Figures(NamedTuple):
-    """`per_s` and `processor_s` count from the call of the job to its result; `served_per_s` from the first request to the last."""
+    """`per_s` and `processor_s` count from the job's call to its result, and `served_per_s` between the requests."""
 
     per_s: float
     served_per_s: float

@@ -28,7 +28,7 @@ from trilogue.cluster.locate import LocatedSystem, ask, connection_to
 from trilogue.durable.bookkeeping import parked_list
 from trilogue.durable.management import group_status, operator_commands, unfinished_calls
 from trilogue.durable.management.timeline import reading as timeline_reading
-from trilogue.durable.workers import group_start, worker
+from trilogue.durable.workers import call_outcomes, group_start, worker
 from trilogue.testing.in_process import InProcessActors
 from virtual_time import monotonic_ns
 
@@ -126,7 +126,7 @@ def in_system(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
             monkeypatch.setattr(module, "settle_process", lambda: None)
         ahead_ns = time.time_ns() - monotonic_ns()
         management = group_status, operator_commands, timeline_reading, unfinished_calls
-        for module in (worker, group_start, amending, parked_list, *management):
+        for module in (worker, call_outcomes, group_start, amending, parked_list, *management):
             monkeypatch.setattr(module, "wall_us", lambda: (monotonic_ns() + ahead_ns) // 1000)
 
         async def bounded() -> None:

@@ -69,6 +69,13 @@ class UsesGrant(NamedTuple):
     spent_by: dict[bytes, int]
 
 
+class LimitWait(NamedTuple):
+    """The `name` of the limit for which a session waits, or else "" and the time since its last wait."""
+
+    name: str
+    ago_ms: int
+
+
 class LimitStatus(TypedDict):
     """A limit that is in use. `spent` is the cost that counts towards its rate now."""
 
@@ -123,6 +130,10 @@ class _UseQueue:
 
     def first(self) -> _QueuedUse | None:
         return next((one for sessions in self._parties.values() for uses in sessions.values() for one in uses), None)
+
+    def among(self, sessions: Sequence[str]) -> list[str]:
+        wanted = dict.fromkeys(sessions).keys()
+        return [session for waiting in self._parties.values() for session in wanted & waiting.keys()]
 
     def add(self, one: _QueuedUse) -> None:
         self._parties.setdefault(one.use.party, OrderedDict()).setdefault(one.use.session, OrderedDict())[one] = None
@@ -224,12 +235,12 @@ class LimitTable:
                 found.append(status)
         return found
 
-    def waited(self, sessions: Sequence[str], now_ms: int) -> dict[str, int]:
-        """Return how many ms ago each of these sessions last waited for a limit, if that is known. 0 says that it waits."""
-        users = (user for limit in self._limits.values() for user in limit.users.values())
-        waiting = {one.use.session for user in users for one in user.waiting.values()} if sessions else set()
-        served = {session: max(1, now_ms - self._served_ms[session]) for session in sessions if session in self._served_ms}
-        return served | dict.fromkeys(waiting.intersection(sessions), 0)
+    def waited(self, sessions: Sequence[str], now_ms: int) -> dict[str, LimitWait]:
+        """Return the current or the last wait of each of these sessions, if that is known."""
+        found = {one: LimitWait("", now_ms - self._served_ms[one]) for one in sessions if one in self._served_ms}
+        for name, limit in self._limits.items():
+            found |= dict.fromkeys(limit.queue.among(sessions), LimitWait(name.partition("/")[2], 0))
+        return found
 
     def _enqueue(self, limit: _SharedLimit, user: _LimitUser, declared: UsesDeclaration, now_ms: int) -> None:
         limit.withdraw(user, declared.withdrawn)
@@ -262,7 +273,7 @@ class LimitTable:
         settings = _lowest(busy)
         held, spent = sum(one.held for one in busy), sum(self._spent_by(limit, now_ms).values())
         while (first := limit.queue.first()) is not None:
-            user, use, _ = first
+            user, use, since_ms = first
             if user not in busy:
                 limit.queue.discard(first)
                 user.passed_over.append(use.ticket)
@@ -277,8 +288,9 @@ class LimitTable:
             user.granted += 1
             user.in_flight.append(use.cost)
             given.setdefault(user.source, []).append(use.ticket)
-            self._served_ms[use.session] = now_ms
-            self._served_ms.move_to_end(use.session)
+            if since_ms < now_ms:
+                self._served_ms[use.session] = now_ms
+                self._served_ms.move_to_end(use.session)
             if len(self._served_ms) > SERVED_SESSIONS_MAX:
                 self._served_ms.popitem(last=False)
         return given

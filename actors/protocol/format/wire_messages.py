@@ -168,7 +168,7 @@ class MessageType(IntEnum):
     USES = 194
     # The uses that may begin (`UsesGrant`). Since version 11
     USES_GRANTED = 195
-    # [id, group, [session …]] -> [[`LimitStatus` …], {session: ms since it waited for a limit}]. Since version 11
+    # [id, group, [session …]] -> [[`LimitStatus` …], {session: `LimitWait`}]. Since version 11
     LIMITS = 196
     # []: the SessionActor has dropped some of this client's waits, so the client must repeat AWAIT. Since version 10
     AWAIT_AGAIN = 190

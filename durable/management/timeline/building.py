@@ -17,7 +17,6 @@ from trilogue.client.calls.pending_schedules import PendingSchedule, by_due_time
 from trilogue.client.commits.commits import NO_LOGS
 from trilogue.client.commits.signals import STOP, stop_of
 from trilogue.durable.management.group_status import HUNG_S
-from trilogue.durable.management.sleeping_calls import WaitStatus
 from trilogue.durable.management.timeline.evidence import (
     EventEvidence,
     EventKey,
@@ -38,6 +37,7 @@ from trilogue.durable.management.timeline.values import (
     value_of,
 )
 from trilogue.durable.workers.long_calls import kept_message
+from trilogue.durable.workers.sleeping_calls import WaitStatus
 
 SCHEDULES_MAX: Final = 100
 TEXT_CHARACTERS_MAX: Final = 1_000

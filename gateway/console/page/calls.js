@@ -22,7 +22,7 @@ function filterForm({ query }, classes) {
     choice("status", "Status", STATUSES),
     h("input", {
       name: "waits_for", type: "search", value: query.waits_for, "aria-label": "Waits for",
-      placeholder: "Waits for: signal, sleep, actor, or signal:NAME", ...VERBATIM,
+      placeholder: "Waits for: signal, sleep, actor, limit, or signal:NAME", ...VERBATIM,
     }),
     h("button", "Search"))
 }

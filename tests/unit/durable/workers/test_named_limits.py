@@ -181,7 +181,9 @@ async def test_the_status_shows_the_waiting_uses_whose_calls_are_not_hung(system
         calls = service.process(system, 4, cost=2)
         await asyncio.sleep(20)
         status = await group_status.status(system.client, "job")
+        listed = await service.app.calls(system.client, waits_for="limit")
         await calls
+    assert [one.waits_for for one in listed] == [("limit:service",)] * 2
     [limit] = status["limits"]
     assert limit.pop("longest_wait_s") == pytest.approx(20, abs=1)
     assert limit == {"name": "service", "rate": 4, "per_s": 30, "concurrency": None, "spent": 4, "running": 0, "waiting": 2}
@@ -213,3 +215,27 @@ def test_an_invalid_setting_is_named(name, value):
 def test_an_invalid_or_impossible_cost_is_refused(cost):
     with pytest.raises(InvalidRange, match="cost="):
         App("job").limit("service", rate=10)(cost)
+
+
+@in_system
+async def test_crashes_are_blamed_on_the_call_within_the_block_and_not_on_those_that_wait(system):
+    service = Service(concurrency=1)
+    poison = await system.client.actor(service.Document, "poison").process.start(seconds=1_000)
+    slow = service.app.limit("slow", rate=1, per=150)
+
+    @service.app.on("room-*")
+    async def wait(event, ctx):
+        async with slow():
+            ctx.state["is_served"] = True
+
+    acks = [await system.client.send(f"room-{k}", b"") for k in range(2)]
+    for crashes in range(1, 5):
+        async with system.working(service.app) as worker:
+            await service.has_served(crashes)
+            await asyncio.sleep(2)
+            worker.cancel()
+    async with system.working(service.app):
+        with pytest.raises(Exception, match="4 workers have died"):
+            await poison.result()
+        for ack in acks:
+            assert await service.app.state(system.client, ack.session, after=ack, timeout_s=None) == {"is_served": True}

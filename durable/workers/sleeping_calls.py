@@ -6,6 +6,7 @@
 3. If a journal or a commit cannot be read within the bounds, the event does not count as sleeping.
 4. An event makes *progress* when it wakes, when a step returns, and when an awaited call begins, ends or makes progress.
    Of many awaited actors, only the first are asked, unless all of those sleep.
+5. The time in which an event, or an actor that it awaits, is queued (``queued_calls``) counts as progress.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.replay.journal import CallJournal, Kind
 from trilogue.durable.replay.waits import wait_named_by
 from trilogue.durable.workers.long_calls import is_due
+from trilogue.durable.workers.queued_calls import read_limits, served_among
 
 DEPTH_CALLS_MAX: Final = 16
 FIRST_CALLS_MAX: Final = 64
@@ -54,10 +56,11 @@ class Sleep(NamedTuple):
     wait: WaitStatus | None = None
     woken_us: int = 0
     progress_us: int = 0  # The latest `Claim.progress_us` of any of them.
+    queued_us: int = 0  # When any of them was last queued.
 
     def stalled_s(self, claim: Claim, now_us: int) -> float:
         """Return for how long the event with this claim has made no progress (rule 4)."""
-        return (now_us - max(claim.since_us, claim.progress_us, self.woken_us, self.progress_us)) / 1e6
+        return (now_us - max(claim.since_us, claim.progress_us, self.woken_us, self.progress_us, self.queued_us)) / 1e6
 
 
 class _Actor(NamedTuple):
@@ -80,6 +83,11 @@ async def sleeps_of(access: PartitionAccess, group: str, commits: Mapping[str, H
     return {actor.session: sleep for actor, sleep in found.items()}
 
 
+async def look_at_actors(access: PartitionAccess, sessions: Collection[str], now_us: int) -> dict[str, tuple[int, Sleep]]:
+    """Return the cursor and the `Sleep` of each of these awaited actors, if its class is known. Raises `Unavailable`."""
+    return await _Search(access, now_us).children(sessions, 0)
+
+
 class _Search:
     """Follows awaited calls one level at a time, so that the commits of each level are read together."""
 
@@ -87,6 +95,8 @@ class _Search:
         self._access = access
         self._now_us = now_us
         self._catalogue: Catalogue | None = None
+        self._awaiting_turns: set[str] = set()
+        self._claimed: set[str] = set()
         self._reads = asyncio.Semaphore(JOURNALS_AT_ONCE_MAX)
 
     async def sleeps(self, commits: Mapping[_Actor, HandlerCommit], depth: int) -> dict[_Actor, Sleep]:
@@ -96,16 +106,33 @@ class _Search:
         found |= {actor: _of_suspended(one, self._now_us) for actor, one in begun.items() if one.suspension is not None}
         in_memory = [actor for actor, one in begun.items() if one.suspension is None]
         opened = await asyncio.gather(*(self._open_requests(actor, commits[actor]) for actor in in_memory))
-        children = await self._children({session for one in opened for session, _ in one.calls[:FIRST_CALLS_MAX]}, depth)
+        children = await self.children({session for one in opened for session, _ in one.calls[:FIRST_CALLS_MAX]}, depth)
         undecided = (
             one
             for one in opened
             if not one.is_working and all(child.wait for child in _awaited(one.calls[:FIRST_CALLS_MAX], children).values())
         )
-        children |= await self._children({name for one in undecided for name, _ in one.calls} - children.keys(), depth)
-        return found | {actor: _of_running(one, commits[actor], children) for actor, one in zip(in_memory, opened, strict=True)}
+        children |= await self.children({name for one in undecided for name, _ in one.calls} - children.keys(), depth)
+        found |= {actor: _of_running(one, commits[actor], children) for actor, one in zip(in_memory, opened, strict=True)}
+        queued_us = await self._last_limited([actor.session for actor, one in commits.items() if one.claim is not None])
+        for actor, requests in zip(in_memory, opened, strict=True):
+            is_held = actor.session in self._claimed and not (requests.is_working or requests.waits)
+            if is_held and requests.calls and not _awaited(requests.calls, children):  # It needs its permit again.
+                self._awaiting_turns.add(actor.session)
+        for actor, sleep in found.items():
+            at_us = self._now_us if actor.session in self._awaiting_turns else queued_us.get(actor.session, 0)
+            found[actor] = sleep._replace(queued_us=max(sleep.queued_us, at_us))
+        return found
 
-    async def _children(self, sessions: Collection[str], depth: int) -> dict[str, tuple[int, Sleep]]:
+    async def _last_limited(self, sessions: Sequence[str]) -> dict[str, int]:
+        """Return when each of these sessions last waited for a named limit, if that is known."""
+        found: dict[str, int] = {}
+        for at in range(0, len(sessions), PAGE_SESSIONS):
+            _, waits = await read_limits(self._access, "", sessions[at : at + PAGE_SESSIONS])
+            found |= {session: self._now_us - 1000 * wait.ago_ms for session, wait in waits.items()}
+        return found
+
+    async def children(self, sessions: Collection[str], depth: int) -> dict[str, tuple[int, Sleep]]:
         """Return the cursor and the `Sleep` of each of these awaited actors."""
         commits = await self._commits_of(sessions) if sessions and depth < DEPTH_CALLS_MAX else {}
         sleeps = await self.sleeps(commits, depth + 1) if commits else {}
@@ -137,9 +164,12 @@ class _Search:
                     places.setdefault(place, []).append(session)
             for (group, _), some in places.items():
                 access = self._access_to(some[0])
+                commits = dict.fromkeys(some, HandlerCommit(0))
                 for at in range(0, len(some), PAGE_SESSIONS):
-                    commits = await commits_of(access, access.names_of(group), some[at : at + PAGE_SESSIONS])
-                    found |= {_Actor(group, session): commit for session, commit in commits.items()}
+                    commits |= await commits_of(access, access.names_of(group), some[at : at + PAGE_SESSIONS])
+                for session, is_running in (await served_among(access, group, commits, self._now_us)).items():
+                    (self._claimed if is_running else self._awaiting_turns).add(session)
+                found |= {_Actor(group, session): commit for session, commit in commits.items()}
         return found
 
     def _access_to(self, session: str) -> PartitionAccess:
@@ -192,7 +222,7 @@ def _of_running(requests: OpenRequests, commit: HandlerCommit, children: Mapping
     progress_us = max([commit.claim.progress_us if commit.claim else 0, *(one.progress_us for one in awaited.values())])
     woken_us = max([requests.woken_us, *(one.woken_us for one in awaited.values())])
     if requests.is_working or not (awaited or requests.waits) or any(one.wait is None for one in awaited.values()):
-        return Sleep(None, woken_us, progress_us)
+        return Sleep(None, woken_us, progress_us, max((one.queued_us for one in awaited.values()), default=0))
     named = [*dict.fromkeys(map(wait_named_by, requests.waits))]
     wait = WaitStatus(
         since_ms=None,

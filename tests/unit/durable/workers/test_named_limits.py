@@ -166,12 +166,14 @@ async def test_the_limit_holds_while_connections_are_lost_and_a_worker_is_silent
             if (connection := permits[k % 2]._link.connection) is not None:
                 connection.close()
         await asyncio.sleep(1)
+        interrupted = {*service.names}  # A step that runs while its worker is disconnected may be repeated.
         permits[0].declare_changes = lambda: None
         await service.has_served(len(service.names) + 12)
         del permits[0].declare_changes
         permits[0].declare_changes()
         await calls
-    assert (len(service.names), service.most_within(2), service.peak) == (70, 6, 3)
+    assert (len({*service.names}), service.most_within(2), service.peak) == (70, 6, 3)
+    assert {name for name in service.names if service.names.count(name) > 1} <= interrupted
 
 
 @in_system

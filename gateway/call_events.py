@@ -4,6 +4,7 @@
 2. Only the stream of a call that has ended gets the event `end`. Any other stream just closes, also after an error, and its
    client learns the cause when it resumes.
 3. The events are sent in small parts, each of which is charged to the member. Nothing is sent once the reader is over.
+4. A long poll ends after its first events, or in place of its first keep-alive.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ _POSITION: Final = "[0-9]{1,16}"
 
 def position_of(request: Request, restore: int) -> int:
     """Return the position after which a request reads (rule 1). Raises `BadRequest`."""
-    after = dict(query_of(request, ["after"])).get("after", "0")
+    after = dict(query_of(request, ["after", "live"])).get("after", "0")
     if not re.fullmatch(_POSITION, after):
         raise BadRequest(400, "after must be the position of an event, or 0 for all events")
     if not (event_id := request.headers.get(b"last-event-id")):
@@ -58,14 +59,15 @@ async def send_events(admitted: AdmittedRequest, source: EventSource, reader: Li
 
     with contextlib.closing(source), contextlib.suppress(TrilogueError, BadRequest):
         parts: Iterable[bytes] = [_COMMENT]
-        has_ended = False
+        is_poll, is_last = ("live", "long-poll") in query_of(admitted.request), False
         while True:
             for part in itertools.takewhile(lambda _: not reader.is_over, parts):
                 await send(part)
-            if reader.is_over or has_ended:
+            if reader.is_over or is_last:
                 break
             events = await _next_batch(source, reader)
             has_ended = events == []
+            is_last = has_ended or is_poll
             parts = _parts_of(events, restore) if events else [_END if has_ended else _COMMENT]
     await admitted.send({"type": "http.response.body", "body": b""})
 

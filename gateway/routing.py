@@ -26,6 +26,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -46,22 +47,23 @@ from trilogue.actors.protocol.errors import (
 )
 from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE
 from trilogue.actors.protocol.format.records import messages_of
-from trilogue.actors.protocol.ids import POSITIONS, check_session
+from trilogue.actors.protocol.ids import POSITIONS
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.replication.disk_space import full_disk_in
 from trilogue.actors.protocol.retention_policy import policy_as_json
-from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, Mutation, MutationOutcome, MutationResult
+from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.client import parts_of
 from trilogue.client.direct.mutation_requests import BATCHES_NEED_UPGRADE
+from trilogue.client.direct.read_positions import QueuedPosition
 from trilogue.client.outbox.outbox import check_size
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.metrics.gateway_reports import STOPPED, Reporter
 from trilogue.cluster.status_types import GatewayReport
 from trilogue.former_paths import keeps_former_path
-from trilogue.gateway import batches, call_events, listing, proxies, responses, streams, traces
+from trilogue.gateway import batches, call_events, listing, membership, proxies, responses, streams, traces
 from trilogue.gateway.access import Access, MemberRights
 from trilogue.gateway.actor_calls import ActorRoutes
 from trilogue.gateway.authentication import Admission, AdmittedRequest, Members, TokenPolicy
@@ -204,7 +206,7 @@ class Gateway:
         self._live = Live(self._client, self._parts.mutations, self._tasks, limits)
         self._grants = GrantCache(self._parts.links, self._parts.grants, self._tasks, limits.http_answer_ms / 1000)
         self._signals: SignalRoute = SignalRoute(self._parts.links)
-        self._hub = SyncHub(self._client, self._open_client)
+        self._hub = SyncHub(self._client, self._open_client, lambda: self._actors.class_names())
         self._actors: ActorRoutes = ActorRoutes(self._client, self._tasks, self._work, limits, self._members.has_keys)
         self._calls: CallRoutes = CallRoutes(self._parts, self._actors, self._work, self._members.has_keys)
         self._console: ConsoleRoutes = ConsoleRoutes(
@@ -362,10 +364,11 @@ class Gateway:
 
     def _added_headers(self, headers: dict[bytes, bytes]) -> Sequence[Header]:
         """Return the headers added to every response, including CORS headers if the request's origin is allowed."""
+        now = b"trilogue-time", b"%d" % (wall_us() // 1000)  # It also tells this response from a proxy's or a portal's.
         if not self._origins or not self._origins & {b"*", origin := headers.get(b"origin", b"*")}:
-            return (NO_SNIFF,)
+            return NO_SNIFF, now
         cors = (b"access-control-allow-origin", origin), (b"access-control-expose-headers", b"*"), (b"vary", b"origin")
-        return NO_SNIFF, *cors
+        return NO_SNIFF, now, *cors
 
     async def _dispatch(self, scope: Scope, headers: dict[bytes, bytes], receive: Receive, send: Send) -> HttpResponse | None:
         method, path = scope["method"], scope["path"].removeprefix(scope.get("root_path", "").rstrip("/"))
@@ -539,11 +542,14 @@ class Gateway:
     async def _read(self, call: AdmittedRequest) -> HttpResponse:
         body, most = call.request.body, self._limits.heads_sessions_max
         estimate_s = responses.parsing_s(body) + min(body.count(b":"), most) * POSITION_S
-        positions, unmatched = await self._work.run(call, estimate_s, _positions_of, body, call.rights, most)
+        positions, unmatched = await self._work.run(call, estimate_s, membership.positions_of, body, call.rights, most)
         await call.access.require("read", unmatched)
         self._charge(call, len(positions))
-        await self._parts.positions.read(call.rights.name, positions)
-        return HttpResponse(204)
+        is_queued = any(isinstance(one, QueuedPosition) for one in positions.values())
+        if is_queued and len(unmatched) < len(positions):  # A session that the token allows may be granted as well.
+            await call.access.refresh()
+        seqs = await self._parts.positions.change(call.rights.name, positions, call.access.granted, wall_us() // 1000)
+        return json_response(seqs) if is_queued else HttpResponse(204)
 
     # ------------------------------------------------------------------ reading
 
@@ -573,6 +579,11 @@ class Gateway:
             _, resume_after = more or (session, None)
             estimate_s = streams.encoding_s(state, (one.body or b"" for one in edits), query.view)
             return await self._work.run(call, estimate_s, streams.edits_read, state, edits, resume_after)
+        if query.is_since_joining and isinstance(query.since, datetime):
+            await call.access.refresh()
+            is_granted = session in call.access.granted
+            after = await membership.seq_at_joining(self._parts, call.rights.name, session, query.since, is_granted=is_granted)
+            query = query._replace(after=min(max(after, state.properties.after), state.head), since=None)
         if query.after > state.head:
             return problem(400, "this offset is past the session's end: begin again with offset=-1")
         if query.live == "sse":
@@ -727,19 +738,6 @@ def _route_of(path: str) -> tuple[str, str]:
 def _listed(values: Sequence[str]) -> list[str]:
     """Return the values as a list. A single string counts as one value."""
     return [values] if isinstance(values, str) else [*values]
-
-
-def _positions_of(body: bytes, rights: Rights, sessions_max: int) -> tuple[dict[str, int | None], list[str]]:
-    """Parse the body of `POST /v1/read`. Also return the sessions that no pattern of the token allows. Raises `BadRequest`."""
-    positions, may_read = responses.value_of(body), rights.may("read")
-    if not isinstance(positions, dict) or len(positions) > sessions_max:
-        raise BadRequest(400, f'send up to {sessions_max} sessions with the last seq that was read in each: {{"kitchen": 17}}')
-    for session, seq in positions.items():
-        if isinstance(seq, list | dict):
-            raise BadRequest(400, f"the seq of {session!r:.100} must be a whole number or null")
-    return positions, [
-        session for session, seq in positions.items() if seq is not None and not may_read(check_session(session))
-    ]
 
 
 async def _read_body(headers: dict[bytes, bytes], receive: Receive, declared: int | None, bytes_max: int) -> bytes:

@@ -72,7 +72,12 @@ CURSOR_STEP_S = 20
 CURSOR_JUMP_MAX = 180
 CURSORS_PER_RESTORE = 10**10
 RESTORE_NUMBERS = 899_999  # With these, a cursor stays below 2**53.
-EVENTS_HEADERS: Final = (b"content-type", b"text/event-stream"), (b"cache-control", b"no-cache"), (b"x-accel-buffering", b"no")
+EVENTS_HEADERS: Final = (
+    (b"content-type", b"text/event-stream"),
+    (b"cache-control", b"no-cache, no-transform"),  # A compressor would hold events back.
+    (b"x-accel-buffering", b"no"),
+)
+_CONTROL_BYTE: Final = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f]")
 UP_TO_DATE: Final = b"stream-up-to-date", b"true"
 CLOSED: Final = b"stream-closed", b"true"
 MISSING: Final = problem(404, "there is no such session: PUT creates it")
@@ -317,6 +322,7 @@ class StreamReadQuery(NamedTuple):
     since: datetime | timedelta | None = None
     resumed_restore: int | None = None  # The `restore_number` of the live read that this one resumes, if that is known.
     restore: int = 0  # The system's `restore_number`.
+    is_since_joining: bool = False
 
 
 class StreamPage(NamedTuple):
@@ -359,7 +365,17 @@ def read_query_of(request: Request, limits: Limits) -> StreamReadQuery:
         raise BadRequest(400, "since must not be combined with offset=now")
     # An offset overrides `since`, because a client that resumes at an offset still sends its original `since`.
     since = since if after == FIRST else None
-    return StreamReadQuery(after, live, view, limit, cursor_number, revision, since, resumed_restore)
+    return StreamReadQuery(
+        after,
+        live,
+        view,
+        limit,
+        cursor_number,
+        revision,
+        since,
+        resumed_restore,
+        is_since_joining=params.get("joined") == "true",
+    )
 
 
 def restore_number(restore_id: str | None) -> int:
@@ -399,6 +415,14 @@ def _is_text(kind: str) -> bool:
     return kind == JSON or kind.startswith("text/")
 
 
+def _is_utf8(body: bytes) -> bool:
+    try:
+        body.decode()
+    except UnicodeDecodeError:
+        return False
+    return True
+
+
 def _values(body: bytes) -> bytes:
     try:
         return body if value_of(b"[%b]" % body) else b""
@@ -409,6 +433,10 @@ def _values(body: bytes) -> bytes:
 def _content(state: MutationResult, body: bytes, edit: str) -> bytes:
     """Encode a message's "edit", "values" and "base64" fields for a JSON view."""
     kind, mark = state.properties.content_type, b'"edit":"%b",' % edit.encode() if edit else b""
+    if not kind and not _is_utf8(body):
+        kind = BYTES
+    elif not kind and (body.isspace() or _CONTROL_BYTE.search(body)):  # It may be text, or bytes that happen to decode.
+        mark += b'"base64":"%b",' % base64.b64encode(body)
     if not body or kind in (JSON, ""):
         return b'%b"values":[%b]' % (mark, _values(body))
     if _is_text(kind):

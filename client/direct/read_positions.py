@@ -6,6 +6,8 @@
    low. Deleted messages count as read.
 3. When `~read/NAME` gets long, a client appends a snapshot of all positions, in consecutive messages, and trims the older
    messages. Retention does not apply to `~read/NAME`.
+4. A gateway also records when the member joins and leaves, under the key "", which names no session. A device may send what it
+   has *queued* much later, or twice. Only what it did after the member's last leave counts, and reading joins nothing.
 """
 
 from __future__ import annotations
@@ -13,10 +15,11 @@ from __future__ import annotations
 import contextlib
 import json
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple
+from itertools import zip_longest
+from typing import Any, Final, NamedTuple
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, InvalidSession, SessionClosed, Unavailable
@@ -25,6 +28,26 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.mutations import ANY, APPEND, Mutation, MutationOutcome
 from trilogue.client.connection.queries import SEQ_MAX, History, check_count
 from trilogue.client.direct.mutation_requests import MutationSender
+
+CHANGES_MAX: Final = 1_024
+MESSAGE_CHANGES_MAX: Final = 128
+RACES_MAX: Final = 16
+_CONTESTED: Final = "other clients keep changing the positions of {}: try again"
+
+
+class QueuedPosition(NamedTuple):
+    """What a device has queued for a session: a seq, and when its user has read and joined, in Unix ms or 0."""
+
+    seq: int
+    read_at: int = 0
+    joined_at: int = 0
+
+
+class MembershipChange(NamedTuple):
+    """When the member last joined or left a session. `seq` was read after a leave, and counts once a late join arrives."""
+
+    at_ms: int
+    seq: int = 0
 
 
 @dataclass(slots=True)
@@ -36,6 +59,7 @@ class MemberPositions:
     upto: int = 0
     positions: dict[int, dict[str, int]] = field(default_factory=dict)
     count: int = 0
+    changes: dict[str, MembershipChange] = field(default_factory=dict)  # The newest is last.
 
     def take(self, body: bytes, sessions_max: int) -> None:
         """Apply the next message of the member's `~read/NAME` session to these read positions."""
@@ -45,6 +69,8 @@ class MemberPositions:
         except (ValueError, RecursionError):
             return
         for session, seq in update.items() if isinstance(update, dict) else ():
+            if not session and isinstance(seq, dict):
+                self._take_changes(seq)
             with contextlib.suppress(InvalidSession):
                 some = self.positions.setdefault(partition_of(check_session(session), self.partitions), {})
                 before = len(some)
@@ -53,6 +79,30 @@ class MemberPositions:
                 elif type(seq) is int and seq <= SEQ_MAX and (session in some or self.count < sessions_max):
                     some[session] = max(seq, some.get(session, 0))
                 self.count += len(some) - before
+
+    def _take_changes(self, changes: dict[str, Any]) -> None:
+        for session, change in changes.items():
+            if isinstance(change, list) and [*map(type, change)] == [int, int]:
+                self.changes.pop(session, None)
+                self.changes[session] = MembershipChange(*change)
+                if len(self.changes) > CHANGES_MAX:
+                    del self.changes[next(iter(self.changes))]
+
+    def decide(
+        self, session: str, wanted: int | QueuedPosition | None, now_ms: int, *, is_granted: bool
+    ) -> tuple[int | None, MembershipChange | None]:
+        """Return the position to record, which is None outside of the session, and the change to record with it (rule 4)."""
+        if not isinstance(wanted, QueuedPosition):
+            return wanted, MembershipChange(now_ms) if wanted is None or not self.has(session) else None
+        if self.has(session):
+            return wanted.seq, None
+        left = self.changes.get(session, MembershipChange(1))
+        seq = max(left.seq, wanted.seq if wanted.read_at >= left.at_ms else 0)
+        if wanted.joined_at >= left.at_ms:
+            return seq, MembershipChange(min(now_ms, wanted.joined_at))
+        if is_granted and wanted.read_at >= left.at_ms:
+            return seq, None
+        return None, left._replace(seq=seq) if seq > left.seq else None
 
     def has(self, session: str) -> bool:
         """Return whether the member has a position in this session."""
@@ -66,6 +116,10 @@ class MemberPositions:
     def sessions(self) -> list[str]:
         """Return the sessions in which the member has a position."""
         return [session for some in self.positions.values() for session in some]
+
+
+class _Overtaken(Unavailable):
+    """Another client has appended first."""
 
 
 class _Cached(NamedTuple):
@@ -100,6 +154,31 @@ class Positions:
 
     async def read(self, member: str, positions: Mapping[str, int | None]) -> None:
         """Implement `Client.read` for several sessions."""
+        known = await self._prepare(member, positions)
+        await self._append(member, {name: seq for name, seq in positions.items() if seq is not None or known.has(name)}, ANY)
+
+    async def change(
+        self, member: str, wanted: Mapping[str, int | QueuedPosition | None], granted: Container[str], now_ms: int
+    ) -> dict[str, int | None]:
+        """Like `read`, with rule 4. Return the seq that counts for each session, or None if the member is not in it."""
+        seqs = {name: one.seq if isinstance(one, QueuedPosition) else one for name, one in wanted.items()}
+        is_queued = any(isinstance(one, QueuedPosition) for one in wanted.values())
+        for _ in range(RACES_MAX):
+            known = await self._prepare(member, seqs)
+            decided = {name: known.decide(name, one, now_ms, is_granted=name in granted) for name, one in wanted.items()}
+            changes = {name: change for name, (_, change) in decided.items() if change is not None}
+            new = {
+                name: seq
+                for name, (seq, change) in decided.items()
+                if change is not None or (seq is not None and (seq > known.of(name) or not known.has(name)))
+            }
+            with contextlib.suppress(_Overtaken):
+                await self._append(member, new, known.upto if is_queued else ANY, changes)
+                return {name: seq for name, (seq, _) in decided.items()}
+        raise Unavailable(_CONTESTED.format(member))
+
+    async def _prepare(self, member: str, positions: Mapping[str, int | None]) -> MemberPositions:
+        """Check new positions, make room for them, and return the current ones."""
         for session, seq in positions.items():
             check_session(session)
             check_count("seq", 0 if seq is None else seq, 0, SEQ_MAX)
@@ -113,22 +192,25 @@ class Positions:
             raise InvalidRange(f"{member} may have at most {limits.positions_sessions_max} sessions: remove some first")
         if known.upto - known.first >= limits.positions_messages_max:
             await retry_until(self._history.links.deadline(), partial(self._compact, member))
-        await self._append(member, {name: seq for name, seq in positions.items() if seq is not None or known.has(name)}, ANY)
+        return known
 
     async def _compact(self, member: str) -> None:
         known = await self.load(member)
         if (upto := known.upto) - known.first >= self._limits.positions_messages_max:
-            await self._append(member, {name: seq for some in known.positions.values() for name, seq in some.items()}, upto)
+            positions = {name: seq for some in known.positions.values() for name, seq in some.items()}
+            await self._append(member, positions, upto, known.changes)
             known.first = await self._history.trim(POSITIONS + member, upto + 1)
 
-    async def _append(self, member: str, positions: Mapping[str, int | None], if_head: int) -> None:
-        items = [*positions.items()]
-        size = self._limits.positions_message_sessions_max
-        for at in range(0, len(items), size):
-            body = json.dumps(dict(items[at : at + size]), separators=(",", ":")).encode()
+    async def _append(
+        self, member: str, positions: Mapping[str, int | None], if_head: int, changes: Mapping[str, MembershipChange] = {}
+    ) -> None:
+        updates = _in_parts([*positions.items()], self._limits.positions_message_sessions_max)
+        notes = _in_parts([*changes.items()][-CHANGES_MAX:], MESSAGE_CHANGES_MAX)
+        for update, noted in zip_longest(updates, notes, fillvalue=dict[str, Any]()):
+            body = json.dumps({**update, "": noted} if noted else update, separators=(",", ":")).encode()
             result = await self._mutations.once(Mutation(POSITIONS + member, APPEND, body=body, if_head=if_head), member)
             if result.outcome == MutationOutcome.OVERTAKEN:
-                raise Unavailable(f"other clients keep changing the positions of {member}: try again")
+                raise _Overtaken(_CONTESTED.format(member))
             if result.outcome != MutationOutcome.DONE:
                 raise SessionClosed(f"session {POSITIONS + member!r} is closed: use another name")
             if_head = ANY if if_head == ANY else result.seq
@@ -154,7 +236,7 @@ class Positions:
                 return known
 
     def _keep(self, member: str, known: MemberPositions) -> None:
-        weight = known.count + 2 * len(known.positions) + 4
+        weight = known.count + 2 * len(known.changes) + 2 * len(known.positions) + 4
         if (replaced := self._kept.pop(member, None)) is not None:
             self._weight -= replaced.weight
         self._kept[member] = _Cached(known, weight)
@@ -162,3 +244,7 @@ class Positions:
         while self._weight > self._limits.positions_kept_max:
             _, oldest = self._kept.popitem(last=False)
             self._weight -= oldest.weight
+
+
+def _in_parts(items: list[tuple[str, Any]], size: int) -> list[dict[str, Any]]:
+    return [dict(items[at : at + size]) for at in range(0, len(items), size)]

@@ -18,8 +18,10 @@ export interface Client {
   readonly member: string
   /** The state of the stream, which all tabs share. It becomes "online" once the list of rooms is complete. */
   readonly state: State
+  /** Why the state is "offline", "busy" or "unauthorized". Otherwise it is null. */
+  readonly problem: Problem | null
 
-  /** Returns the stored rooms, the most recently active first. */
+  /** Returns the stored rooms, the most recently active first, without granted actors. */
   rooms(): Promise<Room[]>
   /** Returns one stored room, or null. */
   room(name: string): Promise<Room | null>
@@ -83,7 +85,7 @@ export interface Client {
   reconnect(): void
   /**
    * Stops the client. The outbox stays in the storage. If that is memory, this waits up to 10 s for the outbox, and rejects
-   * with "unsent" if entries remain. With `forget`, it closes all tabs' clients, and deletes the stored rooms and messages.
+   * with "unsent" if entries remain. With `forget`, it closes all tabs' clients, and deletes all but the unsent entries.
    */
   close(options?: { forget?: boolean }): Promise<void>
 }
@@ -132,7 +134,10 @@ export type State = "connecting" | "online" | "offline" | "busy" | "unauthorized
 export interface Events {
   /** These rooms, their messages or their outbox entries have changed. It is empty if only calls have. */
   change: { rooms: string[] }
-  /** Each message that a room gets after this client first saw the room: once, in order, and without gaps. */
+  /**
+   * Each message after its room was granted or joined, and after this storage's first `connect`: once, in order, and without
+   * gaps. Messages wait while there is no listener, also across a reload.
+   */
   message: Message
   /** An entry has left the outbox: a message or a started `call` is stored at `seq`, or a call has returned `result`. */
   delivered: { id: string; seq?: number; result?: any; call?: Entry["call"] }
@@ -200,7 +205,8 @@ export interface Entry {
 export interface Problem {
   /**
    * The gateway's problem type without its prefix, such as "forbidden", or one of the client's own: "offline", "no-token",
-   * "closed", "discarded", "outbox-full", "unsent", "lost", "reset", and "uncertain" for an entry that may have taken effect.
+   * "closed", "discarded", "outbox-full", "storage", "unsent", "lost", "reset", and "uncertain" for an entry that may have
+   * taken effect.
    */
   type: string
   /** The HTTP status, or 0. */

@@ -116,7 +116,7 @@ const markRead = serial(async () => {
   const { name, shown: { to, messages } } = chat
   const room = await client.room(name)
   if (!room || to <= room.position) return
-  const theirs = messages.findLast(({ sender }) => sender !== me)
+  const theirs = [...messages].reverse().find(({ sender }) => sender !== me)
   if (theirs && theirs.seq > room.position) await sendReceipt(name, theirs.seq)
   await client.read(name, to)
   if ((await client.room(receiptsOf(name)))?.unread) await client.read(receiptsOf(name))

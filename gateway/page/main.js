@@ -136,6 +136,7 @@ function onTextKey(event) {
 function showState() {
   say("connection", CONNECTION_WORDS[client.state])
   $("connection").className = client.state
+  $("connection").title = client.problem?.message ?? ""
   renewIfNeeded(client.state)
   render()
 }

@@ -8,9 +8,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from itertools import count
 from typing import Final
 
@@ -31,6 +32,7 @@ logger = logging.getLogger("trilogue.cluster.gateway.sync.hub")  # Programs conf
 
 OFFLINE_TICKS_MAX: Final = 16
 TICK_S: Final = 0.5
+CLASSES_S: Final = 1.5
 CHECKED_ROOMS_PER_TICK: Final = 50
 CHECK_ROUND_TICKS_MIN: Final = 10
 _OFFLINE: Final = "the gateway cannot reach the system: try again"
@@ -39,7 +41,13 @@ _OFFLINE: Final = "the gateway cannot reach the system: try again"
 class SyncHub:
     """The sync streams that use one client. `open_client` returns further clients."""
 
-    def __init__(self, client: Client, open_client: Callable[[], Awaitable[Client]]) -> None:
+    def __init__(
+        self,
+        client: Client,
+        open_client: Callable[[], Awaitable[Client]],
+        class_names: Callable[[], Awaitable[Collection[str]]],
+    ) -> None:
+        self._class_names = class_names
         self._client = client
         self._links = parts_of(client).links
         self._tasks = Tasks(lambda name, error: logger.error("%s has ended", name, exc_info=error))
@@ -58,9 +66,10 @@ class SyncHub:
 
     async def prepare(self, call: AdmittedRequest) -> None:
         """Check a request before its response begins. Raises `BadRequest` or `TrilogueError`."""
-        query_of(call.request, ["live"])
+        query_of(call.request, ["live", "cursor"])
         check_session(POSITIONS + call.rights.name)
         await self._links.layout()
+        await self._note_classes()
         await call.access.refresh()
         if self._is_offline:
             raise BadRequest(503, _OFFLINE, RETRY_SOON)
@@ -72,7 +81,9 @@ class SyncHub:
         if not self._is_ticking:
             self._is_ticking = True
             self._tasks.spawn(self._tick(), "the maintenance of sync streams")
-        stream = SyncStream(call, reader, self._rooms, self._flusher, self._turns)
+            self._tasks.spawn(self._watch_classes(), "the actor classes of sync streams")
+        cursor = dict(query_of(call.request)).get("cursor")
+        stream = SyncStream(call, reader, self._rooms, self._flusher, self._turns, cursor)
         self._streams.add(stream)
         try:
             await stream.run(events.event(b"hello", {"member": call.rights.name, "system": self._system}))
@@ -93,6 +104,19 @@ class SyncHub:
     def _system(self) -> str:
         routes = self._links.routes
         return hashlib.sha256(f"{routes.cluster} {routes.restores.restore_id or ''}".encode()).hexdigest()[:16]
+
+    async def _note_classes(self) -> None:
+        names = frozenset(await self._class_names())
+        changed, self._rooms.class_names = names ^ self._rooms.class_names, names
+        for stream in self._streams if changed else ():
+            stream.classes_changed(changed)
+
+    async def _watch_classes(self) -> None:
+        while True:
+            await asyncio.sleep(CLASSES_S)
+            if self._streams:
+                with contextlib.suppress(TrilogueError):
+                    await self._note_classes()
 
     async def _tick(self) -> None:
         offline_ticks = 0

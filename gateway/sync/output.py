@@ -6,12 +6,13 @@
 3. Such writes are charged to the member later: the task writes again after `UNPAID_BYTES_MAX`, and then waits for the rate
    limits.
 4. A comment is sent after `SILENCE_S_MAX` without a write, also while the stream waits for the rate limits.
+5. A long poll writes once, at its end.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Final
 
 from trilogue.gateway.authentication import AdmittedRequest
@@ -49,6 +50,8 @@ class Output:
         "_call",
         "_flusher",
         "_is_idle",
+        "_is_poll",
+        "_owners",
         "_queue",
         "_reader",
         "_sent_at_s",
@@ -59,25 +62,35 @@ class Output:
         "unpaid_requests",
     )
 
-    def __init__(self, call: AdmittedRequest, reader: LiveReader, flusher: Flusher) -> None:
+    def __init__(self, call: AdmittedRequest, reader: LiveReader, flusher: Flusher, *, is_poll: bool) -> None:
         self.queued_bytes = 0
         self.unpaid_requests = 0.0  # Work that is charged with the task's next write.
         self._call = call
         self._reader = reader
         self._flusher = flusher
-        self._write_now: Callable[[bytes], bool] | None = call.scope.get(WRITE_NOW)
+        self._write_now: Callable[[bytes], bool] | None = None if is_poll else call.scope.get(WRITE_NOW)
+        self._is_poll = is_poll
+        self._owners: list[object] = []  # One for each event, which has two parts in the queue.
         self._queue: list[bytes] = []
         self._is_idle = False
         self._sent_at_s = flusher.loop.time()
         self._unpaid_bytes = 0
         self._unpaid_bytes_max = min(UNPAID_BYTES_MAX, call.rights.bytes_per_s)
 
-    def add(self, event: bytes, suffix: bytes = b"") -> None:
+    def add(self, event: bytes, suffix: bytes = b"", owner: object = None) -> None:
         """Queue an event. It stays shared with other streams until it is written."""
-        if not self._queue:
+        if not self._queue or self._is_poll:
             self._flusher.add(self)
         self._queue += event, suffix
+        self._owners.append(owner)
         self.queued_bytes += len(event) + len(suffix)
+
+    def withdraw(self, owners: Container[object]) -> None:
+        """Remove the queued events of these owners."""
+        for k, owner in enumerate(self._owners):
+            if owner in owners:
+                self._queue[2 * k : 2 * k + 2] = b"", b""
+        self.queued_bytes = sum(map(len, self._queue))
 
     def keep_alive(self, now_s: float) -> None:
         """Apply rule 4."""
@@ -92,6 +105,7 @@ class Output:
         may_write = unpaid_bytes <= self._unpaid_bytes_max and self.unpaid_requests < 1
         if may_write and self._write_now is not None and self._write_now(b"".join(self._queue)):
             self._queue.clear()
+            self._owners.clear()
             self.queued_bytes = 0
             self._unpaid_bytes = unpaid_bytes
             self._sent_at_s = now_s
@@ -100,28 +114,32 @@ class Output:
 
     async def write_or_wait(self) -> None:
         """Write the queue and wait for the rate limits. If the queue is empty, wait until the reader is woken."""
-        if not self._queue:
+        if not self._queue or self._is_poll:
             self._is_idle = True
             try:
                 await self._reader.wait()
             finally:
                 self._is_idle = False
             return
-        size_bytes = self._unpaid_bytes + self.queued_bytes
-        await self._send(self._take())
-        requests, self.unpaid_requests = divmod(self.unpaid_requests, 1)
-        budget = self._call.account.budget
-        budget.spend(self._call.rights, self._sent_at_s, requests=int(requests), size_bytes=size_bytes)
-        wait_s = budget.wait_s(self._sent_at_s)
+        await self.write()
+        wait_s = self._call.account.budget.wait_s(self._sent_at_s)
         while wait_s > SILENCE_S_MAX and not self._reader.is_over:
             await self._reader.pause(SILENCE_S_MAX)
             await self._send(COMMENT)
             wait_s -= SILENCE_S_MAX
         await self._reader.pause(wait_s)
 
+    async def write(self) -> None:
+        """Write the queue, and charge the member for it."""
+        size_bytes = self._unpaid_bytes + self.queued_bytes
+        await self._send(self._take())
+        requests, self.unpaid_requests = divmod(self.unpaid_requests, 1)
+        self._call.account.budget.spend(self._call.rights, self._sent_at_s, requests=int(requests), size_bytes=size_bytes)
+
     def _take(self) -> bytes:
         body = b"".join(self._queue)
         self._queue.clear()
+        self._owners.clear()
         self.queued_bytes = self._unpaid_bytes = 0
         return body
 

@@ -40,7 +40,7 @@ class Outlet(Protocol):
     def offer(self, place: RoomPosition, event: bytes | None, suffix: bytes = b"") -> None:
         """Send an event to a current place. Send a row instead if `event` is None, or if the reader is slow."""
 
-    def offer_signal(self, event: bytes) -> None:
+    def offer_signal(self, place: RoomPosition, event: bytes) -> None:
         """Send a signal, unless the reader is slow."""
 
     def outdated(self, place: RoomPosition) -> None:
@@ -69,7 +69,7 @@ class RoomPosition:
         self.is_current = False
         self.is_shown = False
 
-    def row(self, may_write: bool) -> bytes:
+    def row(self, may_write: bool, is_actor: bool) -> bytes:
         """Encode the place's row."""
         room = self.room
         first_seq = min(room.first_seq, room.head + 1)
@@ -77,6 +77,7 @@ class RoomPosition:
         flags = b'"unread_capped":true,' if self.is_capped else b""
         flags += b'"closed":true,' if room.properties.closed else b""
         flags += b'"deleted":true,' if room.is_deleted else b""
+        flags += b'"actor":true,' if is_actor else b""
         last = room.last if first_seq <= room.head else events.NO_MESSAGE
         return _ROW % (json_of(room.name), *numbers, flags, b"true" if may_write else b"false", last)
 
@@ -169,7 +170,7 @@ class Room:
         event = events.signal_event(signal)
         for place in self.places:
             if place.is_shown:
-                place.outlet.offer_signal(event)
+                place.outlet.offer_signal(place, event)
 
     # ------------------------------------------------------------------ called by streams
 

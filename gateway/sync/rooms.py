@@ -31,6 +31,7 @@ class Rooms:
     def __init__(
         self, parts: ClientParts, open_client: Callable[[], Awaitable[Client]], tasks: Tasks, clock: Callable[[], float]
     ) -> None:
+        self.class_names: frozenset[str] = frozenset()  # Of the actors.
         self._parts = parts
         self._tasks = tasks
         self._clock = clock

@@ -7,13 +7,17 @@
 4. The stream's task waits only for its socket and its rate limits, never for the system, so it always sends its keep-alives.
 5. Only a few streams take a step of their opening in each loop iteration. Otherwise thousands that reconnect at once would
    block the loop until the gateway's grants lapse, which would end them again.
+6. A long poll has a *cursor*: a digest of all rows. If that is outdated, the poll returns the rows at once. Otherwise it
+   returns the next events. So any gateway can serve the next poll, and only signals are missed between two.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections import deque
 from collections.abc import Callable, Collection
+from hashlib import blake2b
 from itertools import islice
 from typing import Final
 
@@ -27,6 +31,7 @@ from trilogue.gateway.sync.output import Flusher, Output
 from trilogue.gateway.sync.room import COUNTED_MESSAGES_MAX, RoomPosition
 from trilogue.gateway.sync.rooms import Rooms
 
+POLL_S: Final = 10.0  # Proxies often allow a response 15 s.
 EVENT_ROWS_MAX: Final = 100
 JOINING_ROOMS_MAX: Final = 500
 TURNS_PER_ITERATION_MAX: Final = 8
@@ -66,11 +71,16 @@ class OpeningQueue:
 class SyncStream:
     """An `Outlet` and a `PositionListener`. The response must have begun. `error` says why it has ended early, if it has."""
 
-    def __init__(self, call: AdmittedRequest, reader: LiveReader, rooms: Rooms, flusher: Flusher, turns: OpeningQueue) -> None:
+    def __init__(
+        self, call: AdmittedRequest, reader: LiveReader, rooms: Rooms, flusher: Flusher, turns: OpeningQueue, cursor: str | None
+    ) -> None:
+        """Only a long poll has a `cursor`."""
+        self._cursor = cursor
+        self._hello = b""
         self.member = call.rights.name
         self.depth = COUNTED_MESSAGES_MAX
         self.error: BadRequest | TrilogueError | None = None
-        self.output = Output(call, reader, flusher)
+        self.output = Output(call, reader, flusher, is_poll=cursor is not None)
         self._access = call.access
         self._reader = reader
         self._rooms = rooms
@@ -84,11 +94,12 @@ class SyncStream:
 
     async def run(self, hello: bytes) -> None:
         """Send events until the reader ends."""
+        self._hello = hello
         try:
             with self._access.watching(self._access_changed):
                 self.output.add(hello)
                 await self._open()
-                await self._until(lambda: False)
+                await (self._until(lambda: False) if self._cursor is None else self._poll())
         finally:
             for place in self._places.values():
                 self._rooms.leave(place)
@@ -102,11 +113,11 @@ class SyncStream:
         if event is None or self.output.queued_bytes > QUEUE_BYTES_MAX:
             self._make_due(place)
         else:
-            self.output.add(event, suffix)
+            self.output.add(event, suffix, place)
 
-    def offer_signal(self, event: bytes) -> None:
+    def offer_signal(self, place: RoomPosition, event: bytes) -> None:
         if self.output.queued_bytes <= SIGNALS_QUEUE_BYTES_MAX:
-            self.output.add(event)
+            self.output.add(event, owner=place)
 
     def outdated(self, place: RoomPosition) -> None:
         place.is_current = False
@@ -123,6 +134,10 @@ class SyncStream:
         if self._has_rooms:
             self._update({*self._places, *self._positions.known.sessions()} if sessions is None else sessions)
         self._reader.wake()
+
+    def classes_changed(self, names: Collection[str]) -> None:
+        """Send new rows for the sessions of these added or removed actor classes."""
+        self._access_changed([session for session in self._places if session.partition("/")[0] in names])
 
     def fail(self, error: BadRequest | TrilogueError) -> None:
         self.error = self.error or error
@@ -144,16 +159,20 @@ class SyncStream:
     def _update(self, sessions: Collection[str]) -> None:
         """Join, leave or recount each of these sessions, as needed (rule 1)."""
         moment = self._rooms.now() if self._is_ready else self._opened_at
+        left = set()
         for session in sessions:
             place = self._places.get(session)
             if not self._is_room(session):
                 if place is not None:
                     self._leave(place)
+                    left.add(place)
             elif place is None:
                 self._join(session, moment)
             elif place.next_position != (position := self._positions.known.of(session)):
                 place.next_position = position
                 self._recount(place)
+        if left:
+            self.output.withdraw(left)
 
     def _join(self, session: str, moment: int) -> None:
         try:
@@ -205,10 +224,34 @@ class SyncStream:
                     self._recount(place)
             await self._take_turn()
             await self._until_due(batch)
-            self._enqueue_rows([place for place in batch if place in self._due])
-        self.output.add(events.READY)
+            if self._cursor is None:
+                self._enqueue_rows([place for place in batch if place in self._due])
+        if self._cursor is None:
+            self.output.add(events.READY)
         self._due = {**self._due}  # A dict keeps its largest size.
         self._is_ready = True
+
+    async def _poll(self) -> None:
+        """Apply rule 6."""
+        await self._until(lambda: len(self._due) == len(self._places))
+        is_current, before_bytes = self._digest() == self._cursor, self.output.queued_bytes
+        if is_current:
+            self._show([*self._due])
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(POLL_S):
+                    await self._until(lambda: bool(self._due) or self.output.queued_bytes != before_bytes)
+        if not self._reader.is_over:
+            while self._due:
+                self._enqueue_rows([*islice(self._due, EVENT_ROWS_MAX)])
+            cursor = self._digest() if all(place.is_current for place in self._places.values()) else ""
+            self.output.add(b"" if is_current else events.READY, events.event(b"polled", {"cursor": cursor}))
+            await self.output.write()
+
+    def _digest(self) -> str:
+        digest = blake2b(self._hello, digest_size=12)
+        for session in sorted(self._places):
+            digest.update(self._row(self._places[session]))
+        return digest.hexdigest()
 
     async def _take_turn(self) -> bool:
         """Send events until the opening may take its next step (rule 5). Return False if the reader has ended instead."""
@@ -223,18 +266,25 @@ class SyncStream:
 
     # ------------------------------------------------------------------ sending
 
-    def _enqueue_rows(self, places: list[RoomPosition]) -> None:
+    def _show(self, places: list[RoomPosition]) -> None:
         for place in places:
             del self._due[place]
             place.is_current = place.is_shown = True
+
+    def _enqueue_rows(self, places: list[RoomPosition]) -> None:
+        self._show(places)
         if places:
-            self.output.add(events.rooms_event([place.row(self._access.may("write", place.room.name)) for place in places]))
+            self.output.add(events.rooms_event([*map(self._row, places)]))
+
+    def _row(self, place: RoomPosition) -> bytes:
+        class_name, slash, _ = place.room.name.partition("/")
+        return place.row(self._access.may("write", place.room.name), bool(slash) and class_name in self._rooms.class_names)
 
     async def _until(self, is_done: Callable[[], bool]) -> None:
         """Send events until `is_done()`, or until the reader ends. What is queued at the start is sent in any case."""
-        must_send = self.output.queued_bytes > 0
+        must_send = self.output.queued_bytes > 0 and self._cursor is None
         while not self._reader.is_over and (must_send or not is_done()):
-            if self._due and self._is_ready:
+            if self._due and self._is_ready and self._cursor is None:
                 self._enqueue_rows([*islice(self._due, EVENT_ROWS_MAX)])
             must_send = False
             await self.output.write_or_wait()

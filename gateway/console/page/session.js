@@ -49,7 +49,7 @@ export function sessionView(route) {
   const feed = new Feed(load, () => route.query.before ? Infinity : 1000)
 
   function messages({ messages, first_seq: first, last_seq: last, before, alone }) {
-    const oldest = messages[0]?.seq, rows = messages.toReversed().map(one => messageRow(one, name, alone))
+    const oldest = messages[0]?.seq, rows = [...messages].reverse().map(one => messageRow(one, name, alone))
     const none = last === 0 ? "This session has no messages yet." : "These messages are no longer stored."
     return card("Messages", !before && toggle("Follow", feed.isLive, isOn => feed.setLive(isOn)),
       rows.length > 0 ? h("ol.rows.messages", rows) : empty(none),

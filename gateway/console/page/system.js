@@ -50,7 +50,7 @@ function problems(system) {
 const stateBadge = (state, otherwise) => badge(state.match(/^\w+(?=$|:)/)?.[0] ?? otherwise)
 
 const partitions = system => card("Partitions", h("span.faint", system.copies),
-  table(system.partitions.toSorted((a, b) => (a.state === "open") - (b.state === "open")), one => one.partition, {
+  table([...system.partitions].sort((a, b) => (a.state === "open") - (b.state === "open")), one => one.partition, {
     "Partition": one => one.partition,
     "State": one => stateBadge(one.state, "not served"),
     "Writer": one => one.actor ?? "none",

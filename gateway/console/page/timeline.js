@@ -153,7 +153,7 @@ export function timelineOf(route) {
     // The call that holds up the actor comes first, however many wait behind it. It stays there to show its outcome.
     const all = [...page.entries, ...page.kept]
     firstKey = all.find(holdsUp)?.key ?? (opened.has(firstKey) ? firstKey : null)
-    const rows = all.toSorted((a, b) => (b.key === firstKey) - (a.key === firstKey)).map(one => entryRow(one, page))
+    const rows = [...all].sort((a, b) => (b.key === firstKey) - (a.key === firstKey)).map(one => entryRow(one, page))
     const none = page.last_seq === 0 ? "This actor has had no calls yet." : "These calls are no longer stored."
     return card("Timeline", toggle("Live", feed.isLive, isOn => [feed, events.feed].forEach(one => one.setLive(isOn))),
       rows.length > 0 ? h("ol.rows.timeline", rows) : empty(none),

@@ -80,7 +80,7 @@ export class OthersActivity {
   /** @param {string} room */
   of(room) {
     /** @param {Kind} kind */
-    const names = kind => [...this.#rooms.get(room)?.[kind].keys() ?? []].toSorted()
+    const names = kind => [...this.#rooms.get(room)?.[kind].keys() ?? []].sort()
     return { typing: names("typing"), present: names("present") }
   }
 
@@ -93,6 +93,13 @@ export class OthersActivity {
     if (timers.typing.size || timers.present.size) this.#rooms.set(room, timers)
     else this.#rooms.delete(room)
     if (on !== wasOn) this.#changed(room)
+  }
+
+  /** @param {string} room */
+  forget(room) {
+    for (const kind of /** @type {const} */ (["typing", "present"])) {
+      for (const sender of this.of(room)[kind]) this.set(room, sender, kind, false)
+    }
   }
 
   clear() {

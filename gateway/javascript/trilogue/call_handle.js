@@ -5,14 +5,15 @@
 /** @import { RequestOptions } from "./gateway.js" */
 
 import { checkJson, checkName, checkOptions, checkWhole } from "./arguments.js"
-import { closedError, failure, isRefusal, TrilogueError } from "./errors.js"
+import { closedError, failure, isRefusal, SilenceError, TrilogueError } from "./errors.js"
 import { pathOf } from "./gateway.js"
 import { newId } from "./ids.js"
 import { eventsOf } from "./sse.js"
-import { Turns } from "./waiting.js"
+import { controllerWith, Turns } from "./waiting.js"
 
 const RESULT_WAIT_S = 5
 const VERDICT_MAX_MS = 10_000  // The gateway waits this long for the worker to take a stop.
+const EMPTY_POLL_MIN_MS = 1000
 const NOT_IMPLEMENTED = 501
 
 /** The values of a call's events that still count. */
@@ -43,8 +44,8 @@ class CurrentValues {
 export class CallHandle {
   #engine
   #path
-  /** Aborts once the client is closed, or the seq is no longer valid. */
-  #over
+  /** Aborts once the seq is no longer valid. */
+  #sameServer
   #signals = new Turns(1)
 
   /** @param {Engine} engine @param {string} actorClass @param {string} id @param {number} seq */
@@ -54,7 +55,7 @@ export class CallHandle {
     this.seq = seq
     this.#engine = engine
     this.#path = pathOf("result", actorClass, id, seq)
-    this.#over = AbortSignal.any([engine.closed, engine.sameServer.signal])
+    this.#sameServer = engine.sameServer.signal
   }
 
   /** @param {{ signal?: AbortSignal }} [options] */
@@ -72,17 +73,29 @@ export class CallHandle {
     const { after = 0, signal } = checkOptions(options, ["after", "signal"])
     const path = `${this.#path}/events?after=${checkWhole(after, "after", 0)}`
     const either = this.#orOver(signal)
+    try {
+      if (!(yield* this.#events(path, either.signal)) && !signal?.aborted) this.#checkOpen()
+    } finally {
+      either.abort()
+    }
+  }
+
+  /**
+   * Returns whether the call has ended. After a silent stream it polls, unless the gateway is too old for that.
+   * @param {string} path @param {AbortSignal} signal
+   */
+  async *#events(path, signal) {
     const values = new CurrentValues()
     /** @type {Record<string, string>} */
     const headers = {}
-    for (let failures = 0; ; failures++) {
-      if (signal?.aborted) return
-      this.#checkOpen()
+    for (let failures = 0, polls = false; !signal.aborted; failures++) {
       try {
-        for await (const events of eventsOf(this.#engine.gateway.follow(path, either, headers))) {
+        const chunks = this.#engine.gateway.follow(polls ? `${path}&live=long-poll` : path, { signal, headers })
+        const beganAt = Date.now()
+        const lastId = headers["last-event-id"]
+        for await (const events of eventsOf(chunks)) {
           for (const { name, id, data } of events) {
-            either.throwIfAborted()
-            if (name === "end") return
+            if (signal.aborted || name === "end") return !signal.aborted
             if (name) continue  // It is an event of a later release.
             failures = 0
             headers["last-event-id"] = id
@@ -90,11 +103,14 @@ export class CallHandle {
           }
           if (!events.length) failures = 0
         }
+        if (polls && (lastId !== headers["last-event-id"] || Date.now() - beganAt >= EMPTY_POLL_MIN_MS)) continue
       } catch (error) {
-        if (!either.aborted && isFinal(error)) throw error
+        if (!signal.aborted && isFinal(error) && !polls) throw error
+        polls = error instanceof SilenceError || (polls && !isFinal(error))
       }
-      await this.#backOff(failures, either)
+      await this.#backOff(failures, signal)
     }
+    return false
   }
 
   /** @param {{ running?: boolean }} [options] */
@@ -116,16 +132,18 @@ export class CallHandle {
    * @param {string} method @param {string} suffix @param {RequestOptions} request
    */
   async #ask(method, suffix, { signal, ...request }) {
-    const either = this.#orOver(signal)
     for (let failures = 0; ; failures++) {
-      signal?.throwIfAborted()
+      if (signal?.aborted) throw signal.reason ?? failure("closed", "The wait was aborted.")
       this.#checkOpen()
+      const either = this.#orOver(signal)
       try {
-        return await this.#engine.gateway.ask(method, this.#path + suffix, { ...request, signal: either })
+        return await this.#engine.gateway.ask(method, this.#path + suffix, { ...request, signal: either.signal })
       } catch (error) {
-        if (!either.aborted && isFinal(error)) throw error
+        if (!either.signal.aborted && isFinal(error)) throw error
+        await this.#backOff(failures, either.signal)
+      } finally {
+        either.abort()
       }
-      await this.#backOff(failures, either)
     }
   }
 
@@ -141,12 +159,14 @@ export class CallHandle {
 
   /** @param {AbortSignal | undefined} signal */
   #orOver(signal) {
-    return signal ? AbortSignal.any([this.#over, signal]) : this.#over
+    return controllerWith(this.#engine.closed, this.#sameServer, signal)
   }
 
   #checkOpen() {
     if (this.#engine.closed.aborted) throw closedError()
-    if (this.#over.aborted) throw failure("reset", "The server was restored or replaced, so this seq may name another call.")
+    if (this.#sameServer.aborted) {
+      throw failure("reset", "The server was restored or replaced, so this seq may name another call.")
+    }
   }
 }
 

@@ -1,19 +1,18 @@
 // Background work that is listed in the database: sending read positions, fetching edits, and looking for lost messages.
 
-/** @import { Problem } from "../trilogue.js" */
-/** @import { Database, Transaction } from "./database.js" */
+/** @import { Database } from "./database.js" */
 /** @import { Gateway } from "./gateway.js" */
-/** @import { PositionRecord, SuspectRecord } from "./records.js" */
+/** @import { SuspectRecord } from "./records.js" */
 
 import { keyOf } from "./database.js"
-import { failure, hasType, isRefusal, problemOf } from "./errors.js"
-import { notGatewayError, pathOf } from "./gateway.js"
+import { failure, hasType, isRefusal } from "./errors.js"
+import { pathOf } from "./gateway.js"
 import { fetchRange } from "./history.js"
 import { dropMessages, idOf, keepEdits } from "./messages.js"
 import { append, getEntry } from "./outbox.js"
-import { changeRoom, getRoom, removeRoom, saveRoom } from "./rooms.js"
-
-const REQUEST_MAX_POSITIONS = 500
+import { positions } from "./positions.js"
+import { ForeignError } from "./responses.js"
+import { changeRoom, getRoom, saveRoom } from "./rooms.js"
 
 /**
  * Works on all items, so that a failing one blocks no other, and then throws the last failure.
@@ -30,51 +29,6 @@ async function tryEach(items, work) {
     }
   }
   if (last) throw last
-}
-
-/** @param {Gateway} gateway @param {Database} database */
-async function positions(gateway, database) {
-  /** @type {PositionRecord[]} */
-  const unsent = (await database.read(tx => tx.all("position"))).filter(record => !record.isSent)
-  while (unsent.length) await sendPositions(gateway, database, unsent.splice(0, REQUEST_MAX_POSITIONS))
-}
-
-/** @param {Gateway} gateway @param {Database} database @param {PositionRecord[]} records */
-async function sendPositions(gateway, database, records) {
-  /** @type {Problem | undefined} */
-  let problem
-  try {
-    await gateway.ask("POST", "v1/read", { value: Object.fromEntries(records.map(one => [one.room, one.position])) })
-  } catch (error) {
-    if (!isRefusal(error)) throw error
-    problem = problemOf(error)
-  }
-  if (problem && records.length > 1) {  // One refused room fails the whole request.
-    await sendPositions(gateway, database, records.slice(0, records.length >> 1))
-    await sendPositions(gateway, database, records.slice(records.length >> 1))
-    return
-  }
-  await database.write(async tx => {
-    for (const record of records) await settlePosition(tx, record, problem)
-  })
-}
-
-/**
- * A join's record stays until the room's row arrives.
- * @param {Transaction} tx @param {PositionRecord} record @param {Problem} [problem]
- */
-async function settlePosition(tx, record, problem) {
-  const key = keyOf("position", record.room)
-  if ((await tx.get(key))?.position !== record.position) return
-  const isJoining = (await getRoom(tx, record.room))?.joining
-  tx.changed(record.room)
-  if (!isJoining) tx.remove(key)
-  else if (!problem) tx.put(key, { ...record, isSent: true })
-  else {
-    removeRoom(tx, record.room)
-    const message = `Cannot join ${record.room}: ${problem.message}`
-    tx.notify({ type: "problem", problem: { ...problem, message, room: record.room } })
-  }
 }
 
 /** @param {Gateway} gateway @param {Database} database */
@@ -105,7 +59,7 @@ export async function fetchEdits(gateway, database, name) {
     const before = await database.read(tx => getRoom(tx, name))
     if (!before) return
     const { json, headers } = await gateway.ask("GET", `${pathOf("stream", name)}?view=edits&revision=${before.revision}`)
-    if (!headers.has("stream-revision")) throw notGatewayError()
+    if (!headers.has("stream-revision")) throw new ForeignError(200)
     const revision = Number(headers.get("stream-revision"))
     if (revision < before.latestRevision && revision <= before.revision) throw failure("unavailable", "Edits are missing.")
     const isApplied = await database.write(async tx => {

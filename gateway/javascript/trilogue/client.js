@@ -5,9 +5,9 @@
 import { checkJson, checkName, checkOptions, checkUrl, checkWhole } from "./arguments.js"
 import { CallHandle } from "./call_handle.js"
 import { fetchEdits } from "./chores.js"
-import { keyOf } from "./database.js"
 import { Engine } from "./engine.js"
 import { closedError, TrilogueError } from "./errors.js"
+import { checkFeatures } from "./features.js"
 import { pathOf } from "./gateway.js"
 import { newId } from "./ids.js"
 import { IndexedDbStorage } from "./indexeddb_storage.js"
@@ -18,6 +18,7 @@ import * as rooms from "./rooms.js"
 import { Tokens } from "./tokens.js"
 
 const PAGE_MESSAGES = 50
+const LEAVES_MAX = 1000
 const OPTIONS = ["url", "getToken", "member", "storage"]
 
 /** @param {Options["storage"]} choice @param {URL} root @param {string} member @returns {Storage} */
@@ -33,6 +34,7 @@ function storageOf(choice, root, member) {
 export async function connect(options) {
   if (typeof options !== "object" || !options) throw new TypeError("connect takes an object, such as { url, getToken }")
   const { url, getToken, member, storage } = checkOptions(options, OPTIONS)
+  checkFeatures()
   const root = checkUrl(url)
   if (getToken !== undefined && typeof getToken !== "function") throw new TypeError("getToken must be a function")
   if (member !== undefined && (typeof member !== "string" || !member)) throw new TypeError("member must be a name")
@@ -48,6 +50,8 @@ class Client {
   #engine
   #database
   #gateway
+  /** The last leaves, each until the room is read again. @type {Map<string, Promise<unknown>>} */
+  #leaves = new Map()
 
   /** @param {Engine} engine */
   constructor(engine) {
@@ -62,6 +66,10 @@ class Client {
 
   get state() {
     return this.#engine.state
+  }
+
+  get problem() {
+    return this.#engine.problem ?? null
   }
 
   rooms() {
@@ -146,13 +154,23 @@ class Client {
   }
 
   /** @param {string} room */
-  join(room) {
-    return this.#database.write(tx => rooms.join(tx, checkName(room)))
+  async join(room) {
+    if (this.#leaves.has(room)) await this.#leaves.get(room)
+    const time = this.#now()
+    await this.#database.write(tx => rooms.join(tx, checkName(room), 0, time))
   }
 
   /** @param {string} room */
-  read(room, seq = Number.MAX_SAFE_INTEGER) {
-    return this.#database.write(tx => rooms.markRead(tx, checkName(room), checkWhole(seq, "seq", 0)))
+  async read(room, seq = Number.MAX_SAFE_INTEGER) {
+    const leave = this.#leaves.get(room)
+    if (leave) await leave
+    if (leave === this.#leaves.get(room)) this.#leaves.delete(room)
+    const time = this.#now()
+    await this.#database.write(tx => rooms.markRead(tx, checkName(room), checkWhole(seq, "seq", 0), time, Boolean(leave)))
+  }
+
+  #now() {
+    return { at: Date.now(), after: this.#gateway.clock.last }
   }
 
   /** @param {string} room */
@@ -162,12 +180,14 @@ class Client {
 
   /** @param {string} room */
   async leave(room) {
-    checkName(room)
-    await this.#database.write(async tx => {  // An unsent position would join the room again.
-      if ((await rooms.getRoom(tx, room))?.joining) rooms.removeRoom(tx, room)
-      tx.remove(keyOf("position", room))
+    const left = Promise.resolve(this.#leaves.get(checkName(room))).then(async () => {
+      await this.#database.write(tx => rooms.dropPosition(tx, room))
+      await this.#gateway.ask("POST", "v1/read", { value: { [room]: null } })
     })
-    await this.#gateway.ask("POST", "v1/read", { value: { [room]: null } })
+    this.#leaves.set(room, left.catch(() => {}))
+    const [oldest] = this.#leaves.keys()
+    if (this.#leaves.size > LEAVES_MAX) this.#leaves.delete(oldest)
+    await left
   }
 
   /** @param {string} room @param {number} seq @param {unknown} value */

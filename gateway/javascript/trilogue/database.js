@@ -8,6 +8,11 @@
 // message/ROOM/SEQ    MessageRecord, or a WireEdit whose message has not arrived
 // stale/ROOM          the name of a room that lacks edits
 // position/ROOM       PositionRecord
+// sent/ROOM           a PositionRecord that the gateway has taken, and that the stream has not confirmed
+// listed              a time at which the stored rooms were all that the member had
+// evicted             an id that changes when copies are dropped for lack of space
+// forgotten           an id that changes with each sign-out
+// older               when a client of release 0.4 was last known to use this storage, or 0
 // suspect/ID          SuspectRecord
 // outbox              the outbox's counters
 // entry/ID            EntryRecord
@@ -18,7 +23,8 @@
 /** @import { Storage, Table } from "../trilogue.js" */
 /** @import { Notice } from "./records.js" */
 
-import { closedError } from "./errors.js"
+import { closedError, isStorageFull } from "./errors.js"
+import { newId } from "./ids.js"
 import { Turns } from "./waiting.js"
 
 const AFTER_ALL_KEYS = "\x7f"
@@ -41,8 +47,9 @@ export class Transaction {
   /** @type {Notice[]} */
   #notices = []
 
-  /** @param {Table} table */
-  constructor(table) {
+  /** @param {Table} table @param {boolean} hasSpace False if no copy of a message may be stored. */
+  constructor(table, hasSpace) {
+    this.hasSpace = hasSpace
     this.#table = table
   }
 
@@ -116,10 +123,19 @@ export class Database {
   #storage
   #publish
   #turns = new Turns(1)
+  #evictions
+  #onForgotten
   #isClosed = false
+  /** The value of the key `forgotten` when the client began. @type {string | undefined} */
+  #forgotten
 
-  /** @param {Storage} storage @param {(notices: Notice[]) => void} publish */
-  constructor(storage, publish) {
+  /**
+   * @param {Storage} storage @param {(notices: Notice[]) => void} publish
+   * @param {((tx: Transaction) => Promise<void>)[]} evictions Each frees more space. @param {() => void} onForgotten
+   */
+  constructor(storage, publish, evictions, onForgotten = () => {}) {
+    this.#evictions = evictions
+    this.#onForgotten = onForgotten
     this.#storage = storage
     this.#publish = publish
   }
@@ -132,16 +148,51 @@ export class Database {
   /** @template T @param {(tx: Transaction) => T | Promise<T>} work @param {"read" | "write" | "durable"} mode */
   async write(work, mode = "write") {
     if (this.#isClosed) throw closedError()
-    const { result, notices } = await this.#turns.run(() => this.#storage.transaction(async table => {
-      const tx = new Transaction(table)
+    const { result, notices } = await this.#turns.run(() => this.#makingRoom(work, mode))
+    if (notices.length) this.#publish(notices)
+    return result
+  }
+
+  /** @template T @param {(tx: Transaction) => T | Promise<T>} work @param {"read" | "write" | "durable"} mode */
+  async #makingRoom(work, mode) {
+    for (let evictions = 0; ; evictions++) {
+      try {
+        if (evictions) await this.#transaction(this.#evictions[evictions - 1], "durable", false)
+        return await this.#transaction(async tx => {
+          if (mode !== "read") await this.#checkSignedIn(tx)
+          if (evictions) tx.put("evicted", newId())
+          return work(tx)
+        }, mode, evictions < this.#evictions.length)
+      } catch (error) {
+        if (!isStorageFull(error) || mode === "read" || evictions === this.#evictions.length) throw error
+      }
+    }
+  }
+
+  /**
+   * A tab that was frozen during a sign-out has missed its notice.
+   * @param {Transaction} tx
+   */
+  async #checkSignedIn(tx) {
+    const forgotten = await tx.get("forgotten") ?? ""
+    if (forgotten === (this.#forgotten ??= forgotten) || !forgotten) return
+    this.#onForgotten()
+    throw closedError()
+  }
+
+  /**
+   * @template T @param {(tx: Transaction) => T | Promise<T>} work @param {"read" | "write" | "durable"} mode
+   * @param {boolean} hasSpace
+   */
+  #transaction(work, mode, hasSpace) {
+    return this.#storage.transaction(async table => {
+      const tx = new Transaction(table, hasSpace)
       try {
         return { result: await work(tx), notices: tx.notices() }
       } finally {
         await tx.flush()
       }
-    }, mode))
-    if (notices.length) this.#publish(notices)
-    return result
+    }, mode)
   }
 
   /** Refuses new transactions, and waits for the others. */

@@ -1,12 +1,14 @@
 // Wires a client's parts together, and turns the notices of all tabs into its events.
 
-/** @import { Events, State, Storage } from "../trilogue.js" */
+/** @import { Events, Problem, State, Storage } from "../trilogue.js" */
 /** @import { Notice } from "./records.js" */
+/** @import { Standing } from "./tabs.js" */
 /** @import { Tokens } from "./tokens.js" */
 
 import { isActivity, OthersActivity, OwnActivity } from "./activity.js"
 import { Database } from "./database.js"
 import { closedError, failure, TrilogueError } from "./errors.js"
+import { EVICTIONS } from "./eviction.js"
 import { Feed } from "./feed.js"
 import { Gateway, pathOf } from "./gateway.js"
 import { History } from "./history.js"
@@ -23,11 +25,15 @@ import { Bell } from "./waiting.js"
 
 const DRAIN_MAX_MS = 10_000
 const FAREWELL_MAX_MS = 1000
+const RESUMED_SILENCE_MAX_MS = 5000
+const OLDER_TABS_MAX_MS = 7 * 86_400_000
 const EVENTS = ["change", "message", "delivered", "refused", "state", "signal", "activity", "reset", "error"]
 
 export class Engine {
   /** @type {State} */
   state = "connecting"
+  /** @type {Problem | undefined} */
+  problem
   /**
    * The calls that this client's user awaits.
    * @type {Map<string, { resolve(result: unknown): void, reject(error: Error): void }>}
@@ -45,8 +51,9 @@ export class Engine {
   #tabs
   /** @type {Leader | undefined} */
   #leader
-  /** @type {Feed | undefined} */
   #feed
+  #hasHeardOlder = false
+  #hasAskedForToken = false
   /** @type {Promise<void> | undefined} */
   #closure
 
@@ -55,25 +62,35 @@ export class Engine {
     this.root = root
     this.#storage = storage
     this.gateway = new Gateway(root, tokens, this.closed, error => this.#report(error))
-    this.database = new Database(storage, notices => this.publish(notices))
+    this.database = new Database(storage, notices => this.publish(notices), EVICTIONS, () => this.close(false))
     this.history = new History(this.gateway, this.database, this.closed)
     this.roomList = new RoomList(this.database)
     this.own = new OwnActivity((room, value) => this.signal(room, value))
     this.others = new OthersActivity(room => this.#emit("activity", { room }))
+    this.#feed = new Feed(this, this.closed, {
+      exist: () => this.state !== "closed" && Boolean(this.#listeners.get("message")?.size),
+      emit: message => this.#emit("message", message),
+    })
     this.#tabs = new Tabs({
       lead: () => this.#lead(),
       follow: () => this.#follow(),
-      state: () => this.state,
-      setState: state => this.#setState(state),
+      standing: () => ({ state: this.state, problem: this.problem, token: tokens.summary }),
+      setStanding: ({ state, problem }) => this.#setState(state, problem),
+      canDoBetter: leader => this.#canDoBetter(leader).catch(() => false),
+      heardOlder: () => this.#heardOlder(),
+      resumed: () => this.#resumed(),
       notices: notices => notices.forEach(notice => this.#notice(notice)),
     })
   }
 
   async start() {
+    const channelName = await this.#channelName()
     if (this.#storage instanceof IndexedDbStorage) {
+      globalThis.navigator?.storage?.persist?.().catch(() => {})  // Otherwise the browser may evict the outbox.
       await takeOverReleasedPage(this.database, this.root, this.gateway.tokens.member)
     }
-    this.#tabs.start(await this.#channelName(), this.closed)
+    await this.#feed.start()
+    this.#tabs.start(channelName, this.closed)
     globalThis.addEventListener?.("online", () => this.gateway.retryNow(), { signal: this.closed })
     globalThis.addEventListener?.("offline", () => this.gateway.abandonSilentSince(Infinity), { signal: this.closed })
   }
@@ -98,20 +115,15 @@ export class Engine {
     if (!listeners) throw new TypeError(`there is no event "${name}": use one of ${EVENTS.join(", ")}`)
     if (typeof listener !== "function") throw new TypeError("a listener must be a function")
     listeners.add(listener)
-    if (name === "message") this.#feed ??= new Feed(this, this.closed, message => this.#emit("message", message))
-    return () => {
-      listeners.delete(listener)
-      if (name !== "message" || listeners.size) return
-      this.#feed?.stop()
-      this.#feed = undefined
-    }
+    if (name === "message") this.#feed.resume()
+    return () => void listeners.delete(listener)
   }
 
   /** @param {boolean} forget */
   async close(forget) {
-    if (forget) this.#tabs.publish([{ type: "forget" }])
+    if (forget) this.#tabs.forget()
     await (this.#closure ??= this.#stop())
-    if (forget) await new Database(this.#storage, () => {}).write(forgetRooms, "durable")
+    if (forget) await new Database(this.#storage, () => {}, EVICTIONS).write(forgetRooms, "durable")
     if (this.#storage instanceof IndexedDbStorage) this.#storage.close()
   }
 
@@ -124,6 +136,8 @@ export class Engine {
     await new Bell().wait(farewell.signal, FAREWELL_MAX_MS)
     this.#closing.abort()
     this.others.clear()
+    this.history.unstored.clear()
+    this.roomList = new RoomList(this.database)
     await this.database.close()
     for (const call of this.calls.values()) call.reject(closedError())
     if (unsent) throw failure("unsent", `Messages or calls in memory may not have reached the gateway: ${unsent}.`)
@@ -141,21 +155,24 @@ export class Engine {
 
   /** Opens the storage, and returns the name by which the clients that share it find each other. */
   async #channelName() {
-    const name = await this.database.write(async tx => {
-      const stored = await tx.get("channel") ?? `trilogue ${newId()}`
-      tx.put("channel", stored)
-      const owner = await tx.get("member") ?? this.gateway.tokens.member
-      if (owner !== this.gateway.tokens.member) throw new TypeError(`this storage belongs to ${owner}: give each member one`)
-      tx.put("member", owner)
-      return stored
+    const { member } = this.gateway.tokens
+    const { name, olderAt } = await this.database.write(async tx => {
+      /** Writes only what is missing, so that a full storage opens too. @param {string} key @param {unknown} first */
+      const settled = async (key, first) => await tx.get(key) ?? (tx.put(key, first), first)
+      const older = await settled("older", await tx.get("channel") ? Date.now() : 0)
+      const owner = await settled("member", member)
+      if (owner !== member) throw new TypeError(`this storage belongs to ${owner}: give each member one`)
+      await settled("listed", Date.now())
+      return { name: await settled("channel", `trilogue ${newId()}`), olderAt: older }
     })
-    if (this.#storage instanceof MemoryStorage) return undefined
-    return this.#storage instanceof IndexedDbStorage ? this.#storage.name : name  // A browser may clear its database.
+    if (!(this.#storage instanceof IndexedDbStorage)) return this.#storage instanceof MemoryStorage ? undefined : name
+    this.#storage.mustLock = Date.now() - olderAt < OLDER_TABS_MAX_MS
+    return this.#storage.name  // A browser may clear its database.
   }
 
   #lead() {
     this.#setState("connecting")
-    this.#leader = new Leader(this.gateway, this.database, state => this.#setState(state), error => this.#report(error))
+    this.#leader = new Leader(this.gateway, this.database, this.#setState.bind(this), error => this.#report(error))
   }
 
   #follow() {
@@ -163,13 +180,46 @@ export class Engine {
     this.#leader = undefined
   }
 
-  /** @param {State} state */
-  #setState(state) {
-    if (state === this.state || this.state === "closed") return
+  /** @param {Standing} leader */
+  async #canDoBetter({ state, problem, token }) {
+    const { tokens } = this.gateway
+    const lacksToken = state !== "online" && (!problem || problem.type === "no-token" || problem.status === 401)
+    if (!lacksToken) {
+      if (!token) return false
+      const isFirst = !this.#hasAskedForToken
+      this.#hasAskedForToken = true
+      if (isFirst) await tokens.headers()
+      const own = tokens.summary
+      if (!own || own.rights === token.rights || own.exp <= token.exp) return false
+    }
+    return this.gateway.isReachable()
+  }
+
+  #heardOlder() {
+    if (this.#hasHeardOlder || !(this.#storage instanceof IndexedDbStorage)) return
+    this.#hasHeardOlder = this.#storage.mustLock = true
+    this.database.write(tx => tx.put("older", Date.now())).catch(error => this.#report(error))
+  }
+
+  /** The connections may have died while the page stood still, and another tab may have signed out. */
+  #resumed() {
+    this.gateway.abandonSilentSince(Date.now() - RESUMED_SILENCE_MAX_MS, { onlyStreams: true })
+    this.gateway.retryNow()
+    this.database.write(() => {}).catch(error => this.#report(error))
+  }
+
+  /** @param {State} state @param {Problem} [problem] */
+  #setState(state, problem) {
+    if (this.state === "closed") return
+    this.problem = problem
+    if (state === this.state) return
     this.state = state
     this.#tabs.announce()
     this.roomList.invalidate()  // A leader may have died before it could announce a change.
-    if (state === "online") this.gateway.retryNow()
+    if (state === "online") {
+      this.gateway.retryNow()
+      this.#feed.review()
+    }
     this.progress.ring()
     this.#emit("state", state)
   }
@@ -177,6 +227,7 @@ export class Engine {
   /** @param {Notice} notice */
   #notice(notice) {
     if (notice.type === "reconnect") {
+      this.#hasAskedForToken = false
       this.gateway.tokens.drop()
       this.gateway.retryNow()
     }
@@ -187,13 +238,17 @@ export class Engine {
       case "change":
         this.roomList.invalidate(notice.rooms)
         this.progress.ring()
-        for (const room of notice.rooms) this.#feed?.changed(room)
+        for (const room of notice.rooms) this.#feed.changed(room)
         return this.#emit("change", { rooms: notice.rooms })
       case "delivered":
         return this.#emit("delivered", notice.detail)
       case "refused":
         return this.#emit("refused", notice.entry)
+      case "removed":
+        this.history.unstored.delete(notice.room)
+        return this.others.forget(notice.room)
       case "reset":
+        this.#feed.reset()
         this.sameServer.abort()
         this.sameServer = new AbortController()
         return this.#emit("reset", {})

@@ -22,6 +22,20 @@ export class TrilogueError extends Error {
  */
 export const failure = (type, message) => new TrilogueError({ type, status: 0, message })
 
+/** The failure of a connection that has sent nothing for too long. */
+export class SilenceError extends TrilogueError {
+  constructor() {
+    super(failure("offline", "The gateway does not answer, or a proxy holds its response back."))
+  }
+}
+
+/**
+ * Returns whether a storage has failed for lack of space, in the words of browsers, SQLite or a file system.
+ * @param {any} error
+ */
+export const isStorageFull = error =>
+  /QuotaExceeded|SQLITE_FULL|ENOSPC|is full/i.test(`${error?.name} ${error?.code} ${error?.message}`)
+
 export const closedError = () => failure("closed", "The client is closed.")
 
 /** @param {unknown} error @param {string} type */

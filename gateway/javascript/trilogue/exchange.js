@@ -1,25 +1,29 @@
 // One HTTP request, which fails if its connection stays silent. A slow response is fine as long as bytes arrive.
 
-import { failure } from "./errors.js"
+import { failure, SilenceError } from "./errors.js"
+import { controllerWith } from "./waiting.js"
 
 export const SILENCE_MAX_MS = 8000  // The stream has a comment at least every 5 s.
 
 export class Exchange {
-  #end = new AbortController()
-  #signal
+  #end
+  #extraMs = 0
   /** When the request began, or last received something. */
   heardAt = Date.now()
   wasSilent = false
+  /** Whether it expects regular comments. */
+  isStream = false
 
   /** @param {AbortSignal} signal */
   constructor(signal) {
-    this.#signal = AbortSignal.any([signal, this.#end.signal])
+    this.#end = controllerWith(signal)
   }
 
   /** @param {URL} url @param {RequestInit} request @param {number} extraMs More time for the response to begin. */
   begin(url, request, extraMs) {
     // Erased text must not stay in the HTTP cache. A redirect comes from something else, such as a hotel's login page.
-    const response = fetch(url, { ...request, cache: "no-store", redirect: "error", signal: this.#signal })
+    const response = fetch(url, { ...request, cache: "no-store", redirect: "error", signal: this.#end.signal })
+    this.#extraMs = extraMs
     return this.#hear(response, SILENCE_MAX_MS + extraMs)
   }
 
@@ -29,10 +33,13 @@ export class Exchange {
    */
   async *chunks(response) {
     const reader = response.body?.getReader()
-    if (!reader) return
+    if (!reader) {  // The `fetch` of React Native has no streams.
+      yield await this.#hear(response.text(), SILENCE_MAX_MS + this.#extraMs)
+      return
+    }
     const decoder = new TextDecoder()
-    for (;;) {
-      const { done, value } = await this.#hear(reader.read(), SILENCE_MAX_MS)
+    for (let extraMs = this.#extraMs; ; extraMs = 0) {
+      const { done, value } = await this.#hear(reader.read(), SILENCE_MAX_MS + extraMs)
       if (done) return
       yield decoder.decode(value, { stream: true })
     }
@@ -60,6 +67,7 @@ export class Exchange {
       this.heardAt = Date.now()
       return heard
     } catch (cause) {
+      if (this.wasSilent) throw new SilenceError()
       throw Object.assign(failure("offline", "There is no connection to the gateway."), { cause })
     } finally {
       clearTimeout(timer)

@@ -2,44 +2,20 @@
 
 /** @import { Tokens } from "./tokens.js" */
 
-import { closedError, failure, TrilogueError } from "./errors.js"
+import { closedError, TrilogueError } from "./errors.js"
 import { Exchange } from "./exchange.js"
-import { Bell, retryDelayMs } from "./waiting.js"
+import { errorOf, ForeignError, GatewayClock, jsonOf, mayBeOfOlderGateway, ResponseError, TIME_HEADER } from "./responses.js"
+import { Bell, controllerWith, retryDelayMs } from "./waiting.js"
 
 const UPLOAD_MIN_BYTES_PER_MS = 1  // `fetch` does not report an upload's progress, so a body gets the time for this rate.
 const POOL_CONNECTIONS = 6  // what a browser keeps open to one host
 const PROBE_MAX_MS = 2000
-const PROBLEM_PREFIX = "urn:trilogue:problem:"
+const IDENTIFY_MAX_REQUESTS = 3
 
 /** @typedef {{ value?: unknown, headers?: Record<string, string>, signal?: AbortSignal, extraMs?: number }} RequestOptions */
 
 /** @param {string} route @param {(string | number)[]} names */
 export const pathOf = (route, ...names) => ["v1", route, ...names.map(encodeURIComponent)].join("/")
-
-export const notGatewayError = () => failure("offline", "The response is not from a gateway.")
-
-/** An error response. */
-export class ResponseError extends TrilogueError {
-  /** @param {Response} response @param {string} text */
-  constructor({ status, headers }, text) {
-    const problem = jsonOf(text)
-    const type = String(problem?.type).startsWith(PROBLEM_PREFIX) ? problem.type.slice(PROBLEM_PREFIX.length) : `http-${status}`
-    super({ type, status, message: problem?.detail ?? `The server answered ${status}.`, error: problem?.error })
-    this.headers = headers
-  }
-}
-
-/**
- * Returns undefined if the text is not JSON.
- * @param {string} text
- */
-function jsonOf(text) {
-  try {
-    return JSON.parse(text)
-  } catch {
-    return undefined
-  }
-}
 
 export class Gateway {
   #root
@@ -49,6 +25,10 @@ export class Gateway {
   #exchanges = new Set()
   #retryNow = new Bell()
   #isProbing = false
+  #hasReportedSize = false
+  clock = new GatewayClock()
+  /** Whether the last stream was of a gateway of release 0.4. */
+  isOlder = false
 
   /** @param {URL} root @param {Tokens} tokens @param {AbortSignal} closed @param {(error: unknown) => void} report */
   constructor(root, tokens, closed, report) {
@@ -63,25 +43,39 @@ export class Gateway {
    * @param {string} method @param {string} path @param {RequestOptions} [options]
    */
   async ask(method, path, options = {}) {
-    const { exchange, response } = await this.#open(method, path, options)
-    try {
-      const text = await exchange.text(response)
-      const json = text ? jsonOf(text) : null
-      if (json === undefined) throw notGatewayError()
-      return { status: response.status, headers: response.headers, json }
-    } finally {
-      this.#finish(exchange)
-    }
+    const { response, text } = await this.#read(method, path, options)
+    const { status, headers } = response
+    const json = text ? jsonOf(text) : null
+    const isOfSession = headers.has("stream-next-offset") || headers.has("stream-revision")
+    const isCut = !text && status !== 204 && method.toUpperCase() !== "HEAD" && !isOfSession
+    if (json === undefined || isCut) throw new ForeignError(status)
+    const isProven = headers.has(TIME_HEADER) || isOfSession
+      || (mayBeOfOlderGateway(response, text) && await this.#hasOlder(options.signal))
+    if (!isProven) throw new ForeignError(status)
+    return { status, headers, json }
+  }
+
+  /**
+   * Resolves to whether the gateway answers, and accepts this tab's token.
+   * @param {AbortSignal} [signal]
+   */
+  isReachable(signal) {
+    return this.#identify(signal).then(Boolean, () => false)
   }
 
   /**
    * Yields the text of an event stream.
-   * @param {string} path @param {AbortSignal} signal @param {Record<string, string>} [headers]
+   * @param {string} path @param {RequestOptions} options
    */
-  async *follow(path, signal, headers) {
-    const { exchange, response } = await this.#open("GET", path, { signal, headers })
+  async *follow(path, options) {
+    const { exchange, response } = await this.#open("GET", path, options)
     try {
-      if (!response.headers.get("content-type")?.startsWith("text/event-stream")) throw notGatewayError()
+      const { status, headers } = response
+      const isMarked = headers.has(TIME_HEADER)
+      const isStream = headers.get("content-type")?.startsWith("text/event-stream")
+      if (!isStream || !(isMarked || await this.#hasOlder(options.signal))) throw new ForeignError(status)
+      this.isOlder = !isMarked
+      exchange.isStream = !options.extraMs
       yield* exchange.chunks(response)
     } finally {
       this.#finish(exchange)
@@ -117,8 +111,39 @@ export class Gateway {
    * Fails the requests that have received nothing since `time`, when the network was still down.
    * @param {number} time
    */
-  abandonSilentSince(time) {
-    for (const exchange of this.#exchanges) if (exchange.heardAt < time) exchange.end()
+  abandonSilentSince(time, { onlyStreams = false } = {}) {
+    for (const exchange of this.#exchanges) if (exchange.heardAt < time && (exchange.isStream || !onlyStreams)) exchange.end()
+  }
+
+  /**
+   * A gateway of release 0.4 does not mark its responses, so one counts only if such a gateway answers right after it.
+   * During an upgrade, a load balancer has both kinds.
+   * @param {AbortSignal} [signal]
+   */
+  async #hasOlder(signal) {
+    for (let asked = 0; asked < IDENTIFY_MAX_REQUESTS; asked++) {
+      const response = await this.#identify(signal)
+      if (!response) return false
+      if (this.isOlder || !response.headers.has(TIME_HEADER)) return true
+    }
+    return false
+  }
+
+  /** @param {AbortSignal} [signal] */
+  async #identify(signal) {
+    const { response, text } = await this.#read("GET", "v1/me", { signal })
+    const me = jsonOf(text)
+    return typeof me?.name === "string" && typeof me.tokens === "boolean" ? response : undefined
+  }
+
+  /** @param {string} method @param {string} path @param {RequestOptions} options */
+  async #read(method, path, options) {
+    const { exchange, response } = await this.#open(method, path, options)
+    try {
+      return { response, text: await exchange.text(response) }
+    } finally {
+      this.#finish(exchange)
+    }
   }
 
   /**
@@ -131,7 +156,12 @@ export class Gateway {
     try {
       return await this.#openAs(credentials, method, path, options)
     } catch (error) {
-      if (!(error instanceof ResponseError) || error.status !== 401) throw error
+      const status = error instanceof ForeignError ? error.foreignStatus : error instanceof ResponseError && error.status
+      if (status === 413 && error instanceof ForeignError && !this.#hasReportedSize) {  // Only an operator can cure this.
+        this.#hasReportedSize = true
+        this.#report(error)
+      }
+      if (status !== 401) throw error
       this.tokens.drop(credentials)
       const renewed = await this.tokens.headers()
       if (renewed.authorization === credentials.authorization) throw error
@@ -147,8 +177,10 @@ export class Gateway {
     const exchange = new Exchange(signal)
     this.#exchanges.add(exchange)
     try {
+      const askedAt = Date.now()
       const response = await exchange.begin(new URL(path, this.#root), request, extraMs + uploadMs)
-      if (!response.ok) throw new ResponseError(response, await exchange.text(response))
+      if (Number(response.headers.get(TIME_HEADER))) this.clock.note(Number(response.headers.get(TIME_HEADER)), askedAt)
+      if (!response.ok) throw errorOf(method, response, await exchange.text(response))
       return { exchange, response }
     } catch (error) {
       this.#finish(exchange)
@@ -169,14 +201,14 @@ export class Gateway {
    */
   async #probe() {
     this.#isProbing = true
-    const over = new AbortController()
+    const over = controllerWith(this.#closed)
     const timer = setTimeout(() => over.abort(), PROBE_MAX_MS)
     const probes = Array.from({ length: POOL_CONNECTIONS }, async () => {
-      const signal = AbortSignal.any([this.#closed, over.signal])
-      await fetch(new URL("healthz", this.#root), { method: "HEAD", cache: "no-store", signal })
+      await fetch(new URL("healthz", this.#root), { method: "HEAD", cache: "no-store", signal: over.signal })
     })
     await Promise.allSettled(probes)
     clearTimeout(timer)
+    over.abort()
     this.#isProbing = false
     this.retryNow()
   }

@@ -6,11 +6,15 @@
 
 import { digitsOf } from "./database.js"
 import { failure, isRefusal } from "./errors.js"
-import { notGatewayError, pathOf, ResponseError } from "./gateway.js"
+import { pathOf } from "./gateway.js"
 import { keepMessage, storedMessages, trim } from "./messages.js"
+import { ForeignError, ResponseError } from "./responses.js"
 import { changeRoom, getRoom } from "./rooms.js"
 
 /** @typedef {{ before: number, limit: number }} Range The newest `limit` seqs below `before`. */
+/** @typedef {{ version: string, messages: WireMessage[] }} Unstored A range for which the storage had no space. */
+
+const UNSTORED_MAX_ROOMS = 8
 
 /**
  * Fetches some messages from seq `from` on, or learns that they were trimmed.
@@ -21,7 +25,7 @@ async function fetchPage(gateway, room, from, to) {
   const query = `view=messages&offset=${digitsOf(from - 1)}&limit=${to - from + 1}`
   try {
     const { json } = await gateway.ask("GET", `${pathOf("stream", room)}?${query}`)
-    if (!Array.isArray(json)) throw notGatewayError()
+    if (!Array.isArray(json)) throw new ForeignError(200)
     if (!json.length) throw failure("unavailable", `The gateway does not have message ${from} of ${room} yet.`)
     return { messages: json, firstSeq: json[0].seq > from ? json[0].seq : 1 }
   } catch (error) {
@@ -56,7 +60,7 @@ export async function fetchRange(gateway, room, { before, limit }) {
 async function fetchLastSeq(gateway, room) {
   try {
     const { headers } = await gateway.ask("GET", `${pathOf("stream", room)}?view=messages&offset=now`)
-    if (!headers.has("stream-next-offset")) throw notGatewayError()
+    if (!headers.has("stream-next-offset")) throw new ForeignError(200)
     return Number(headers.get("stream-next-offset"))
   } catch (error) {
     if (error instanceof ResponseError && error.type === "not-found") return 0
@@ -65,20 +69,37 @@ async function fetchLastSeq(gateway, room) {
 }
 
 /**
- * Returns what the database has of a range, and the first and last seq that it lacks.
- * @param {Transaction} tx @param {string} name @param {Range} range
+ * Returns the room's last seq when the member got it, which was after the gateway's time `absentAt`.
+ * @param {Gateway} gateway @param {string} room @param {number} absentAt
  */
-async function look(tx, name, { before, limit }) {
+export async function fetchSeqAtJoining(gateway, room, absentAt) {
+  const query = `view=messages&since=${new Date(absentAt).toISOString()}&joined=true&limit=1`
+  const { json, headers } = await gateway.ask("GET", `${pathOf("stream", room)}?${query}`)
+  return json.length ? json[0].seq - 1 : Number(headers.get("stream-next-offset"))
+}
+
+/** @param {RoomRecord} room */
+const versionOf = room => `${room.epoch} ${room.latestRevision}`
+
+/**
+ * Returns what the database has of a range, and the first and last seq that it lacks.
+ * @param {Transaction} tx @param {string} name @param {Range} range @param {Unstored} [unstored]
+ */
+async function look(tx, name, { before, limit }, unstored) {
   const room = await getRoom(tx, name)
   if (!room) return { room, messages: [], gap: undefined }
   let to = Math.min(room.lastSeq, before - 1)
   let from = Math.max(room.firstSeq, to - limit + 1)
-  const messages = await storedMessages(tx, name, from, to)
+  let messages = await storedMessages(tx, name, from, to)
+  if (unstored?.version === versionOf(room)) {
+    const all = [...messages, ...unstored.messages.filter(({ seq }) => from <= seq && seq <= to)]
+    messages = [...new Map(all.map(one => [one.seq, one])).values()].sort((a, b) => a.seq - b.seq)
+  }
   // The stream will still replace a provisional message, unless it has skipped that seq.
   const here = new Set(messages.filter(one => !one.isProvisional || one.seq > room.streamSeq).map(one => one.seq))
   while (here.has(from)) from++
   while (here.has(to)) to--
-  return { room, messages, gap: from <= to && !room.joining ? { from, to } : undefined }
+  return { room, messages, gap: from <= to && !room.joining ? { from, to, evicted: await tx.get("evicted") } : undefined }
 }
 
 export class History {
@@ -87,6 +108,8 @@ export class History {
   #closed
   /** The latest range that is wanted in the background, for each room. @type {Map<string, Range>} */
   #wanted = new Map()
+  /** @type {Map<string, Unstored>} */
+  unstored = new Map()
 
   /** @param {Gateway} gateway @param {Database} database @param {AbortSignal} closed */
   constructor(gateway, database, closed) {
@@ -101,10 +124,10 @@ export class History {
    */
   async complete(name, range) {
     for (;;) {
-      const { room, messages, gap } = await this.#database.read(tx => look(tx, name, range))
+      const { room, messages, gap } = await this.#database.read(tx => look(tx, name, range, this.unstored.get(name)))
       if (!room || room.joining) return (await fetchRange(this.#gateway, name, range)).messages
       if (!gap) return messages
-      await this.#fill(room, gap)
+      if (!await this.#fill(room, gap)) return this.#fetchUnstored(room, range)
     }
   }
 
@@ -113,7 +136,7 @@ export class History {
    * @param {string} name @param {Range} range
    */
   async stored(name, range) {
-    const { messages, gap } = await this.#database.read(tx => look(tx, name, range))
+    const { messages, gap } = await this.#database.read(tx => look(tx, name, range, this.unstored.get(name)))
     if (!gap) return messages
     const isFetching = this.#wanted.has(name)
     this.#wanted.set(name, range)
@@ -131,13 +154,30 @@ export class History {
     }
   }
 
-  /** @param {RoomRecord} room @param {{ from: number, to: number }} gap */
-  async #fill({ name, epoch }, { from, to }) {
+  /**
+   * Resolves to false after an eviction, which may have dropped other parts of the range, or the erasure of one of these.
+   * @param {RoomRecord} room @param {{ from: number, to: number, evicted?: string }} gap
+   */
+  async #fill({ name, epoch }, { from, to, evicted }) {
     const { messages, firstSeq } = await fetchPage(this.#gateway, name, from, to)
-    await this.#database.write(tx => changeRoom(tx, name, async room => {
-      if (room.epoch !== epoch) return
-      trim(tx, room, firstSeq)
-      for (const message of messages) await keepMessage(tx, room, message, this.#gateway.tokens.member)
-    }))
+    return this.#database.write(async tx => {
+      if (await tx.get("evicted") !== evicted) return false
+      await changeRoom(tx, name, async room => {
+        if (room.epoch !== epoch) return
+        trim(tx, room, firstSeq)
+        for (const message of messages) await keepMessage(tx, room, message, this.#gateway.tokens.member)
+      })
+      return true
+    })
+  }
+
+  /** @param {RoomRecord} room @param {Range} range */
+  async #fetchUnstored(room, { before, limit }) {
+    const { messages } = await fetchRange(this.#gateway, room.name, { before: Math.min(before, room.lastSeq + 1), limit })
+    this.unstored.set(room.name, { version: versionOf(room), messages })
+    const [oldest] = this.unstored.keys()
+    if (this.unstored.size > UNSTORED_MAX_ROOMS) this.unstored.delete(oldest)
+    await this.#database.read(async tx => tx.changed(room.name))
+    return messages
   }
 }

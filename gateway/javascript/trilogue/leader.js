@@ -1,6 +1,6 @@
 // All that only the leading tab does: it follows the stream, sends the outbox, and does the chores.
 
-/** @import { State } from "../trilogue.js" */
+/** @import { Problem, State } from "../trilogue.js" */
 /** @import { Database } from "./database.js" */
 /** @import { Gateway } from "./gateway.js" */
 /** @import { Notice } from "./records.js" */
@@ -20,7 +20,7 @@ export class Leader {
   #sender
 
   /**
-   * @param {Gateway} gateway @param {Database} database @param {(state: State) => void} setState
+   * @param {Gateway} gateway @param {Database} database @param {(state: State, problem?: Problem) => void} setState
    * @param {(error: unknown) => void} report
    */
   constructor(gateway, database, setState, report) {
@@ -30,10 +30,10 @@ export class Leader {
     this.#stream.run(signal)
     this.#sender.run()
     for (const name of /** @type {const} */ (["positions", "edits", "suspects"])) {
-      this.#repeat(this.#due[name], () => gateway.persist(signal, async () => {
+      this.#repeat(gateway, this.#due[name], async () => {
         if (!this.#stream.isReady) throw failure("offline", "The stream is not open.")
-        await CHORES[name](gateway, database)
-      }))
+        return CHORES[name](gateway, database)
+      })
     }
   }
 
@@ -48,12 +48,13 @@ export class Leader {
     this.#stop.abort()
   }
 
-  /** @param {Bell} due @param {() => Promise<void>} work */
-  async #repeat(due, work) {
+  /** @param {Gateway} gateway @param {Bell} due @param {() => Promise<number | void>} work May ask to run again sooner. */
+  async #repeat(gateway, due, work) {
     while (!this.#stop.signal.aborted) {
       const rings = due.rings
-      await work()
-      if (rings === due.rings) await due.wait(this.#stop.signal, CHORES_EVERY_MS)
+      let againMs = CHORES_EVERY_MS
+      await gateway.persist(this.#stop.signal, async () => againMs = await work() ?? CHORES_EVERY_MS)
+      if (rings === due.rings) await due.wait(this.#stop.signal, againMs)
     }
   }
 }

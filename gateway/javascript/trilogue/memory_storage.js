@@ -22,7 +22,7 @@ export class MemoryStorage {
       return await work({
         read: (from, to) => this.#keys(from, to).map(key => /** @type {string} */ (this.#values.get(key))),
         write: change,
-        remove: (from, to) => this.#keys(from, to).toReversed().forEach(key => change(key)),
+        remove: (from, to) => this.#keys(from, to).reverse().forEach(key => change(key)),
       })
     } catch (error) {
       for (const [key, value] of before) this.#set(key, value)

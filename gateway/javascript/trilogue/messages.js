@@ -22,7 +22,8 @@ export const idOf = message => message.headers?.[ID_HEADER] ?? message.values[0]
 /** @param {string} room @param {MessageRecord} record @returns {Message} */
 export function publicMessage(room, record) {
   const { sentAs, isProvisional: _, headers: { [ID_HEADER]: id = sentAs, ...headers } = {}, ...fields } = record
-  return { room, ...fields, value: fields.values[0], ...(id && { id }), ...(Object.keys(headers).length > 0 && { headers }) }
+  const hasHeaders = Object.keys(headers).length > 0 && record.edit !== "erased"
+  return { room, ...fields, value: fields.values[0], ...(id && { id }), ...(hasHeaders && { headers }) }
 }
 
 /** @param {Transaction} tx @param {string} room @param {number} from @param {number} to @returns {Promise<MessageRecord[]>} */
@@ -63,11 +64,12 @@ export function suspect(tx, room, message) {
 }
 
 /**
- * An erasure is final.
+ * An erasure is final, and takes the headers too.
  * @template {WireEdit} T @param {T} message @param {WireEdit} edit @returns {T}
  */
 function edited(message, { edit, values, base64 }) {
-  return message.edit === "erased" ? message : { ...message, edit, values, base64, shortened: undefined }
+  const changed = message.edit === "erased" ? message : { ...message, edit, values, base64, shortened: undefined }
+  return changed.edit === "erased" ? { ...changed, headers: undefined } : changed
 }
 
 /**
@@ -92,7 +94,8 @@ export async function keepMessage(tx, room, message, member) {
   }
   extend(tx, room, message.seq)
   if (message.seq < room.firstSeq) return
-  tx.put(key, kept)
+  if (tx.hasSpace) tx.put(key, kept)
+  else tx.remove(key)
   if (message.seq >= (room.last?.seq ?? 0)) room.last = kept
 }
 
@@ -110,7 +113,8 @@ export async function markSent(tx, room, seq, id) {
 export async function keepEdits(tx, room, edits, revision) {
   for (const edit of edits.filter(({ seq }) => seq >= room.firstSeq)) {
     const key = keyOf("message", room.name, edit.seq)
-    tx.put(key, edited(await tx.get(key) ?? edit, edit))
+    if (tx.hasSpace) tx.put(key, edited(await tx.get(key) ?? edit, edit))
+    else tx.remove(key)
     if (room.last?.seq === edit.seq) room.last = edited(room.last, edit)
   }
   room.revision = revision

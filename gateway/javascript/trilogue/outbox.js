@@ -34,7 +34,7 @@ export const countersOf = async tx => await tx.get("outbox") ?? { order: 0, size
 export const getEntry = (tx, id) => tx.get(keyOf("entry", id))
 
 /** @param {Transaction} tx @returns {Promise<EntryRecord[]>} */
-export const allEntries = async tx => (await tx.all("entry")).toSorted((a, b) => a.order - b.order)
+export const allEntries = async tx => (await tx.all("entry")).sort((a, b) => a.order - b.order)
 
 /** @param {EntryRecord | undefined} entry */
 const isUnsent = entry => Boolean(entry && !entry.problem && !entry.attempt?.seq)

@@ -32,6 +32,7 @@ export interface WireRow extends WireUnread {
   write: boolean
   closed?: boolean
   deleted?: boolean
+  actor?: boolean
   last: WireMessage | null
 }
 
@@ -52,6 +53,13 @@ export interface RoomRecord {
   lastSeq: number
   /** `lastSeq` when this epoch began. */
   startSeq: number
+  /** The last seq for which any tab has fired a "message" event. */
+  firedSeq?: number
+  /** If set, messages up to `startSeq` may be new to the member, who lacked the room at this time of the gateway's. */
+  absentAt?: number
+  /** When this device's user has joined it. */
+  joinedAt?: number
+  isActor?: boolean
   /** The last seq that the stream has reported. */
   streamSeq: number
   /** The stored messages have all edits up to `revision`. The gateway has reported `latestRevision`. */
@@ -73,6 +81,15 @@ export interface PositionRecord {
   room: string
   position: number
   isSent: boolean
+  sentAt?: number
+  read?: UserTime
+  joined?: UserTime
+}
+
+/** When the user has done something: `at` by the device's clock, and certainly `after` this time of the gateway's. */
+export interface UserTime {
+  at: number
+  after: number
 }
 
 /** A message that was sent from this storage before the server was restored or replaced. */
@@ -102,6 +119,7 @@ export type Notice =
   | { type: "signal"; room: string; sender: string; value: any }
   | { type: "wrote"; room: string; senders: string[] }
   | { type: "problem"; problem: Problem }
+  | { type: "removed"; room: string }
   | { type: "reset" }
   | { type: "reconnect" }
   | { type: "forget" }

@@ -30,7 +30,7 @@ export class RoomList {
   /** Returns the rooms, the most recently active first. */
   async get() {
     await this.#turns.run(() => this.#refresh())
-    return [...this.#rooms.values()].toSorted((a, b) => (b.last?.at ?? 0) - (a.last?.at ?? 0) || (a.name < b.name ? -1 : 1))
+    return [...this.#rooms.values()].sort((a, b) => (b.last?.at ?? 0) - (a.last?.at ?? 0) || (a.name < b.name ? -1 : 1))
   }
 
   async #refresh() {
@@ -40,7 +40,9 @@ export class RoomList {
       const records = await this.#database.read(tx =>
         names ? Promise.all([...names].map(name => getRoom(tx, name))) : allRooms(tx))
       for (const name of names ?? this.#rooms.keys()) this.#rooms.delete(name)
-      for (const record of records) if (record) this.#rooms.set(record.name, Object.freeze(publicRoom(record)))
+      for (const record of records) {
+        if (record && !record.isActor) this.#rooms.set(record.name, Object.freeze(publicRoom(record)))
+      }
     } catch (error) {
       this.invalidate()
       throw error

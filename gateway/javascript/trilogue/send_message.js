@@ -5,9 +5,10 @@
 /** @import { EntryRecord } from "./records.js" */
 
 import { hasType, isRefusal, problemOf } from "./errors.js"
-import { notGatewayError, pathOf } from "./gateway.js"
+import { pathOf } from "./gateway.js"
 import { ID_HEADER, keepMessage, markSent } from "./messages.js"
 import { deliver, dropNumber, getEntry, numbered, queueOf, refuse } from "./outbox.js"
+import { ForeignError } from "./responses.js"
 import { changeRoom } from "./rooms.js"
 
 /** @typedef {Awaited<ReturnType<typeof numbered>>} NumberedEntry */
@@ -29,7 +30,7 @@ async function post(gateway, entry, signal) {
     return append()
   })
   const seq = Number(response.headers.get("stream-next-offset"))
-  if (!seq) throw notGatewayError()
+  if (!seq) throw new ForeignError(200)
   return { seq, isNew: response.status === 200 }
 }
 

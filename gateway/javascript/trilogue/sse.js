@@ -1,5 +1,7 @@
 // Parses the gateway's server-sent events, each of which has one line of JSON.
 
+import { ForeignError, jsonOf } from "./responses.js"
+
 /** @typedef {{ name: string, id: string, data: any }} StreamEvent */
 
 /**
@@ -17,11 +19,18 @@ export async function* eventsOf(chunks) {
     /** @type {StreamEvent[]} */
     const events = []
     for (const line of lines) {
-      if (!line) name = ""
+      if (!line.trim()) name = ""
       if (line.startsWith("id:")) id = line.slice("id:".length).trim()
       if (line.startsWith("event:")) name = line.slice("event:".length).trim()
-      if (line.startsWith("data:")) events.push({ name, id, data: JSON.parse(line.slice("data:".length)) })
+      if (line.startsWith("data:")) events.push({ name, id, data: dataOf(line.slice("data:".length)) })
     }
-    yield events
+    yield Object.assign(events, { isComment: chunk.trim() === ":" })
   }
+}
+
+/** @param {string} text */
+function dataOf(text) {
+  const data = jsonOf(text)
+  if (data === undefined) throw new ForeignError(200)
+  return data
 }

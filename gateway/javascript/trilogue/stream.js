@@ -1,29 +1,46 @@
 // Follows the member's stream, and applies it to the database.
 //
 // Only the stream that began last may write. So a tab that wakes up with old events in its buffer cannot undo newer ones.
+// If a stream stays silent while requests work, a proxy buffers it. The client then polls, and tries a stream now and then.
 
-/** @import { State } from "../trilogue.js" */
+/** @import { Problem, State } from "../trilogue.js" */
 /** @import { Database, Transaction } from "./database.js" */
 /** @import { Gateway } from "./gateway.js" */
-/** @import { RoomRecord, WireEdit, WireMessage, WireUnread } from "./records.js" */
+/** @import { RoomRecord, WireEdit, WireMessage, WireRow, WireUnread } from "./records.js" */
 /** @import { StreamEvent } from "./sse.js" */
 
-import { failure, hasType, isRefusal, TrilogueError } from "./errors.js"
+import { failure, hasType, isRefusal, problemOf, SilenceError, TrilogueError } from "./errors.js"
 import { newId } from "./ids.js"
 import { keepEdits, keepMessage } from "./messages.js"
-import { changeRoom, getRoom, keepOnly, keepPosition, keepRow, keepUnread, removeRoom, startOver } from "./rooms.js"
+import { streamError } from "./responses.js"
+import { changeRoom, getRoom, keepOnly, keepPosition, keepRow, keepUnread, loseRoom, startOver } from "./rooms.js"
 import { eventsOf } from "./sse.js"
+import { Bell, controllerWith } from "./waiting.js"
 
-/** One connection of the stream. */
+const POLL_MAX_MS = 10_000
+const PAUSE_MAX_MS = 250
+const STEADY_MIN_MS = 1000
+const POLLING_FIRST_MS = 60_000
+const POLLING_MAX_MS = 3_600_000
+const ROW_DELAY_MAX_MS = 10_000
+
+/** One connection of the stream, or one series of polls. */
 class Connection {
   #id = newId()
   #member
   /** @type {Set<string>} */
   #listed = new Set()
+  #gateway
+  /** When the current request began, and whether it has listed all rooms. */
+  beganAt = 0
+  isListed = false
+  /** What the next poll continues. */
+  cursor = ""
 
-  /** @param {string} member */
-  constructor(member) {
-    this.#member = member
+  /** @param {Gateway} gateway */
+  constructor(gateway) {
+    this.#gateway = gateway
+    this.#member = gateway.tokens.member
   }
 
   /** @param {Transaction} tx @param {StreamEvent[]} events */
@@ -43,7 +60,21 @@ class Connection {
     }
     if ((await tx.get("system") ?? system) !== system) await startOver(tx)
     tx.put("system", system)
-    tx.put("stream", this.#id)
+    if (!this.cursor) tx.put("stream", this.#id)
+    this.#listed.clear()
+  }
+
+  /** @param {Transaction} tx @param {WireRow[]} rows */
+  async #keepRows(tx, rows) {
+    const { clock, isOlder } = this.#gateway
+    const stored = await tx.get("listed") ?? this.beganAt
+    // A gateway of release 0.4 does not know when a room was granted, so the time should be as late as possible.
+    const listedAt = isOlder && this.isListed ? Math.max(stored, Date.now() - ROW_DELAY_MAX_MS) : stored
+    const absentAt = (joinedAt = listedAt) => clock.timeOf(isOlder ? joinedAt : Math.min(joinedAt, listedAt))
+    for (const row of rows) {
+      this.#listed.add(row.session)
+      await keepRow(tx, row, this.#member, absentAt)
+    }
   }
 
   /**
@@ -53,13 +84,11 @@ class Connection {
   async #applyOne(tx, { name, data }) {
     switch (name) {
       case "rooms":
-        for (const row of data) {
-          this.#listed.add(row.session)
-          await keepRow(tx, row, this.#member)
-        }
+        await this.#keepRows(tx, data)
         break
       case "ready":
         await keepOnly(tx, this.#listed)
+        tx.put("listed", this.beganAt)
         break
       case "messages":
         await changeRoom(tx, data.session, room => this.#keepMessages(tx, room, data))
@@ -68,12 +97,14 @@ class Connection {
         await changeRoom(tx, data.session, room => keepStreamedEdits(tx, room, data))
         break
       case "read":
-        await changeRoom(tx, data.session, room => keepPosition(room, data))
+        await changeRoom(tx, data.session, room => keepPosition(tx, room, data))
         break
-      case "removed":
+      case "removed": {
         this.#listed.delete(data.session)
-        if (!(await getRoom(tx, data.session))?.joining) removeRoom(tx, data.session)
+        const room = await getRoom(tx, data.session)
+        if (room) await loseRoom(tx, room)
         break
+      }
       case "signal":
         tx.notify({ type: "signal", room: data.session, sender: data.sender, value: data.value })
         break
@@ -116,9 +147,14 @@ export class Stream {
   #failures = 0
   #wasOffline = false
   #reported = ""
+  /** Whether the current connection has passed on a lone comment, which no buffer would. */
+  #isLive = false
+  #pollUntil = 0
+  /** How long the last period of polling was, or 0 if streams work. */
+  #pollingMs = 0
 
   /**
-   * @param {Gateway} gateway @param {Database} database @param {(state: State) => void} setState
+   * @param {Gateway} gateway @param {Database} database @param {(state: State, problem?: Problem) => void} setState
    * @param {(error: unknown) => void} report
    */
   constructor(gateway, database, setState, report) {
@@ -131,15 +167,12 @@ export class Stream {
   /** @param {AbortSignal} signal */
   async run(signal) {
     while (!signal.aborted) {
-      this.#restart = new AbortController()
-      const either = AbortSignal.any([signal, this.#restart.signal])
-      try {
-        await this.#follow(either)
-      } catch (error) {
-        if (!either.aborted) this.#fail(error)
-      }
-      this.isReady = false
-      await this.#gateway.backOff(this.#failures++, either)
+      const either = this.#restart = controllerWith(signal)
+      const isHopeful = await this.#connect(either.signal)
+      this.isReady &&= isHopeful && this.#pollingMs > 0
+      if (isHopeful) await new Bell().wait(either.signal, Math.random() * PAUSE_MAX_MS)
+      else await this.#gateway.backOff(this.#failures++, either.signal)
+      either.abort()
     }
   }
 
@@ -148,27 +181,79 @@ export class Stream {
     this.#restart.abort()
   }
 
-  /** @param {AbortSignal} signal */
-  async #follow(signal) {
-    const beganAt = Date.now()
-    const connection = new Connection(this.#gateway.tokens.member)
-    let hasBegun = false
-    for await (const events of eventsOf(this.#gateway.follow("v1/sync", signal))) {
+  /**
+   * Uses one connection. Resolves to whether the next one may follow at once, as when a proxy limits their duration.
+   * @param {AbortSignal} signal
+   */
+  async #connect(signal) {
+    const connection = new Connection(this.#gateway)
+    const polls = Date.now() < this.#pollUntil
+    const wasSteady = () => connection.isListed && Date.now() - connection.beganAt >= STEADY_MIN_MS
+    try {
+      if (polls) return await this.#poll(connection, signal)
+      await this.#follow(connection, "v1/sync", { signal })
+      if (!connection.isListed && this.#failures > 0 && !signal.aborted) {
+        this.#setState("busy", problemOf(failure("unavailable", "The stream has ended before its rooms were complete.")))
+      }
+      return wasSteady()
+    } catch (error) {
+      const isSilent = error instanceof SilenceError
+      if (signal.aborted) return false
+      if (hasType(error, "offline") && !isSilent && wasSteady()) return true
+      if (polls && isRefusal(error)) this.#pollUntil = this.#pollingMs = 0  // The gateway may be too old for polls.
+      const mayBeBuffered = isSilent && !polls && !this.#isLive
+      if (!(mayBeBuffered && this.#pollingMs)) this.#fail(error)
+      if (!mayBeBuffered || !(this.#pollingMs || await this.#gateway.isReachable(signal))) return false
+      this.#pollingMs = Math.min(POLLING_MAX_MS, 4 * this.#pollingMs || POLLING_FIRST_MS)
+      this.#pollUntil = Date.now() + this.#pollingMs
+      return true
+    }
+  }
+
+  /** @param {Connection} connection @param {AbortSignal} signal */
+  async #poll(connection, signal) {
+    while (Date.now() < this.#pollUntil && !signal.aborted) {
+      const path = `v1/sync?cursor=${connection.cursor}`
+      const last = await this.#follow(connection, path, { signal, extraMs: POLL_MAX_MS })
+      if (last?.name !== "polled") return false
+      connection.cursor = last.data.cursor
+      await new Bell().wait(signal, Math.max(0, connection.beganAt + PAUSE_MAX_MS - Date.now()))
+    }
+    return true
+  }
+
+  /**
+   * Applies one response, and resolves to its last event.
+   * @param {Connection} connection @param {string} path @param {{ signal: AbortSignal, extraMs?: number }} request
+   */
+  async #follow(connection, path, request) {
+    Object.assign(connection, { beganAt: Date.now(), isListed: false })
+    this.#isLive = false
+    /** @type {StreamEvent | undefined} */
+    let last
+    for await (const events of eventsOf(this.#gateway.follow(path, request))) {
       this.#gateway.tokens.renewIfDue()
-      if (!hasBegun && !events.length) continue
+      if (!last && !events.length) continue
+      if (!last && events[0].name === "problem") throw streamError(events[0].data)
       await this.#database.write(tx => connection.apply(tx, events), events.length ? "write" : "read")
-      if (signal.aborted) return
-      if (!hasBegun && this.#wasOffline) this.#gateway.abandonSilentSince(beganAt)
-      hasBegun = true
+      if (request.signal.aborted) return undefined
+      if (!last && this.#wasOffline) this.#gateway.abandonSilentSince(connection.beganAt)
+      last = events.at(-1) ?? last
       this.#wasOffline = false
+      if (last?.name === "problem") throw streamError(last.data)
+      if (events.isComment && connection.isListed) {
+        this.#isLive = true
+        this.#pollingMs = 0
+      }
       if (!events.some(event => event.name === "ready")) continue
-      this.isReady = true
+      const wasReady = this.isReady
+      this.isReady = connection.isListed = true
       this.#failures = 0
       this.#reported = ""
       this.#setState("online")
-      this.#gateway.retryNow()
+      if (!wasReady) this.#gateway.retryNow()
     }
-    if (this.#failures > 0) this.#setState("busy")  // It has ended before its rooms were complete.
+    return last
   }
 
   /**
@@ -176,6 +261,7 @@ export class Stream {
    * @param {unknown} error
    */
   #fail(error) {
+    this.isReady = false
     const state = stateAfter(error)
     const isOwnFault = !(error instanceof TrilogueError) || hasType(error, "no-token") || isRefusal(error)
     if ((isOwnFault || state === "unauthorized") && String(error) !== this.#reported) {
@@ -183,6 +269,6 @@ export class Stream {
       this.#report(error)
     }
     this.#wasOffline ||= hasType(error, "offline")
-    this.#setState(state)
+    this.#setState(state, problemOf(error instanceof TrilogueError ? error : failure("storage", String(error))))
   }
 }

@@ -3,7 +3,7 @@
 // Followers keep asking for the leader, and one takes over if there is no answer. A Web Lock would not do: pages without HTTPS
 // have none, and a frozen tab keeps its lock. Two leaders for a moment are harmless (see stream.js and outbox.js).
 
-/** @import { State } from "../trilogue.js" */
+/** @import { Problem, State } from "../trilogue.js" */
 /** @import { Notice } from "./records.js" */
 
 import { digitsOf } from "./database.js"
@@ -12,13 +12,16 @@ import { newId } from "./ids.js"
 const ASK_EVERY_MS = 2000
 const ANSWER_MAX_MS = 3000
 const FIRST_ANSWER_MAX_MS = 200
+const VERSION = 2  // A tab of release 0.4 sends none.
 const THROTTLED_AFTER_MS = 5000
 
 /**
- * @typedef {{ kind: "ask", isVisible: boolean } | { kind: "lead", term: number, id: string, state: State }
+ * @typedef {{ state: State, problem?: Problem, token?: { exp: number, rights: string } }} Standing
+ * @typedef {{ kind: "ask", isVisible: boolean } | ({ kind: "lead", term: number, id: string } & Standing)
  *   | { kind: "resign" } | { kind: "notices", notices: Notice[] }} TabMessage
- * @typedef {{ lead(): void, follow(): void, state(): State, setState(state: State): void,
- *   notices(notices: Notice[]): void }} Tab
+ * @typedef {{ lead(): void, follow(): void, standing(): Standing, setStanding(standing: Standing): void,
+ *   notices(notices: Notice[]): void, canDoBetter(leader: Standing): Promise<boolean>, heardOlder(): void,
+ *   resumed(): void }} Tab
  */
 
 export class Tabs {
@@ -26,6 +29,10 @@ export class Tabs {
   #term = 0
   #isLeader = false
   #tickedAt = Date.now()
+  #isFrozen = false
+  #comparedAt = 0
+  /** @type {string | undefined} */
+  #channelName
   #tab
   /** @type {BroadcastChannel | undefined} */
   #channel
@@ -41,15 +48,21 @@ export class Tabs {
 
   /** @param {string | undefined} channelName Undefined if no other client can share the storage. @param {AbortSignal} closed */
   start(channelName, closed) {
+    const { document } = globalThis
+    const options = { signal: closed }
+    globalThis.addEventListener?.("pageshow", () => this.#resume(), options)
+    document?.addEventListener("resume", () => this.#resume(), options)
+    document?.addEventListener("visibilitychange", () => document.hidden || this.#resume(), options)
     if (channelName === undefined || !globalThis.BroadcastChannel) {
       this.#lead()
       return
     }
+    this.#channelName = channelName
     this.#channel = new BroadcastChannel(channelName)
     this.#channel.addEventListener("message", event => this.#receive(event.data))
     this.#ticker = setInterval(() => this.#tick(), ASK_EVERY_MS)
-    globalThis.addEventListener?.("pagehide", () => this.#resign(), { signal: closed })
-    globalThis.document?.addEventListener("freeze", () => this.#resign(), { signal: closed })
+    globalThis.addEventListener?.("pagehide", () => this.#freeze(), options)
+    document?.addEventListener("freeze", () => this.#freeze(), options)
     this.#ask(FIRST_ANSWER_MAX_MS)
   }
 
@@ -60,7 +73,14 @@ export class Tabs {
 
   /** Tells the followers who leads, and its state. */
   announce() {
-    if (this.#isLeader) this.#post({ kind: "lead", term: this.#term, id: this.#id, state: this.#tab.state() })
+    if (this.#isLeader) this.#post({ kind: "lead", term: this.#term, id: this.#id, ...this.#tab.standing() })
+  }
+
+  /** Tells the other tabs of a sign-out, also after `close`. */
+  forget() {
+    const channel = this.#channel ?? (this.#channelName === undefined ? undefined : new BroadcastChannel(this.#channelName))
+    channel?.postMessage({ kind: "notices", notices: [{ type: "forget" }], version: VERSION })
+    if (channel !== this.#channel) channel?.close()
   }
 
   close() {
@@ -70,8 +90,9 @@ export class Tabs {
     this.#channel = undefined
   }
 
-  /** @param {TabMessage} message */
+  /** @param {TabMessage & { version?: number }} message */
   #receive(message) {
+    if (!message.version) this.#tab.heardOlder()
     if (message.kind === "notices") this.#tab.notices(message.notices)
     if (message.kind === "resign" && !this.#isLeader) {
       this.#follow()
@@ -86,7 +107,34 @@ export class Tabs {
     }
     this.#term = Math.max(this.#term, message.term)
     this.#follow()
-    this.#tab.setState(message.state)
+    this.#tab.setStanding(message)
+    this.#compareWith(message)
+  }
+
+  /**
+   * Takes over from a leader whose token is worse than this tab's.
+   * @param {Standing} leader
+   */
+  async #compareWith(leader) {
+    if (leader.state === "connecting" || Math.abs(Date.now() - this.#comparedAt) < ASK_EVERY_MS / 2) return
+    this.#comparedAt = Date.now()
+    const term = this.#term
+    if (await this.#tab.canDoBetter(leader) && term === this.#term && this.#channel && !this.#isFrozen) this.#lead()
+  }
+
+  #freeze() {
+    this.#isFrozen = true
+    this.#resign()
+    this.#tab.setStanding({ state: "connecting" })
+  }
+
+  #resume() {
+    this.#tab.resumed()
+    if (this.#isFrozen && this.#channel && !this.#isLeader) {
+      this.#follow()
+      this.#ask(FIRST_ANSWER_MAX_MS)
+    }
+    this.#isFrozen = false
   }
 
   #tick() {
@@ -101,6 +149,7 @@ export class Tabs {
   }
 
   #lead() {
+    clearTimeout(this.#takeover)
     this.#takeover = undefined
     this.#term++
     this.#isLeader = true
@@ -122,6 +171,6 @@ export class Tabs {
 
   /** @param {TabMessage} message */
   #post(message) {
-    this.#channel?.postMessage(message)
+    this.#channel?.postMessage({ ...message, version: VERSION })
   }
 }

@@ -8,7 +8,7 @@ const CALLBACK_MAX_MS = 8000
 
 /**
  * Returns a JWT's claims, unverified, or {} if it has none.
- * @param {string} token @returns {{sub?: string, exp?: number}}
+ * @param {string} token @returns {{sub?: string, exp?: number, trilogue?: unknown}}
  */
 export function claimsOf(token) {
   try {
@@ -45,6 +45,12 @@ export class Tokens {
     if (this.#token) this.renewIfDue()
     else await this.#renew()
     return { authorization: `Bearer ${this.#token}` }
+  }
+
+  /** What other tabs may know of the token. */
+  get summary() {
+    const { exp = 0, trilogue } = claimsOf(this.#token)
+    return this.#token ? { exp, rights: JSON.stringify(trilogue ?? {}) } : undefined
   }
 
   /** Renews in the background. If that fails, the old token serves until the gateway rejects it. */

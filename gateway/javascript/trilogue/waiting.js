@@ -7,6 +7,36 @@ const JITTER = 0.2
 export const retryDelayMs = failures =>
   RETRY_AFTER_MS[Math.min(failures, RETRY_AFTER_MS.length - 1)] * (1 + JITTER * (2 * Math.random() - 1))
 
+/**
+ * One listener serves all of a signal's callbacks, because Node warns of more than ten.
+ * @type {WeakMap<AbortSignal, Set<() => void>>}
+ */
+const callbacksOf = new WeakMap()
+
+/**
+ * Calls back when the signal aborts, and returns a function that undoes this.
+ * @param {AbortSignal} signal @param {() => void} callback
+ */
+function onAbort(signal, callback) {
+  const callbacks = callbacksOf.get(signal) ?? new Set()
+  if (!callbacksOf.has(signal)) signal.addEventListener("abort", () => callbacks.forEach(call => call()))
+  callbacksOf.set(signal, callbacks.add(callback))
+  return () => callbacks.delete(callback)
+}
+
+/**
+ * Returns a controller that aborts with any of these signals. Abort it after use, which frees it.
+ * `AbortSignal.any` is missing before Safari 17.4, and leaks in Node.
+ * @param {(AbortSignal | undefined)[]} signals
+ */
+export function controllerWith(...signals) {
+  const controller = new AbortController()
+  const undos = signals.map(signal => signal && onAbort(signal, () => controller.abort()))
+  onAbort(controller.signal, () => undos.forEach(undo => undo?.()))
+  if (signals.some(signal => signal?.aborted)) controller.abort()
+  return controller
+}
+
 /** Wakes everything that waits for it. */
 export class Bell {
   /** @type {Set<() => void>} */
@@ -25,16 +55,15 @@ export class Bell {
    */
   wait(signal, ms) {
     return new Promise(resolve => {
-      const own = AbortSignal.any([signal])  // Node warns if one signal has more than ten listeners.
       const wake = () => {
         clearTimeout(timer)
         this.#waiters.delete(wake)
-        own.removeEventListener("abort", wake)
+        undo()
         resolve(undefined)
       }
       const timer = ms === undefined ? undefined : setTimeout(wake, ms)
       this.#waiters.add(wake)
-      own.addEventListener("abort", wake)
+      const undo = onAbort(signal, wake)
       if (signal.aborted) wake()
     })
   }

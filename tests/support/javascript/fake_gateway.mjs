@@ -1,6 +1,6 @@
 // A gateway behind a replacement of `fetch`, written from docs/http.md. It needs no sockets, so it runs on a fake clock.
 
-const json = (value, status = 200, headers = {}) => new Response(JSON.stringify(value), { status, headers })
+const json = (value, status = 200, headers = {}) => Response.json(value, { status, headers })
 export const problem = (status, type) => json({ type: `urn:trilogue:problem:${type}`, detail: type }, status)
 const offset = seq => ({ "stream-next-offset": String(seq).padStart(16, "0") })
 const untilAborted = signal => new Promise((_, reject) => {
@@ -8,11 +8,19 @@ const untilAborted = signal => new Promise((_, reject) => {
   signal.addEventListener("abort", () => reject(signal.reason))
 })
 
+/** Makes a response the gateway's own. */
+export function marked(response) {
+  response.headers.set("trilogue-time", Date.now())
+  return response
+}
+
 export const tokenOf = (sub, seconds) =>
   `x.${Buffer.from(JSON.stringify({ sub, exp: Date.now() / 1000 + seconds })).toString("base64url")}.x`
 
 export class FakeGateway {
   system = "first"
+  /** Whether it behaves like release 0.4. */
+  isOlder = false
   rooms = new Map()
   streams = new Set()
   requests = []
@@ -26,7 +34,12 @@ export class FakeGateway {
     const request = { at: Date.now(), method, route, name, rest, query: url.searchParams, headers, value, signal }
     this.requests.push(request)
     const silence = () => untilAborted(signal)
-    return Promise.race([silence(), this.intercept({ ...request, serve: () => this.#serve(request), silence })])
+    return Promise.race([silence(), this.intercept({ ...request, serve: () => this.#marked(this.#serve(request)), silence })])
+  }
+
+  #marked(response) {
+    if (response instanceof Promise) return response.then(later => this.#marked(later))
+    return this.isOlder ? response : marked(response)
   }
 
   requested(method, route) {
@@ -77,10 +90,11 @@ export class FakeGateway {
     if (!route) return new Response(null)
     const claims = headers.authorization && JSON.parse(Buffer.from(headers.authorization.split(".")[1], "base64url"))
     if (claims && claims.exp * 1000 <= Date.now()) return problem(401, "invalid-token")
-    if (route === "sync") return this.#sync(request.signal)
+    if (route === "me") return json({ name: "ann", tokens: true })
+    if (route === "sync") return this.#sync(request.signal, request.query.get("cursor"))
     if (route === "actor" || route === "result") return this.#call(request)
     if (route === "signal") this.push("signal", { session: name, sender: "ann", value })
-    if (route === "read") this.#read(value)
+    if (route === "read") return this.#read(value)
     if (method === "PUT") this.room(name)
     if (route !== "stream" || method === "PUT") return new Response(null, { status: 204 })
     if (!this.rooms.has(name)) return problem(404, "not-found")
@@ -88,10 +102,14 @@ export class FakeGateway {
   }
 
   #read(positions) {
+    const isQueued = Object.values(positions).some(position => position?.seq !== undefined)
+    if (isQueued && this.isOlder) return problem(400, "invalid-request")
     for (const [name, position] of Object.entries(positions)) {
-      this.room(name).position = position
+      this.room(name).position = position?.seq ?? position
       this.push("rooms", [this.row(name)])
     }
+    const seqs = Object.fromEntries(Object.keys(positions).map(name => [name, this.room(name).position]))
+    return isQueued ? json(seqs) : new Response(null, { status: 204 })
   }
 
   #post({ name, headers, value: [value] }) {
@@ -111,7 +129,8 @@ export class FakeGateway {
       const headers = { "stream-revision": edits.length, "stream-up-to-date": true }
       return json(edits.slice(Number(query.get("revision"))), 200, headers)
     }
-    const after = query.get("offset") === "now" ? messages.length : Number(query.get("offset"))
+    const earlier = messages.filter(({ at }) => !query.has("since") || at <= Date.parse(query.get("since")))
+    const after = query.get("offset") === "now" || query.has("since") ? earlier.length : Number(query.get("offset"))
     if (after < first - 1) return json({ type: "urn:trilogue:problem:trimmed" }, 410, { "stream-first-offset": first - 1 })
     const page = messages.slice(after, after + Math.min(7, Number(query.get("limit"))))
     return json(page, 200, offset(after + page.length))
@@ -130,7 +149,8 @@ export class FakeGateway {
     return result === undefined ? json({ seq }, 202) : json(result)
   }
 
-  #sync(signal) {
+  #sync(signal, cursor) {
+    if (cursor !== null && this.isOlder) return problem(400, "invalid-request")
     let controller
     const body = new ReadableStream({ start: given => controller = given })
     const heartbeat = setInterval(() => stream.write(":\n\n"), 5000)
@@ -154,6 +174,10 @@ export class FakeGateway {
     const rows = [...this.rooms.keys()].map(name => this.row(name))
     for (const [name, data] of [["hello", { member: "ann", system: this.system }], ["rooms", rows], ["ready", {}]]) {
       stream.write(`event: ${name}\ndata: ${JSON.stringify(data)}\n\n`)
+    }
+    if (cursor !== null) {
+      stream.write('event: polled\ndata: {"cursor": ""}\n\n')
+      stream.end()
     }
     return new Response(body, { headers: { "content-type": "text/event-stream" } })
   }

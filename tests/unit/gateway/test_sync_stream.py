@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
 import json
 import random
@@ -356,3 +357,72 @@ async def check_random_run(system: System, seed: int) -> None:
             for member, stream in streams:
                 await stream.until(lambda: True)
                 assert shown_rows(stream) == await expected_rows(system, member, positions[member]), seed
+
+
+@in_system
+async def test_a_poll_returns_changed_rows_at_once_and_otherwise_the_next_events(system: System) -> None:
+    async def poll(chat, cursor):
+        blocks = [
+            block.splitlines() for block in (await chat.do("ann", "GET", f"sync?cursor={cursor}")).body.split(b"\n\n")[:-1]
+        ]
+        return [name[7:].decode() for name, _ in blocks[1:-1]], json.loads(blocks[-1][1][5:])["cursor"]
+
+    async with chatting(system) as chat, chatting(system) as other:
+        await chat.say("bob", "r1")
+        await chat.read("ann", r1=0)
+        names, cursor = await poll(chat, "")
+        assert names == ["rooms", "ready"]
+        began_s = asyncio.get_running_loop().time()
+        assert await poll(other, cursor) == ([], cursor)
+        assert 9 < asyncio.get_running_loop().time() - began_s < 12
+        waiting = asyncio.create_task(poll(chat, cursor))
+        await asyncio.sleep(1)
+        await chat.say("bob", "r1")
+        names, newer = await asyncio.wait_for(waiting, 1)
+        assert names == ["messages"]
+        assert await poll(other, cursor) == (["rooms", "ready"], newer)
+
+
+@in_system
+async def test_a_revoked_member_gets_no_queued_event_or_signal(system: System) -> None:
+    async with chatting(system) as chat:
+        await chat.say("bob", "board")
+        await system.client.grant("ann", "board")
+        stream = await chat.open("ann", read=[], write=[], grants=True, bytes_per_s=4_000)
+        await chat.say("bob", "board", "x" * 90_000)
+        await stream.until(lambda: stream.seqs("board"))
+        await chat.say("bob", "board", "secret")
+        await chat.do("bob", "POST", "signal/board", 1)
+        await system.client.revoke("ann", "board")
+        await stream.until(lambda: stream.of("removed"))
+        assert (stream.seqs("board"), stream.of("signal")) == ([2], [])
+
+
+@in_system
+async def test_what_a_device_has_queued_counts_by_its_time_also_after_a_compaction(system: System) -> None:
+    async with chatting(system, limits=replace(DEFAULT_LIMITS, positions_messages_max=4)) as chat:
+
+        async def queued(**fields):
+            return (await chat.do("ann", "POST", "read", {"r1": fields})).json["r1"]
+
+        for _ in range(3):
+            await chat.say("bob", "r1")
+        before = int((await chat.do("ann", "GET", "me")).headers["trilogue-time"]) - 1
+        assert await queued(seq=1, read_at=before, joined_at=before) == 1
+        after = int((await chat.do("ann", "POST", "read", {"r1": None})).headers["trilogue-time"])
+        for k in range(10):
+            await chat.read("ann", **{f"other{k}": 0})
+        assert await queued(seq=3, read_at=before, joined_at=before) is None
+        assert await queued(seq=2, read_at=after) is None
+        assert "r1" not in await system.client.unread("ann")
+        assert await queued(seq=0, joined_at=after) == 2
+        assert (await system.client.unread("ann"))["r1"] == 1
+
+
+@pytest.mark.parametrize("body", [b"\x00\xff\xfe\x80A", b"\x00\x01\x02", b" \n"])
+@in_system
+async def test_bytes_in_a_session_without_a_type_arrive_intact(system: System, body: bytes) -> None:
+    async with chatting(system) as chat:
+        await system.client.send("voice", body)
+        await chat.read("ann", voice=0)
+        assert base64.b64decode((await chat.open("ann")).rows["voice"]["last"]["base64"]) == body

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict"
 import { test } from "node:test"
 
-import { problem } from "../../../support/javascript/fake_gateway.mjs"
+import { marked, problem } from "../../../support/javascript/fake_gateway.mjs"
 import { record, sharedStorage, unreachable, worldOf } from "../../../support/javascript/world.mjs"
 
 const emitted = (position, value) => `id:${position}\ndata:${JSON.stringify({ position, step: "", value })}\n\n`
@@ -23,7 +23,7 @@ function streamOf(text, signal, ends) {
 function script(gateway, ...responses) {
   gateway.intercept = request => {
     if (request.route !== "result") return request.serve()
-    return (responses.length > 1 ? responses.shift() : responses[0])(request)
+    return Promise.resolve((responses.length > 1 ? responses.shift() : responses[0])(request)).then(marked)
   }
 }
 

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict"
 import { test } from "node:test"
 
-import { problem, tokenOf } from "../../../support/javascript/fake_gateway.mjs"
+import { marked, problem, tokenOf } from "../../../support/javascript/fake_gateway.mjs"
 import { dump, isSend, record, sharedStorage, upTo, worldOf } from "../../../support/javascript/world.mjs"
 
 for (const [tunnelMs, text] of [[100, "x"], [9000, "x"], [31_000, "x"], [47_000, "x"], [9000, "x".repeat(500_000)]]) {
@@ -43,7 +43,7 @@ test("a slow upload and a slow download are not cut off", async t => {
     else body.close()
   }
   gateway.intercept = request =>
-    isSend(request) ? delay(40_000).then(request.serve) : new Response(new ReadableStream({ pull }))
+    isSend(request) ? delay(40_000).then(request.serve) : marked(new Response(new ReadableStream({ pull })))
   await client.send("a", "x".repeat(100_000))
   assert.deepEqual(await within(60_000, client.request("GET", "v1/slow")), [1, 2, 3])
   assert.deepEqual([gateway.requested("POST", "stream").length, await client.outbox()], [1, []])
@@ -92,7 +92,7 @@ test("a 401 renews the token at once, and a callback that hangs is called again"
   const client = await open({ getToken: () => tokens.shift() })
   await within(15_000, client.synced())
   assert.deepEqual(errors.splice(0).map(error => error.type), ["no-token"])
-  const responses = [problem(401, "invalid-token"), new Response("1")]
+  const responses = [problem(401, "invalid-token"), marked(new Response("1"))]
   gateway.intercept = () => responses.shift()
   assert.deepEqual([await client.request("GET", "v1/me"), tokens], [1, []])
 })

@@ -473,7 +473,6 @@ class TestLongCalls:
         expect(page.locator("tbody tr")).to_contain_text(f"#1 refundsuspendedsignal:{name}")
         expect(page.get_by_label("Class")).to_have_value("Order")
         assert page.locator("main img, #planted").count() == 0
-        page.screenshot(path="/tmp/hB.png")
         page.get_by_role("link", name=f"Order/{order_id}").click()
         expect(page.locator("#status")).to_have_text("suspended")
 

@@ -83,7 +83,7 @@ def journeys(errors):
                 awaited[at] = error
             await ctx.sleep("later", 60)
 
-    with TestSystem(app, partitions=1) as system:
+    with TestSystem(app, timeout_s=600) as system:
         for first in range(0, len(errors), BATCH):
             batch = range(len(errors))[first : first + BATCH]
             handles = [system.client.actor(Failing, str(at % BATCH)).catch.start(at) for at in batch]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import contextlib
 from collections.abc import Callable
 from contextvars import ContextVar, Token
@@ -16,8 +17,8 @@ from trilogue.actors.protocol.errors import InvalidRange, UsageError
 from trilogue.client.calls.call_messages import check_name
 from trilogue.client.calls.schedules import Duration, microseconds_in
 from trilogue.client.connection.queries import check_count
-from trilogue.durable.replay.attempt_timeouts import timeouts_paused
-from trilogue.durable.replay.step_runs import current_run
+from trilogue.durable.replay.attempt_timeouts import counted_by_timeouts
+from trilogue.durable.replay.step_runs import StepRun, current_run
 
 RATE_MAX: Final = 10**12
 PER_S_MIN: Final = 0.001
@@ -79,21 +80,23 @@ class _LimitUse:
         host = self._own_host()
         if _running_loop() is host.loop:
             await self._acquire(host)
-            self._enter()
         else:  # A step's thread runs a loop of its own.
             try:
-                await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._acquire(host), host.loop))
+                await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._acquire_for_thread(host), host.loop))
             except asyncio.CancelledError:
                 self._end()
                 raise
-            self._enter_in_thread()
+        self._enter()
 
     def __enter__(self) -> None:
         host = self._own_host()
         if _running_loop() is host.loop:
             raise UsageError(f"waiting for the limit {self.settings.name} would block the worker: use `async with`, or a step")
-        asyncio.run_coroutine_threadsafe(self._acquire(host), host.loop).result()
-        self._enter_in_thread()
+        try:
+            asyncio.run_coroutine_threadsafe(self._acquire_for_thread(host), host.loop).result()
+        except concurrent.futures.CancelledError:  # A loop that retries after any `Exception` must end too.
+            raise asyncio.CancelledError from None
+        self._enter()
 
     async def __aexit__(self, *_: object) -> None:
         self.__exit__()
@@ -114,14 +117,22 @@ class _LimitUse:
 
     async def _acquire(self, host: LimitHost) -> None:
         warn_if_held("waits for it again", self.settings.name)
-        with timeouts_paused():
-            self.release = await host.use_limit(self.settings, self._cost)
+        held = contextlib.ExitStack()
+        with counted_by_timeouts(waits=1):
+            held.callback(await host.use_limit(self.settings, self._cost))
+        held.enter_context(counted_by_timeouts(holds=1))
+        self.release = held.close
 
-    def _enter_in_thread(self) -> None:
-        if (run := current_run.get()) is not None and run.is_abandoned:
-            self._end()
+    async def _acquire_for_thread(self, host: LimitHost) -> None:
+        """Nothing can cancel a thread, so its wait must end with its step."""
+        run, task = current_run.get() or StepRun("", None), asyncio.current_task()
+        if run.is_abandoned or task is None:
             raise asyncio.CancelledError
-        self._enter()
+        run.thread_waits += (task,)
+        try:
+            await self._acquire(host)
+        finally:
+            run.thread_waits = tuple(other for other in run.thread_waits if other is not task)
 
     def _enter(self) -> None:
         self._outside = _entered.set((*_entered.get(), self))

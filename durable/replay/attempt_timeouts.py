@@ -1,4 +1,4 @@
-"""The timeouts of retry policies. They stand still while their work waits for a named limit, as it does for a permit."""
+"""The timeouts of retry policies stand still while their work waits for a thread or a named limit, and holds no limit."""
 
 from __future__ import annotations
 
@@ -16,28 +16,33 @@ class AttemptTimeout:
         self._loop = asyncio.get_running_loop()
         self._left_s = timeout_s
         self._expire = expire
-        self._pauses = 1
-        self._resume()
+        self._handle: asyncio.TimerHandle | None = None
+        self._resumed_s = 0.0
+        self._waits = self._holds = 0
+        self._is_over = False
+        self.count(0, 0)
 
     def cancel(self) -> None:
-        """Pause for good."""
-        self._pause()
+        """Keep the timeout from expiring."""
+        self._is_over = True
+        self.count(0, 0)
 
     def apply(self) -> Token[tuple[AttemptTimeout, ...]]:
         """Let the running code, and its tasks and threads, pause the timeout."""
         return _enclosing.set((*_enclosing.get(), self))
 
-    def _pause(self) -> None:
-        self._pauses += 1
-        if self._pauses == 1:
-            self._handle.cancel()
-            self._left_s -= self._loop.time() - self._resumed_s
-
-    def _resume(self) -> None:
-        self._pauses -= 1
-        if not self._pauses:
+    def count(self, waits: int, holds: int) -> None:
+        """Add to the numbers of waits and of held uses. A hung use must time out, even if others wait for it."""
+        self._waits += waits
+        self._holds += holds
+        runs = not (self._is_over or self._loop.is_closed()) and (self._holds or not self._waits)
+        if runs and self._handle is None:
             self._resumed_s = self._loop.time()
             self._handle = self._loop.call_later(self._left_s, self._fire, context=Context())
+        elif not runs and self._handle is not None:
+            self._handle.cancel()
+            self._handle = None
+            self._left_s -= self._loop.time() - self._resumed_s
 
     def _fire(self) -> None:
         self.cancel()
@@ -48,16 +53,16 @@ _enclosing: Final = ContextVar[tuple[AttemptTimeout, ...]]("attempt_timeouts", d
 
 
 @contextlib.contextmanager
-def timeouts_paused() -> Iterator[None]:
-    """Pause the timeouts that apply to the running code."""
+def counted_by_timeouts(*, waits: int = 0, holds: int = 0) -> Iterator[None]:
+    """Tell the timeouts that apply to the running code that it waits, or holds a use, during the block."""
     timeouts = _enclosing.get()
     for one in timeouts:
-        one._pause()
+        one.count(waits, holds)
     try:
         yield
     finally:
         for one in timeouts:
-            one._resume()
+            one.count(-waits, -holds)
 
 
 @contextlib.asynccontextmanager

@@ -36,6 +36,7 @@ from trilogue.durable.replay.replay_order import QUIET_ITERATIONS, BranchRequest
 from trilogue.durable.replay.stopping import Stop
 
 CHAIN_CALLS_MAX: Final = 64
+ORPHANED_CALLS_MAX: Final = 32  # A failure that leaves more calls running gives a warning.
 INLINE_OUTCOMES_BYTES_MAX: Final = 64 * 1024  # While the journal must stay in the commit, it omits outcomes beyond this size.
 CALL_SEQ_BYTES: Final = 24  # An entry of a commit's `call_seqs`, without its session.
 SEND_BYTES: Final = 32  # An entry of a commit's `sends` or `headers`, without its session and its content.
@@ -116,8 +117,8 @@ class AwaitedCalls:
             outcome = await self._outcome(call, request, index)
             try:
                 if outcome == cancelled_outcome(Cancellation.TIMED_OUT):
-                    why = "does that actor wait for this one, is it parked, or does it have no worker?"
-                    raise CallTimeout(f"{label} did not begin in time, and will never run: {why}")
+                    why = "does that actor wait for this one, is it parked or asleep, or does it have no worker?"
+                    raise CallTimeout(f"{label} did not begin in time, and will never run: {why} See options(timeout_s=…).")
                 return value_of(outcome)
             except Exception as error:
                 if outcome.startswith(ERROR) and self._journal.get(Kind.CAUGHT, index) is None:
@@ -165,6 +166,12 @@ class AwaitedCalls:
         for index in self._failed:
             if self._journal.get(Kind.CAUGHT, index) is None and index not in self._journal.failures:
                 self._attempt.recorder.add(JournalEntry(Kind.RETRIED, index))
+        running = sum(self._journal.get(Kind.RETURNED, index) is None for index in range(len(self._journal.calls)))
+        if self._failed and running > ORPHANED_CALLS_MAX:
+            text = f"{self._attempt.host.session!r} has failed, but {running:,} calls that it awaited run on"
+            self._attempt.host.warn(
+                "orphans", f"{text}: gather them with return_exceptions=True, so that a stop can reach them"
+            )
         self._failed.clear()
 
     def held_back(self) -> list[Send]:

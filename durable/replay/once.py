@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import decimal
 import random
 from collections.abc import Awaitable, Callable, Container, Iterator, Mapping
 from contextvars import ContextVar
@@ -184,7 +185,8 @@ class Steps:
 
     async def _run_once(self, name: str, function: Callable[[], Any]) -> Any:
         run = StepRun(name, current_run.get())
-        outside = current_run.set(run)
+        outside, arithmetic = current_run.set(run), decimal.getcontext()
+        decimal.setcontext(arithmetic.copy())  # A replay skips the step, so its changes must not reach the handler.
         self.runs.add(run)
         if self.listener is not None:
             self.listener.step_began(run)
@@ -196,11 +198,14 @@ class Steps:
             raise restore(describe(error.__context__)).with_traceback(error.__context__.__traceback__) from None
         finally:
             run.has_ended = True
+            for wait in run.thread_waits:
+                wait.cancel()
             self.runs.discard(run)
             if run.join is not None:
                 self._attempt.threads.add(run)
             with contextlib.suppress(ValueError):  # As in `_in_step`.
                 current_run.reset(outside)
+                decimal.setcontext(arithmetic)
 
     def _stored(self, result: Any) -> StepResult:
         try:

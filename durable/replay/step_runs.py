@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from typing import Final, Protocol
@@ -10,7 +11,7 @@ from typing import Final, Protocol
 class StepRun:
     """One execution of a step's work, within the run of the `outer` step, if any."""
 
-    __slots__ = ("has_ended", "has_used_limit", "join", "name", "outer", "steps")
+    __slots__ = ("has_ended", "has_used_limit", "join", "name", "outer", "steps", "thread_waits")
 
     def __init__(self, name: str, outer: StepRun | None) -> None:
         self.name = name
@@ -18,6 +19,7 @@ class StepRun:
         self.steps: tuple[str, ...] = (name,) if outer is None else (*outer.steps, name)
         self.has_ended = False
         self.has_used_limit = False
+        self.thread_waits: tuple[asyncio.Task[object], ...] = ()  # They wait for named limits on behalf of its threads.
         # Set if its thread runs on after a cancellation. It waits for that thread for some seconds, and says if it has ended.
         self.join: Callable[[float], Awaitable[bool]] | None = None
 

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterator
 from typing import Final
 
 from trilogue.durable.workers.effects import CallHandlerEffect
 
 SLOTS_PER_RESERVED_SLOT: Final = 64
+LENT_SLOTS_MAX: Final = 2_048
 
 
 def reserve_of(effect: CallHandlerEffect) -> Hashable:
@@ -28,9 +30,15 @@ class Slots:
     def __init__(self, slots_max: int) -> None:
         self._free = slots_max
         self._reserved = slots_max // SLOTS_PER_RESERVED_SLOT
+        self._lent = 0
         self._held = Counter[Hashable]()
         self._queue: OrderedDict[asyncio.Future[None], Hashable] = OrderedDict()
         self._queues: defaultdict[Hashable, OrderedDict[asyncio.Future[None], None]] = defaultdict(OrderedDict)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether `acquire` may have to wait."""
+        return self._free <= 0
 
     async def acquire(self, reserve: Hashable) -> None:
         """Wait for a slot."""
@@ -56,6 +64,19 @@ class Slots:
             self._grant(next(iter(self._queues[reserve])))
         while self._queue and self._free > 0:
             self._grant(next(iter(self._queue)))
+
+    @contextlib.contextmanager
+    def lent(self) -> Iterator[None]:
+        """Allow one more slot during the block, in which a holder only waits."""
+        lends = self._lent < LENT_SLOTS_MAX
+        if lends:
+            self._lent += 1
+            self.release(None)
+        try:
+            yield
+        finally:
+            self._lent -= lends
+            self._free -= lends
 
     def _has_room(self, reserve: Hashable) -> bool:
         return reserve is not None and self._held[reserve] < self._reserved

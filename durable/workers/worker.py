@@ -70,6 +70,7 @@ from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.limit import limit_host, warn_if_held
 from trilogue.durable.handlers.resources import Resources, opened
 from trilogue.durable.replay import loop_hooks
+from trilogue.durable.replay.attempt_timeouts import counted_by_timeouts
 from trilogue.durable.replay.step_runs import current_run
 from trilogue.durable.retries import is_expected, needs_newer_code
 from trilogue.durable.workers.call_outcomes import CallOutcomes
@@ -890,7 +891,9 @@ class _PartitionWorker:
         handled = self._dispatcher.busy.get(session)
         party = "" if handled is None else str(handled.party_key or handled.handler.pattern)
         uses = self._worker.permits.uses_of(settings)
-        return await self._calls.wait_for_limit(handled, partial(uses.acquire, cost, party, session))
+        run = current_run.get()
+        with self._threads.lent() if run is not None and run.thread_waits else contextlib.nullcontext():
+            return await self._calls.wait_for_limit(handled, partial(uses.acquire, cost, party, session))
 
     async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
         warn_if_held("awaits an actor")
@@ -928,7 +931,8 @@ class _PartitionWorker:
             except BaseException as error:
                 outcome.set_result((None, error))
 
-        await self._threads.acquire(reserve)
+        with counted_by_timeouts(waits=self._threads.is_full):
+            await self._threads.acquire(reserve)
         try:
             threading.Thread(target=copy_context().run, args=(run,), name="trilogue-step", daemon=True).start()
             result, error = await asyncio.wrap_future(outcome)

@@ -6,8 +6,8 @@ Pure, and kept only in memory. A worker declares its new and withdrawn *uses*, h
 1. A use is granted only while the held uses are below the concurrency, and its cost fits into the rate beside what is spent.
    Uses in flight count. If busy workers declare different numbers, the lowest apply.
 2. Parties take turns, and so do the sessions of a party. No use overtakes the one whose turn it is, however costly that is.
-3. A worker that has been silent for `feed_silent_ms` loses its held uses and its turns. What it has spent counts for one more
-   period.
+3. A worker that has been silent for `feed_silent_ms` loses its held uses and its turns. What it has spent counts for one
+   period after its last use, or for the shorter period of a later deploy.
 4. If a period outlasts the pause after a takeover, each grant tells several *witnesses* what all workers have spent. They pass
    that on to the next table, for the workers that do not reconnect.
 """
@@ -107,7 +107,7 @@ class _LimitUser:
     settings: LimitSettings
     source: Hashable | None  # None without a connection.
     heard_ms: int  # On the clock that pauses while all workers are silent.
-    declared_ms: int
+    used_ms: int  # When it last held a use, or a later time.
     spent: int = 0
     held: int = 0
     granted: int = 0
@@ -155,6 +155,7 @@ class _UseQueue:
 
 @dataclass(slots=True)
 class _SharedLimit:
+    per_ms: int = 0  # In the last declaration.
     users: dict[bytes, _LimitUser] = field(default_factory=dict)
     queue: _UseQueue = field(default_factory=_UseQueue)
 
@@ -184,7 +185,9 @@ class LimitTable:
             user = limit.users[declared.worker] = _LimitUser(settings, source, heard_ms, now_ms)
         while user.in_flight and len(user.in_flight) > user.granted - declared.received:
             user.in_flight.popleft()
-        user.settings, user.heard_ms, user.declared_ms = settings, heard_ms, now_ms
+        user.settings, user.heard_ms, limit.per_ms = settings, heard_ms, settings.per_ms
+        if user.held:
+            user.used_ms = now_ms
         user.held = declared.held + len(user.in_flight)
         user.spent = declared.spent + sum(user.in_flight)
         self._enqueue(limit, user, declared, now_ms)
@@ -260,11 +263,11 @@ class LimitTable:
         return bool(user.held or user.waiting) and not self._clock.is_silent(user.heard_ms)
 
     def _spent_by(self, limit: _SharedLimit, now_ms: int) -> dict[bytes, int]:
-        silent_ms = self._clock.silent_ms
-        users = limit.users.items()
-        return {
-            key: one.spent for key, one in users if one.spent and now_ms < one.declared_ms + silent_ms + one.settings.per_ms
-        }
+        def counts(one: _LimitUser) -> bool:
+            last_use_ms = one.used_ms + (self._clock.silent_ms if one.held else 0)
+            return self._is_listening(one) or now_ms <= last_use_ms + min(one.settings.per_ms, limit.per_ms)
+
+        return {worker: one.spent for worker, one in limit.users.items() if one.spent and counts(one)}
 
     def _grant(self, limit: _SharedLimit, now_ms: int) -> dict[Any, list[int]]:
         given: dict[Any, list[int]] = {}
@@ -284,6 +287,7 @@ class LimitTable:
             limit.queue.end_turn(user.waiting.pop(use.ticket))
             held, spent = held + 1, spent + use.cost
             user.held += 1
+            user.used_ms = now_ms
             user.spent += use.cost
             user.granted += 1
             user.in_flight.append(use.cost)

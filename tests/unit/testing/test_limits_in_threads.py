@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 import pytest
 
+from local_system.waiting import eventually
 from trilogue import App, Context
 from trilogue.client import UsageError
 from trilogue.testing import TestSystem
@@ -54,3 +55,31 @@ def test_threads_share_a_limit_whose_rate_does_not_delay_a_test():
             job.bare()
     with pytest.raises(UsageError, match="works only in a worker"):
         plain(0)
+
+
+def test_waiting_threads_block_no_other_step_and_end_with_their_call():
+    app, may_end, entered, cancelled = App("job"), threading.Event(), [], []
+    limit = app.limit("service", concurrency=1)
+
+    def request(k):
+        entered.append(k)
+        try:
+            with limit():
+                may_end.wait(120)
+        except asyncio.CancelledError:
+            cancelled.append(k)
+
+    @app.actor
+    @dataclass
+    class Job:
+        async def run(self, ctx: Context) -> None:
+            await asyncio.gather(*(ctx.once(f"{k}", request, k) for k in range(300)))
+
+    with TestSystem(app) as system:
+        handle = system.client.actor(Job, "1").run.start()
+        try:
+            eventually(lambda: len(entered) == 300, 60, "all steps have a thread")
+            assert handle.cancel(running=True)
+            eventually(lambda: len(cancelled) == 299, 60, "the waits have ended")
+        finally:
+            may_end.set()

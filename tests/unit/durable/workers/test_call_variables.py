@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from in_process_system import in_system
-from trilogue import App, read_only
+from trilogue import App, Context, read_only
 
 app = App("variables")
 user = ContextVar("user")
@@ -50,6 +50,16 @@ class Async(Plain):
     async def run(self, what: str) -> str:
         await asyncio.sleep(0)
         return super().run(what)
+
+    async def after_step(self, ctx: Context) -> int:
+        await ctx.once("step", look_and_change, "precision")
+        return decimal.getcontext().prec
+
+
+@in_system
+async def test_the_precision_of_a_step_does_not_reach_its_method(system):
+    async with system.working(app):
+        assert await system.client.actor(Async, 1).after_step() == 40
 
 
 @pytest.mark.parametrize("what", ["precision", "variable", "array"])

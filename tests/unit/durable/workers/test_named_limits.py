@@ -241,3 +241,31 @@ async def test_crashes_are_blamed_on_the_call_within_the_block_and_not_on_those_
             await poison.result()
         for ack in acks:
             assert await service.app.state(system.client, ack.session, after=ack, timeout_s=None) == {"is_served": True}
+
+
+@in_system
+async def test_hung_uses_time_out_although_a_sibling_waits_for_them(system):
+    service = Service(concurrency=2)
+
+    @service.app.actor
+    @dataclass
+    class Job:
+        @retried(RetryPolicy(attempts=1, timeout_s=3))
+        async def run(self) -> None:
+            await asyncio.gather(*(service.request(k, seconds=1_000) for k in range(3)))
+
+    async with system.working(service.app):
+        with pytest.raises(TimeoutError, match="longer than 3 s"):
+            await system.client.actor(Job, 1).run()
+
+
+@pytest.mark.parametrize(("per_s", "due_s"), [(20, 20), (1, 15)])
+@in_system
+async def test_a_deploy_neither_ends_nor_extends_the_period(system, per_s, due_s):
+    old, new = Service(rate=2, per=20), Service(rate=2, per=per_s)
+    async with system.working(old.app):
+        await old.process(system, 2)
+        await asyncio.sleep(15)
+    async with system.working(new.app):
+        await new.process(system, 1)
+    assert due_s <= new.times_s[0] - old.times_s[0] < due_s + 1.5

@@ -14,7 +14,7 @@ from dataclasses import InitVar
 from typing import Annotated, Any, Final, TypeVar, get_args, get_origin
 
 TAGGED: Final = "stored with its types"
-"""Marks a hint that earlier releases read as `Any`. Its values are checked, but are stored in the form that those expect."""
+"""Marks a hint that earlier releases read as `Any`. Its values keep that form, and are checked everywhere but in a state."""
 TYPE_ARGUMENT_CHARACTERS_MAX: Final = 1_000  # This ends a recursion such as that of `Tree[T]` with a field `Tree[list[T]]`.
 UNRESOLVED: Final = (NameError, TypeError, AttributeError)
 Variables = Mapping[Any, Any]

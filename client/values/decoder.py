@@ -97,6 +97,8 @@ class Decoder:
 
     def decode(self, data: Any, mark: Mark, hint: Hint) -> Any:
         """Return the value. Raises `Mismatch` if it does not fit the hint, and `BadValue` if it cannot be built."""
+        if hint.is_tagged and self._memory.items is not None:
+            hint = ANY  # A state may hold anything here.
         if mark is None:
             if type(data) in hint.exact or hint.is_any:
                 return data

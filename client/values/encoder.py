@@ -193,6 +193,8 @@ class Encoder:
 
     def _tagged(self, value: Any, hint: Hint) -> Encoded:
         """Check the value against its hint, but encode it for a reader that lacks the hint, if that is possible."""
+        if self._memory.items is not None:  # A state is not checked, because earlier releases have stored anything here.
+            return self.encode(value, ANY)
         untagged, has_serializers = _untagged(hint)
         value = value if hint.option_for(type(value)) else _converted(value, hint)
         encoded = self.encode(value, untagged)

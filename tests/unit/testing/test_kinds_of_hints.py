@@ -3,8 +3,9 @@
 import importlib
 import sys
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import date
+from types import new_class
 from typing import Any, Generic, TypeVar
 
 import numpy as np
@@ -13,7 +14,7 @@ import pytest
 from typing_extensions import TypeAliasType
 
 from hinted_programs import PROGRAMS
-from trilogue import App, InvalidArguments
+from trilogue import App, DurableList, InvalidArguments
 from trilogue.client import UsageError
 from trilogue.client.calls.interface import interface_of
 from trilogue.client.values.typed_value import TypedValue
@@ -109,3 +110,26 @@ def test_the_error_for_a_static_method_says_why_it_cannot_be_called():
     (app := App("tools")).actor(Saw)
     with TestSystem(app) as system, pytest.raises(AttributeError, match="`size` is a @staticmethod"):
         system.client.actor(Saw, "1").size()
+
+
+@dataclass
+class Queue(Generic[T]):
+    items: list[T] = field(default_factory=list)
+    done: DurableList[T] = field(default_factory=DurableList)
+
+    def add(self, item: Any) -> list[Any]:
+        self.items.append(item)
+        self.done.append(item)
+        return [*self.items, *self.done]
+
+
+@pytest.mark.parametrize("item", ["no date", {"day": 1}, 7.5, "2030-01-01"])
+def test_a_state_that_ignores_an_inherited_type_argument_opens_and_continues(item):
+    former, current = App("queues"), App("queues")
+    Former = former.actor(name="Dates")(dataclass(new_class("Former", (Queue[Any],))))
+    Current = current.actor(name="Dates")(dataclass(new_class("Current", (Queue[date],))))
+    with TestSystem(former) as system:
+        system.client.actor(Former, 1).add(item)
+        system.start(current)
+        system.client.actor(Current, 1).add(item)
+        assert system.client.actor(Current, 1).add(date.min) == [item, item, date.min] * 2

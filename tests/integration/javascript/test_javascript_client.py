@@ -15,6 +15,7 @@ from local_system.bare import serving
 from local_system.browser import chromium
 from local_system.gateway import SECRET, LocalGateway, token_of
 from node_tests import NODE, run_node_tests
+from seeds import seed
 
 HERE = Path(__file__).parent
 SEND_AND_READ = """async ([url, token, text]) => {
@@ -38,6 +39,11 @@ def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalGateway]:
 
 def test_the_client_works_in_node(gateway: LocalGateway, tmp_path: Path) -> None:
     run_node_tests(HERE / "gateway.test.mjs", GATEWAY_URL=gateway.url, SECRET=SECRET, SCRATCH=str(tmp_path))
+
+
+@pytest.mark.parametrize("offset", [0, *(pytest.param(k, marks=pytest.mark.long) for k in range(1, 6))])
+def test_several_devices_agree(gateway: LocalGateway, offset: int) -> None:
+    run_node_tests(HERE / "devices.test.mjs", GATEWAY_URL=gateway.url, SECRET=SECRET, SEED=str(seed() + offset))
 
 
 def test_two_tabs_of_another_origin_import_the_client_and_use_it(gateway: LocalGateway) -> None:

@@ -79,10 +79,13 @@ class Figures(NamedTuple):
     repeated: int
 
 
-def processor_s():
-    """Return the busy time of the whole machine."""
-    times = psutil.cpu_times()
-    return times.user + times.nice + times.system + times.softirq
+def processor_s(system):
+    """Return the processor time of the system, its Ray and the workers."""
+    total_s = 0
+    for process in system.processes():
+        with contextlib.suppress(psutil.NoSuchProcess):
+            total_s += sum(process.cpu_times()[:2])
+    return total_s
 
 
 def run_job(system, folder, documents, rate=RATE, faults=()):
@@ -97,14 +100,14 @@ def run_job(system, folder, documents, rate=RATE, faults=()):
         with subprocess.Popen(command, cwd=folder, env=system.environment, stdout=subprocess.PIPE, text=True) as job:
             try:
                 assert job.stdout.readline() == "\n"
-                began_s, before_s = time.monotonic(), processor_s()
+                began_s, before_s = time.monotonic(), processor_s(system)
                 for k, fault in enumerate(faults, 1):
                     due = documents * k // (len(faults) + 1)
                     eventually(lambda due=due: len(service.requests) >= due, PATIENCE_S, f"{due} documents are served")
                     fault(system)
                 assert "100%" in job.stdout.readline()
                 assert job.stdout.readline() == "0 failed\n"
-                took_s, used_s = time.monotonic() - began_s, processor_s() - before_s
+                took_s, used_s = time.monotonic() - began_s, processor_s(system) - before_s
                 assert job.stdout.readline() == f"{[(f'topic {k}', documents // 4) for k in range(4)]}\n"
                 assert job.wait(PATIENCE_S) == 0
             finally:

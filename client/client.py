@@ -541,6 +541,8 @@ class Client:
         new state. A running handler is cancelled; sends that were already committed are still delivered. The stores remove the
         bodies from their files within about `erase_every_ms`. No worker is needed, but the token must be unrestricted.
 
+        The session may also be a member's read positions, `~read/NAME`, or its grants, `$trilogue/grants/NAME~`.
+
         After `Unavailable` or a crash, the session may be partly forgotten and paused. Repeat the call to finish.
         """
         return await forget(parts_of(self), session)

@@ -11,18 +11,22 @@
    restart. The handler's sender id is derived from a commit number, so no sender id is reused.
 5. If anything else commits between the hold and the last commit, a new group appears, or the partitions are divided,
    everything is repeated.
+6. A member's grants and read positions have no handlers, but caches, which notice only new messages. So messages first remove
+   all entries, and the session is deleted only at a seq at which it has none. A cache that is behind that seq begins anew.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from contextvars import ContextVar
 from functools import partial
 
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.errors import Unavailable, UsageError
+from trilogue.actors.protocol.errors import InvalidSender, SessionClosed, Unavailable, UsageError
+from trilogue.actors.protocol.format.grants import GRANTS, GrantTable
 from trilogue.actors.protocol.format.handler_sessions import LogKind
-from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, check_writable, sender_id_of
+from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, POSITIONS, check_session, check_writable, sender_id_of
 from trilogue.actors.protocol.sequencing.mutations import ANY, MutationOutcome
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.commits.amending import NumberedCommit, amend_commit
@@ -43,7 +47,8 @@ def check_not_own_session(session: str) -> None:
 
 async def forget(parts: ClientParts, session: str) -> int:
     """Implement `Client.forget`."""
-    check_not_own_session(check_writable(session))
+    if not (check_session(session).startswith(GRANTS) and session.endswith("~")):
+        check_not_own_session(check_writable(session))
     links = parts.links
     await links.layout()
     links.routes.trust.need_all_rights("forget a session")
@@ -88,6 +93,11 @@ class _Forgetting:
         if not (await access.heads([session]))[session]:
             await self._delete(session, if_head=0)
             return 0
+        if session.startswith(GRANTS):
+            return await self._delete(session, await self._revoke_grants())
+        if session.startswith(POSITIONS):
+            with contextlib.suppress(InvalidSender, SessionClosed):  # It is no member's, or cannot be changed.
+                return await self._delete(session, await self._remove_positions())
         groups = await access.groups()
         names = {group: access.names_of(group) for group in groups}
         holds = {
@@ -107,6 +117,20 @@ class _Forgetting:
         if await access.groups() != groups:
             raise Unavailable("a group of handlers was started or removed concurrently")
         return upto
+
+    async def _revoke_grants(self) -> int:
+        """Return a seq at which the member has no grants (rule 6)."""
+        grants, member = self.access.parts.grants, self._session[len(GRANTS) : -1]
+        while (table := (await grants.read(self._session, GrantTable())).table).levels:
+            await grants.change(member, dict.fromkeys(table.levels))
+        return table.upto
+
+    async def _remove_positions(self) -> int:
+        """Return a seq at which the member has no read positions (rule 6)."""
+        positions, member = self.access.parts.positions, self._session.removeprefix(POSITIONS)
+        while sessions := (known := await positions.load(member)).sessions():
+            await positions.read(member, dict.fromkeys(sessions))
+        return known.upto
 
     async def _hold(self, names: GroupSessionNames) -> int:
         """Write the group's hold (rules 1 and 2), and return its number."""

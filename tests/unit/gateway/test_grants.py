@@ -15,6 +15,7 @@ from members import BOUND_S, begun, holder, keyed_gateway, member
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.client import Client, Forbidden, InvalidSender, InvalidSession, Rights, UsageError, new_token
+from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.cluster import App, Context, TerminalError
 from trilogue.cluster.gateway import Gateway
 
@@ -91,7 +92,7 @@ async def test_a_restricted_token_cannot_change_grants(system):
     everything = ["*", "$trilogue/*"]
     token = new_token(TOKEN, Rights("ann", everything, everything, everything, ["*"]))
     async with Client("ann", address=",".join(system.known.addresses), token=token) as client:
-        for attempt in (client.grant("ann", "b"), client.revoke("ann", "a"), client.grants("ann")):
+        for attempt in (client.grant("ann", "b"), client.revoke("ann", "a"), client.grants("ann"), client.forget(ANN)):
             with pytest.raises(Forbidden):
                 await attempt
     async with keyed_gateway(system.new_client) as gateway:
@@ -183,6 +184,63 @@ async def test_the_stored_grants_stay_proportional_to_the_live_ones_under_concur
         await asyncio.sleep(1)
         assert await system.client.grants("ann") == (await ann("GET", "grants/ann")).json == expected
         assert len(await system.bodies(ANN)) < 160
+
+
+# ---------------------------------------------------------------------- forgetting a member
+
+
+@in_system
+async def test_forgotten_grants_end_in_a_running_gateway_and_no_worker_repeats_them(system):
+    client = system.client
+    await rooms(system, "a", "b")
+    assert await client.forget(ANN) == 0
+    async with keyed_gateway(system.new_client) as gateway:
+        async with system.working(app):
+            await client.actor(Room, "former").waver("ann")
+            await client.actor(Room, "a").invite("ann")
+            await asyncio.sleep(1)
+        ann = member(gateway, "ann")
+        stream = await begun(ann("GET", "stream/a?offset=-1&live=sse"))
+        assert await client.forget(ANN) == await client.forget(ANN) > 0
+        await asyncio.sleep(BOUND_S)
+        assert (stream.status, stream.task.done(), await status_of(ann, "a")) == (200, True, 403)
+        async with system.working(app):
+            await client.actor(Room, "a").invite("bob")
+            await asyncio.sleep(1)
+            assert await system.bodies(ANN) == []
+            await client.actor(Room, "a").invite("ann")
+            await asyncio.sleep(1)
+        assert [await status_of(ann, name) for name in "ab"] == [200, 403]
+    with pytest.raises(InvalidSession):
+        await client.forget(ANN.removesuffix("~"))
+
+
+@pytest.mark.parametrize(("session", "route"), [(ANN, "grants/ann"), ("~read/ann", "unread")])
+@in_system
+async def test_a_gateway_keeps_nothing_that_is_forgotten_even_if_it_was_added_meanwhile(system, session, route):
+    await rooms(system, "a", "b", "c")
+    delete, late = PartitionAccess.delete, ["b"]
+    async with keyed_gateway(system.new_client) as gateway:
+        ann = member(gateway, "ann")
+
+        async def join(room: str) -> list[str]:
+            await system.client.grant("ann", room)
+            await system.client.read(room, 1, member="ann")
+            await asyncio.sleep(1)
+            return [*(await ann("GET", route)).json]
+
+        async def overtaken(*arguments):
+            if late:
+                assert "b" in await join(late.pop())
+            return await delete(*arguments)
+
+        assert await join("a") == ["a"]
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(PartitionAccess, "delete", overtaken)
+            await system.client.forget(session)
+        assert await system.bodies(session) == late == []
+        assert await join("c") == ["c"]
+        assert await status_of(ann, "b") == (403 if session == ANN else 200)
 
 
 # ---------------------------------------------------------------------- using grants

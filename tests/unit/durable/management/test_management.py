@@ -117,6 +117,22 @@ async def test_forgetting_removes_bodies_states_and_errors_from_the_files_of_the
 
 
 @in_system
+async def test_forgetting_removes_a_members_former_rooms_from_the_files_of_the_stores(
+    system: System, root: Path, erasing_every_second: None
+) -> None:
+    for k in range(70):  # Enough for a compaction.
+        await system.client.grant("ann", f"private {k}")
+        await system.client.revoke("ann", f"private {k - 1}")
+    await system.client.read("private", 0, member="ann")
+    await asyncio.sleep(5)
+    assert stored(root, b"private")
+    await system.client.forget("$trilogue/grants/ann~")
+    await system.client.forget("~read/ann")
+    await asyncio.sleep(10)
+    assert not stored(root, b"private")
+
+
+@in_system
 async def test_forgetting_cancels_a_running_call_and_skips_the_waiting_messages(system: System) -> None:
     running, cancelled = asyncio.Event(), asyncio.Event()
 

@@ -1,11 +1,13 @@
 """The code blocks of docs/messenger.md, with only their ports changed: in Chromium, and in Node on the packed client."""
 
+import asyncio
 import re
 import secrets
 import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import NamedTuple
@@ -19,16 +21,31 @@ from local_system.ports import unused_port
 from local_system.scripts import DEADLINE_S, Running, Scripts
 from local_system.system import directory_on_disk
 from local_system.waiting import eventually
+from trilogue import Client, SyncClient
+from trilogue.client.client import parts_of
+from trilogue.client.commits.partition_io import all_partitions
 
 ROOT = Path(__file__).parents[2]
 MANUAL = (ROOT / "docs/messenger.md").read_text()
-FILES = dict(re.findall(r'^```\w+ title="(.+?)"\n(.*?)^```', MANUAL, re.MULTILINE | re.DOTALL))
+BLOCKS = re.findall(r'^```\w+ title="(.+?)"\n(.*?)^```', MANUAL, re.MULTILINE | re.DOTALL)
+FILES = {name: "".join(code for title, code in BLOCKS if title == name) for name, _ in BLOCKS}
 SYSTEM = """
-import sys
+import dataclasses, sys
 from trilogue import launch
+from trilogue.actors.store.compactor import Compactor
+
+def erasing_soon(self, journal, held, indexes, limits, *more, create=Compactor.__init__):
+    create(self, journal, held, indexes, dataclasses.replace(limits, erase_every_ms=1_000), *more)
+
+Compactor.__init__ = erasing_soon
 with launch(in_process=True, partitions=2, data="data") as cluster:
     print(cluster.address, "is up")
     sys.stdin.read()
+"""
+INTERRUPTED_DELETION = """
+import os, backend, trilogue
+setattr({owner}, "{name}", lambda *all, real={owner}.{name}: os._exit(9) if {condition} else real(*all))
+backend.web.test_client().delete("/account?name=maximilian")
 """
 WAIT_MS = DEADLINE_S * 1000
 
@@ -39,6 +56,43 @@ class Messenger(NamedTuple):
     gateway_url: str
     scripts: Scripts
     worker: Running
+
+    @property
+    def access(self) -> dict[str, object]:
+        return {"address": self.scripts.environment["TRILOGUE_ADDRESS"], "token": self.folder / "data/token"}
+
+
+class Member:
+    """Signs up, and keeps its first token."""
+
+    def __init__(self, messenger: Messenger, name: str) -> None:
+        self._messenger, self._name = messenger, name
+        self.id = self.web("POST", "account").text
+        self._token = self.web("POST", "token").text
+
+    def web(self, method: str, path: str, **query: str) -> httpx.Response:
+        url, query = f"{self._messenger.url}/{path}", {"name": self._name, **query}
+        return httpx.request(method, url, params=query, trust_env=False, timeout=DEADLINE_S).raise_for_status()
+
+    def ask(self, method: str, path: str, value: object = None, headers: dict[str, str] | None = None) -> httpx.Response:
+        url, headers = f"{self._messenger.gateway_url}/v1/{path}", {"authorization": f"Bearer {self._token}", **(headers or {})}
+        return httpx.request(method, url, json=value, headers=headers, trust_env=False, timeout=DEADLINE_S)
+
+    def call(self, room: str, method: str, other: "Member") -> httpx.Response:
+        return self.ask("POST", f"actor/Room/{room}/{method}", {"member": other.id})
+
+    def say(self, room: str, text: str) -> httpx.Response:
+        return self.ask("POST", f"stream/chat/{room}", {"text": text})
+
+    def found(self, room: str, *others: "Member") -> None:
+        self.web("POST", "rooms", id=room)
+        self.wait_for(room)
+        for other in others:
+            self.call(room, "invite", other).raise_for_status()
+            other.wait_for(room)
+
+    def wait_for(self, room: str) -> None:
+        eventually(lambda: self.ask("GET", f"stream/chat/{room}").status_code != 403, DEADLINE_S, "the room is granted")
 
 
 @pytest.fixture(scope="module")
@@ -55,6 +109,7 @@ def messenger() -> Iterator[Messenger]:
         url = f"http://127.0.0.1:{web_port}"
         address = re.search(r"(\S+) is up", scripts.start(SYSTEM).until("is up").output)[1]
         scripts.environment |= {"TRILOGUE_ADDRESS": address, "TRILOGUE_TOKEN_FILE": str(folder / "data/token")}
+        scripts.environment["no_proxy"] = "127.0.0.1"
         web = scripts.python("-m", "flask", "--app", "backend", "run", "--port", web_port)
         worker = scripts.command("handlers", "run", "messenger:app")
         gateway = scripts.command("gateway", "--port", gateway_port, "--key", "jwt.key", "--origin", url)
@@ -102,6 +157,7 @@ def test_members_chat_in_the_page_until_one_is_removed(browser: Browser, messeng
     shows(dan, "#rooms button", "kitchen (1)")
     dan.click("#rooms button")
     shows(dan, "#rooms button", "kitchen (0)")
+    shows(dan, "#messages li", "cat: <b>tea?</b>")
     dan.fill("#say", "ye")
     shows(cat, "#typing", "dan is typing")
 
@@ -124,9 +180,11 @@ def test_only_the_member_who_has_not_read_a_message_is_notified(browser: Browser
     # The handler waits, so that Fay reads in time however slow the machine is. Only a session that it has seen can be paused.
     pause = ("handlers", "pause", "messenger", "chat/garden")
     eventually(lambda: messenger.scripts.command(*pause).process.wait() == 0, DEADLINE_S, "the room is paused")
-    for name in ("zoe", "fay"):
-        enter(eve, "#invite", name)
+    enter(eve, "#invite", "fay")
     fay.click("#rooms button")
+    zoe = Member(messenger, "zoe")
+    enter(eve, "#invite", "zoe")
+    zoe.wait_for("garden")
     enter(eve, "#say", "roses")
     shows(fay, "#messages li", "eve: hello", "eve: roses")
     with httpx.Client(trust_env=False, timeout=DEADLINE_S) as http:
@@ -134,8 +192,83 @@ def test_only_the_member_who_has_not_read_a_message_is_notified(browser: Browser
         unread = f"{messenger.gateway_url}/v1/unread"
         eventually(lambda: http.get(unread).json().get("chat/garden") == 0, DEADLINE_S, "Fay has read the message")
     messenger.scripts.command("handlers", "resume", "messenger", "chat/garden").finish()
-    output = messenger.worker.until("zoe has unread messages in garden").output  # The handler reaches her last.
-    assert {*re.findall(r"(\w+) has unread messages in garden", output)} == {"zoe"}
+    output = messenger.worker.until(f"{zoe.id} has unread messages in garden").output  # The handler reaches her last.
+    assert {*re.findall(r"(\w+) has unread messages in garden", output)} == {zoe.id}
+
+
+def test_no_member_can_close_a_room_or_remove_its_founder(messenger: Messenger) -> None:
+    gus, hal, ida = (Member(messenger, name) for name in ("gus", "hal", "ida"))
+    gus.found("hall", hal, ida)
+    closing_it = {"stream-closed": "true", "content-type": "application/json"}
+    for one in (gus, hal):
+        attempts = ("PUT", closing_it), ("PUT", {"content-type": "text/plain"}), ("POST", closing_it), ("DELETE", {})
+        statuses = [one.ask(method, "stream/chat/hall", headers=headers).status_code for method, headers in attempts]
+        assert statuses == [409, 409, 403, 403]
+    for other in (gus, ida):
+        assert "only the owner" in hal.call("hall", "remove", other).text
+        other.say("hall", "still here").raise_for_status()
+    ida.call("hall", "remove", ida).raise_for_status()
+
+
+async def all_sessions(messenger: Messenger) -> dict[str, bytes]:
+    """Return the readable bodies of each session, including the internal ones."""
+    async with Client(**messenger.access) as client:
+        partitions = await all_partitions(parts_of(client), "messenger")
+        names = [one.session for access, _ in partitions async for one in access.named("")]
+        return {name: b"".join(one.body for one in await client.history(name, last=1_000)) for name in names}
+
+
+def is_on_disk(messenger: Messenger, text: str) -> bool:
+    paths = [*messenger.folder.glob("users.db*"), *(messenger.folder / "data").rglob("*")]
+    try:
+        return any(text.encode() in path.read_bytes() for path in paths if path.is_file())
+    except FileNotFoundError:  # A store has replaced a file.
+        return is_on_disk(messenger, text)
+
+
+def test_a_deleted_account_leaves_only_its_id_even_after_interruptions(browser: Browser, messenger: Messenger) -> None:
+    gone, kim, lea = (Member(messenger, name) for name in ("maximilian", "kim", "lea"))
+    gone.found("attic", kim, lea)
+    kim.found("cellar[1]", gone)
+    for room in ("attic", "cellar[1]"):
+        for one, text in ((kim, "hello"), (gone, "confidential"), (kim, "bye")):
+            one.say(room, text).raise_for_status()
+    gone.ask("PUT", "message/chat/attic/2", {"text": "confidential too"}).raise_for_status()
+    gone.ask("POST", "read", {"chat/attic": 2, "chat/cellar[1]": 1}).raise_for_status()
+    kim.call("cellar[1]", "remove", gone).raise_for_status()
+    page = visit(browser, messenger, "lea")
+    page.click("#rooms button")
+    shows(page, "#messages li", "kim: hello", "maximilian: confidential too", "kim: bye")
+    traces = ["maximilian", "confidential", '"chat/cellar[1]":1']
+    assert all(is_on_disk(messenger, text) for text in traces)
+
+    with SyncClient(**messenger.access) as client:
+        client.trim("chat/cellar[1]", before=2)
+        assert client.unread(gone.id)
+        for owner, name, condition in ("trilogue.SyncClient", "erase", "True"), ("backend", "sql", "'DELETE' in all[0]"):
+            messenger.scripts.start(INTERRUPTED_DELETION.format(owner=owner, name=name, condition=condition)).finish(9)
+            assert "no such account" in kim.call("attic", "invite", gone).text
+        gone.web("DELETE", "account")
+        assert client.unread(gone.id) == client.grants(gone.id) == {}
+    assert gone.say("attic", "confidential").status_code == 403
+    shows(page, "#messages li", "kim: hello", "(erased)", "kim: bye")
+
+    def readable_traces() -> list[str]:
+        with ThreadPoolExecutor() as pool:  # Playwright has the event loop of this thread.
+            sessions = pool.submit(asyncio.run, all_sessions(messenger)).result()
+        assert b"attic" in sessions[f"$trilogue/grants/{kim.id}~"]
+        own = [name for name, bodies in sessions.items() if gone.id in name and re.search(b"attic|cellar", bodies)]
+        return own + [text for text in traces if text in repr(sessions)]
+
+    eventually(lambda: not readable_traces(), DEADLINE_S, lambda: str(readable_traces()))
+    eventually(lambda: not any(is_on_disk(messenger, text) for text in traces), DEADLINE_S, "the files are rewritten")
+
+    successor = Member(messenger, "maximilian")
+    assert successor.ask("GET", "sessions").json()["sessions"] == []
+    kim.call("attic", "remove", lea).raise_for_status()  # Kim owns the room now.
+    kim.call("attic", "invite", successor).raise_for_status()
+    successor.wait_for("attic")
+    assert [one.say("attic", "hello").status_code for one in (successor, gone)] == [204, 403]
 
 
 def test_the_packed_client_runs_the_node_example_outside_the_checkout(messenger: Messenger, tmp_path: Path) -> None:

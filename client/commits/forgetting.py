@@ -97,7 +97,7 @@ class _Forgetting:
             return await self._delete(session, await self._revoke_grants())
         if session.startswith(POSITIONS):
             with contextlib.suppress(InvalidSender, SessionClosed):  # It is no member's, or cannot be changed.
-                return await self._delete(session, await self._remove_positions())
+                return await self._delete(session, await access.parts.positions.clear(session.removeprefix(POSITIONS)))
         groups = await access.groups()
         names = {group: access.names_of(group) for group in groups}
         holds = {
@@ -124,13 +124,6 @@ class _Forgetting:
         while (table := (await grants.read(self._session, GrantTable())).table).levels:
             await grants.change(member, dict.fromkeys(table.levels))
         return table.upto
-
-    async def _remove_positions(self) -> int:
-        """Return a seq at which the member has no read positions (rule 6)."""
-        positions, member = self.access.parts.positions, self._session.removeprefix(POSITIONS)
-        while sessions := (known := await positions.load(member)).sessions():
-            await positions.read(member, dict.fromkeys(sessions))
-        return known.upto
 
     async def _hold(self, names: GroupSessionNames) -> int:
         """Write the group's hold (rules 1 and 2), and return its number."""

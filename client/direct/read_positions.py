@@ -85,6 +85,8 @@ class MemberPositions:
             if isinstance(change, list) and [*map(type, change)] == [int, int]:
                 self.changes.pop(session, None)
                 self.changes[session] = MembershipChange(*change)
+                if not self.changes[session].at_ms:  # It is forgotten.
+                    del self.changes[session]
                 if len(self.changes) > CHANGES_MAX:
                     del self.changes[next(iter(self.changes))]
 
@@ -176,6 +178,12 @@ class Positions:
                 await self._append(member, new, known.upto if is_queued else ANY, changes)
                 return {name: seq for name, (seq, _) in decided.items()}
         raise Unavailable(_CONTESTED.format(member))
+
+    async def clear(self, member: str) -> int:
+        """Remove all positions and changes, and return a seq at which the member has none."""
+        while (known := await self.load(member)).count or known.changes:
+            await self._append(member, dict.fromkeys(known.sessions()), ANY, dict.fromkeys(known.changes, MembershipChange(0)))
+        return known.upto
 
     async def _prepare(self, member: str, positions: Mapping[str, int | None]) -> MemberPositions:
         """Check new positions, make room for them, and return the current ones."""

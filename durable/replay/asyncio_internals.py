@@ -118,6 +118,12 @@ def is_unwinding(branch: Branch) -> bool:
     return any(isinstance(held, BaseException) for held in gc.get_referents(*coroutines))
 
 
+def module_of(task: asyncio.Task[Any]) -> str | None:
+    """Return the name of the module that defines the task's coroutine, or None if that has no frame."""
+    frame = getattr(task.get_coro(), "cr_frame", None)
+    return None if frame is None else str(frame.f_globals.get("__name__", ""))
+
+
 def position_of(branch: Branch) -> int:
     """Return a digest of the places in the handler's own code at which the branch is suspended."""
     own = (

@@ -36,6 +36,7 @@ from trilogue.durable.replay.replay_order import QUIET_ITERATIONS, BranchRequest
 from trilogue.durable.replay.stopping import Stop
 
 CHAIN_CALLS_MAX: Final = 64
+WOKEN_BRANCHES_MAX: Final = 256  # In one iteration of the event loop.
 ORPHANED_CALLS_MAX: Final = 32  # A failure that leaves more calls running gives a warning.
 INLINE_OUTCOMES_BYTES_MAX: Final = 64 * 1024  # While the journal must stay in the commit, it omits outcomes beyond this size.
 CALL_SEQ_BYTES: Final = 24  # An entry of a commit's `call_seqs`, without its session.
@@ -104,7 +105,7 @@ class AwaitedCalls:
         self._failed: dict[int, None] = {}  # The calls whose failures have reached this attempt.
         self._names: set[tuple[str, str, str]] = set()
         self._leaving: deque[_Leaving] = deque()
-        self._sent: asyncio.Event | None = None  # Exists while a branch writes a commit for all of them.
+        self._joined: deque[asyncio.Future[None]] | None = None  # While a branch writes commits, those that wait for it.
         self._stoppable: dict[BranchRequest, OutgoingCall] = {}
         self._unwanted: dict[int, OutgoingCall] = {}  # Those that are about to be stopped, by their indexes.
 
@@ -349,10 +350,11 @@ class AwaitedCalls:
         """Write a commit, and more while sends wait for their turns. If another branch does that, wait until it stops."""
         attempt = self._attempt
         attempt.check()
-        if self._sent is not None:
-            await self._sent.wait()  # A lock would wake only one branch in each iteration of the event loop.
+        if self._joined is not None:
+            self._joined.append(woken := asyncio.get_running_loop().create_future())
+            await woken
             return
-        self._sent = sent = asyncio.Event()
+        self._joined = joined = deque()
         try:
             while True:
                 await self._host.send_calls()
@@ -362,8 +364,8 @@ class AwaitedCalls:
                 if not self._journal.calls or self._known_seq(len(self._journal.calls) - 1) is not None:
                     self._take_turn(is_commit_empty=True)
         finally:
-            self._sent = None
-            sent.set()
+            self._joined = None
+            _wake(joined)
 
     def _take_turn(self, *, is_commit_empty: bool) -> None:
         """Add as many of the leaving sends to the next commit as fit. Refuse one that an empty commit cannot hold."""
@@ -419,6 +421,14 @@ class AwaitedCalls:
     def _as_awaited(self, call: OutgoingCall, content: Content) -> Content:
         body = pack_call(CALL, call.method, call.arguments, False, [*self._chain])
         return HeadedBody(body, content.headers) if isinstance(content, HeadedBody) else body
+
+
+def _wake(waiting: deque[asyncio.Future[None]]) -> None:
+    if waiting and not (loop := waiting[0].get_loop()).is_closed():
+        for _ in range(min(len(waiting), WOKEN_BRANCHES_MAX)):
+            if not (woken := waiting.popleft()).done():
+                woken.set_result(None)
+        loop.call_soon(_wake, waiting)
 
 
 def _as_seq(entry: Any) -> int:

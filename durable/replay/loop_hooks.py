@@ -19,6 +19,7 @@ from trilogue.durable.replay.asyncio_internals import (
     given_to,
     intercept_task_factory,
     intercept_timers,
+    module_of,
     task_creator,
 )
 from trilogue.durable.replay.branches import SLEEPS_IN_A_ROW_MAX, Branch, Branches, BranchTimer, current_task
@@ -84,8 +85,7 @@ class Scope:
         if current_run.get() is not None or task in (self._seen or ()):
             return None
         self.note_task(task)
-        frame = getattr(task.get_coro(), "cr_frame", None)
-        if frame is None or frame.f_globals.get("__name__", "").startswith("trilogue."):
+        if (module := module_of(task)) is None or module.startswith("trilogue."):
             return None
         return self.own_branches().current()
 

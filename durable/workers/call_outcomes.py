@@ -44,6 +44,7 @@ CANCEL_AGAIN_S_MAX: Final = 60.0
 """The interval doubles up to this if an attempt fails for a reason that may last."""
 LOOK_AGAIN_S_MAX: Final = 600.0
 LOOKS_AT_ONCE_MAX: Final = 1_000
+LOOKS_PER_S_MAX: Final = 1_000  # The first looks of a large fan-out are spread, so that they do not block the worker.
 
 
 class _Round(Generic[T]):
@@ -113,6 +114,7 @@ class CallOutcomes:
 
     def __init__(self, parts: ClientParts, tasks: Tasks) -> None:
         self._parts = parts
+        self._next_look_s = 0.0
         self._looks = _Looks(parts, tasks)
         self._overdue = _ByActor(self._cancel)  # Separate commits would conflict.
         self._unwanted = _ByActor(self._stop)
@@ -143,6 +145,9 @@ class CallOutcomes:
         """Return the outcome, or None if the default timeout ends first (rule 5)."""
         assert timeout_s is not None
         interval_s, stuck_at, looked_us = timeout_s / 2, None, wall_us()
+        now_s = asyncio.get_running_loop().time()
+        self._next_look_s = min(max(self._next_look_s, now_s) + 1 / LOOKS_PER_S_MAX, now_s + interval_s)
+        interval_s += int(self._next_look_s - now_s)
         while (outcome := await self._within(call, seq, interval_s)) is None:
             before_us, looked_us = looked_us, wall_us()
             cursor, sleep = await self._looks.at(call.session)

@@ -29,7 +29,7 @@ CALL_TASK: Final = "trilogue-call "
 SWEEP_S: Final = 0.5
 """A call that runs longer than this claims its session. A worker that lost the partition renews claims at this interval."""
 HAND_OVER_S: Final = 5.0
-"""In a lost share, a call that has only awaited actors or limits for this long moves to the new owner, which need not poll."""
+"""In a lost share, a call that has only awaited actors for this long continues at the new owner, which then need not poll."""
 SUSPECTS_AT_ONCE_MAX: Final = 32
 ISOLATION_S_MAX: Final = 30.0
 STRAY_GRACE_S: Final = 0.1  # If a handler cancels a task without awaiting it, the task gets this long to finish.
@@ -149,6 +149,11 @@ class _Running:
     end_isolation: Callable[[], None] | None = None  # Set while the call is suspected of killing workers.
     deaths: int = 0  # How many, until it first waits for a named limit.
 
+    @property
+    def is_queued(self) -> bool:
+        """Whether all its steps still wait for a named limit, so that another worker can take it over at once."""
+        return 0 < self.steps == self.limit_waits
+
 
 class RunningCalls:
     """Runs calls in tasks, and reports each call exactly once, even if its handler ignores a cancellation."""
@@ -226,7 +231,6 @@ class RunningCalls:
         if deaths:
             await one.call.keep(deaths - 1)
         one.limit_waits += is_first
-        one.changed_s = self._loop.time()
         try:
             release = await acquire()
         finally:
@@ -296,6 +300,8 @@ class RunningCalls:
         for one in [one for one in self._running.values() if not self._host.owns(one.call.handled)]:
             if one.began_s is None:
                 self._interrupt(one, None)
+            elif one.is_queued:
+                self._interrupt(one, one.call.end())
             else:
                 self._watch(one)
 
@@ -406,8 +412,7 @@ class RunningCalls:
         for handled, one in [*self._swept.items()]:
             is_owned = self._host.owns(handled)
             awaited_s = now_s - one.changed_s if one.waits and not one.steps else 0.0
-            queued_s = now_s - one.changed_s if 0 < one.steps == one.limit_waits else 0.0
-            if not is_owned and max(awaited_s, queued_s) >= HAND_OVER_S:
+            if not is_owned and (awaited_s >= HAND_OVER_S or one.is_queued):
                 self._interrupt(one, one.call.end())
             elif one.began_s is not None and one.began_s <= now_s - SWEEP_S and one.call.can_claim:
                 self._tasks.spawn(one.call.claim(), "trilogue-claim")

@@ -706,6 +706,8 @@ class Dispatcher:
             self._supersede(handled)
         elif effect.claim is not None:
             watch_claim(handled, is_alive, self.now_us, self._limits)
+            if handled.delay_ms:  # Thousands of claims must not be polled ten times a second each.
+                handled.delay_ms = max(handled.delay_ms, min(len(self._waits.sessions), self._limits.feed_silent_ms))
         self._advance(handled)
 
     def _watch_call(self, handled: HandledSession) -> None:

@@ -4,6 +4,9 @@ The worker's other shares move on, as those of any unresponsive worker do. The w
 because the worker's are blocked. Code that holds the global interpreter lock stops it too.
 
 It also answers the blocked worker's contests, so that calls can still be cancelled.
+
+A loop that lags although it passes from call to call is only *busy*, as with a large fan-out. Its worker keeps all its shares,
+because moving its running calls would add to the load.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from typing import Final
 
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.dialling import connect
+from trilogue.actors.protocol.delivery.feeds import BUSY_SINCE
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.client.client import parts_of
@@ -24,6 +28,8 @@ from trilogue.durable.workers.call_tasks import session_of
 from trilogue.durable.workers.worker import HandlerWorker
 
 LOOK_S: Final = 0.75
+POLL_ITERATIONS: Final = 6  # About how many iterations of the loop a worker needs to answer its feed.
+BUSY_S_MAX: Final = 60.0
 BLOCKED_S_MAX: Final = 600.0
 """After this time a call counts as hung, and its share moves, so that the share's other sessions continue."""
 _watchdogs: set[Watchdog] = set()
@@ -36,6 +42,7 @@ class Watchdog:
         self._worker = worker
         self._links = parts_of(worker.client).links
         self._loop = asyncio.get_running_loop()
+        self._iterations_left = 0  # Of the current probe of the loop.
         self._stopped = threading.Event()
         self._name = self._links.routes.cluster, worker.slot.group, worker.slot.worker
         _watchdogs.add(self)
@@ -47,22 +54,30 @@ class Watchdog:
         self._stopped.set()
 
     def _watch(self) -> None:
-        has_run, asked_s = threading.Event(), 0.0
-        has_run.set()
+        asked_s, before = 0.0, None
         while not self._stopped.wait(LOOK_S):
-            if (session := self._running_session()) is None:
-                continue
-            if has_run.is_set():
-                has_run.clear()
-                asked_s = time.monotonic()
+            task = asyncio.current_task(self._loop)
+            session = (task and session_of(task)) or self._worker.inline_session
+            if not self._iterations_left and session is not None:
+                self._iterations_left, asked_s = POLL_ITERATIONS, time.monotonic()
+                before = task, session, POLL_ITERATIONS
                 with contextlib.suppress(RuntimeError):  # The loop is already closed.
-                    self._loop.call_soon_threadsafe(has_run.set)
-            else:
-                asyncio.run(self._stand_in(session, keeps_share=time.monotonic() - asked_s < BLOCKED_S_MAX))
+                    self._loop.call_soon_threadsafe(self._count_iteration)
+            elif self._iterations_left:
+                lag_s, is_stuck = time.monotonic() - asked_s, before == (before := (task, session, self._iterations_left))
+                if is_stuck and session is not None:
+                    asyncio.run(self._stand_in(session, keeps_share=lag_s < BLOCKED_S_MAX))
+                elif lag_s < BUSY_S_MAX:
+                    asyncio.run(self._report_busy())
 
-    def _running_session(self) -> str | None:
-        task = asyncio.current_task(self._loop)
-        return (task and session_of(task)) or self._worker.inline_session
+    def _count_iteration(self) -> None:
+        self._iterations_left -= 1
+        if self._iterations_left:
+            self._loop.call_soon(self._count_iteration)
+
+    async def _report_busy(self) -> None:
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.gather(*(self._visit(log, "") for log in self._links.known_layout.logs)), 2 * LOOK_S)
 
     async def _stand_in(self, session: str, *, keeps_share: bool) -> None:
         """Visit each partition. A slow one must not delay the next report, because the share would then move."""
@@ -81,7 +96,7 @@ class Watchdog:
             connection = await connect(route.address, routes.trust, on_message=_ignore, on_closed=_ignore, limits=limits)
             with contextlib.closing(connection):
                 request = partial(connection.request, timeout_ms=limits.ask_timeout_ms)  # It fails if the peer is too old.
-                if blocking is not None:
+                if blocking or (blocking is not None and connection.version >= BUSY_SINCE):
                     await request(MessageType.BLOCKED, slot.group, slot.worker, blocking)
                 if questions := await request(MessageType.BEGUN, slot.group, slot.worker, []):
                     # The SessionActor cannot tell the workers of one process apart.

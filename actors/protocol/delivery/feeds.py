@@ -9,7 +9,7 @@ only decides which worker does the work, so two simultaneous owners duplicate wo
 2. After a response, a worker must send its next request within `feed_silent_ms`, or it cannot be the owner. A worker that has
    lost a share is always notified of the loss before it owns that share again, because its in-memory state is stale. A worker
    that reports a blocking call keeps that call's share for another `feed_silent_ms`. Otherwise the call would block each worker
-   in turn.
+   in turn. One that reports to be busy keeps all its shares in the same way.
 3. Workers use long polling. A request names a frame, and gets a response once there are runs after that frame, when ownership
    changes, or after `feed_wait_ms`.
 4. The newest runs, up to `feed_bytes_max`, stay in memory while any worker is connected. A worker reads from the stores if a
@@ -45,6 +45,7 @@ from trilogue.actors.protocol.limits import Limits
 
 BEFORE_SHARES: Final = SHARES_SINCE - 1
 """Stands for any wire version before `SHARES_SINCE`, and for an unknown one."""
+BUSY_SINCE: Final = 11
 LOWEST_VERSION_SINCE: Final = 10
 """The first wire version in which a worker learns its group's lowest version."""
 REVIEW_MS: Final = 100
@@ -216,10 +217,13 @@ class Feeds:
         return self._answers(slot.group, now_ms, one)
 
     def blocked(self, group: str, worker: str, session: str, now_ms: int) -> None:
-        """Note that the session's call blocks the worker with this name (rule 2)."""
+        """Note that the session's call blocks the worker with this name, or for "" that the worker is busy (rule 2)."""
         self._reviews.pop(group, None)
         for one in self.groups.get(group, {}).values():
-            if one.slot.worker == worker:
+            if one.slot.worker == worker and not session:
+                if one.request is None and now_ms - one.since_ms < self._limits.feed_silent_ms:
+                    one.since_ms = now_ms
+            elif one.slot.worker == worker:
                 one.blocked, one.blocked_ms = one.shares & ~one.lost & 1 << share_of(session), now_ms
                 if one.blocking is None or one.blocking[0] != session:
                     one.blocking = session, now_ms

@@ -126,7 +126,8 @@ class MessageType(IntEnum):
     FEED = 92
     # [id, group, alone] -> None: instruct the group's workers to exit, or only the requesting worker if `alone` is true
     DISMISS = 93
-    # [id, group, worker, session] -> None: this session's call blocks the worker, which keeps its share. Since version 9
+    # [id, group, worker, session] -> None: this session's call blocks the worker, which keeps its share. Since version 9.
+    # From version 11, the session "" says that the worker is only busy, and keeps all its shares.
     BLOCKED = 182
     # [id, `Mutation`] -> `MutationResult`, both as arrays (``mutations``). Since version 5; batches since version 7
     RELAY = 94

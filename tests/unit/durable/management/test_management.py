@@ -496,7 +496,8 @@ async def test_rebuilt_actors_keep_their_results(system: System) -> None:
         with pytest.raises(TerminalError):
             await ann.transfer("bob", 99)  # The new code would allow this.
         await ann.promise(5)
-        await asyncio.sleep(2)
+        while (await old.state(system.client, "Account/ann")).balance != 12:  # noqa: ASYNC110
+            await asyncio.sleep(0.5)
         assert await new.rebuild(system.client, new_account) == (2, 0, {})
         assert await ann.deposit.result(first.seq) == "receipt 10"
     expected = {"id": ["ann", "bob"], "balance": [12, 3], "fees": [2, 1]}

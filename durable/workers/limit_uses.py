@@ -3,7 +3,8 @@
 1. A service counts a request when it arrives, and delays can bunch requests. So a cost counts for one period from the latest
    moment at which its request has probably arrived.
 2. That is the end of a brief use. A slow service takes most of its time after the arrival, so only the time by which a use
-   exceeds the *usual* duration counts as a delay, with a margin, and up to `DELAY_S_MAX`.
+   exceeds the *usual* duration counts as a delay, with a margin, and up to `DELAY_S_MAX`. New connections or a busy worker
+   delay a whole burst, so the usual duration is the lower quartile of the fastest of several recent samples.
 3. A worker that was silent for too long may have lost a grant before reading it. It asks again.
 """
 
@@ -30,7 +31,10 @@ from trilogue.actors.protocol.delivery.named_limits import (
 DELAY_S_MAX: Final = 1.0
 MARGINS_PER_PERIOD: Final = 20
 EXPIRIES_PER_PERIOD_MAX: Final = 200
-DURATIONS_MAX: Final = 1_024
+SAMPLE_S: Final = 1.0
+SAMPLES_MIN: Final = 4
+SAMPLES_MAX: Final = 60
+DURATIONS_MAX: Final = 1_024  # In one sample.
 DECLARED_USES_MAX: Final = 1_000  # In one message.
 
 
@@ -58,7 +62,8 @@ class LimitUses:
         self._expiring: dict[float, int] = {}  # The costs by the times at which they stop counting.
         self._durations_s: deque[float] = deque(maxlen=DURATIONS_MAX)
         self._usual_s = 0.0
-        self._unsorted = 0  # The durations that `_usual_s` does not reflect.
+        self._quartiles_s: deque[float] = deque(maxlen=SAMPLES_MAX)
+        self._sample_ends_s = -math.inf
         self._spent_by: dict[bytes, int] = {}
         self._passed_on: dict[bytes, int] = {}
         self._heard_s = self._declared_s = self._loop.time()
@@ -158,10 +163,17 @@ class LimitUses:
         self._held -= 1
         self._set_expiry(use)
         self._on_change()
-        self._durations_s.append(self._loop.time() - use.began_s)
-        self._unsorted += 1
-        if 8 * self._unsorted >= len(self._durations_s):
-            self._usual_s, self._unsorted = sorted(self._durations_s)[len(self._durations_s) // 4], 0
+        self._note_duration(self._loop.time() - use.began_s)
+
+    def _note_duration(self, took_s: float) -> None:
+        if (now_s := self._loop.time()) >= self._sample_ends_s:
+            self._sample_ends_s = now_s + SAMPLE_S
+            if self._durations_s:
+                self._quartiles_s.append(sorted(self._durations_s)[len(self._durations_s) // 4])
+                self._durations_s.clear()
+            if len(self._quartiles_s) >= SAMPLES_MIN:
+                self._usual_s = min(self._quartiles_s)
+        self._durations_s.append(took_s)
 
     def _set_expiry(self, use: _OwnUse) -> None:
         """Apply rules 1 and 2."""

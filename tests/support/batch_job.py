@@ -88,6 +88,15 @@ def processor_s(system):
     return total_s
 
 
+def next_line(job, pattern):
+    """Return the job's next line that begins with `pattern`. Ray prints what it reports about the workers in between."""
+    for line in job.stdout:
+        if re.match(pattern, line):
+            return line
+        print(line, end="")
+    raise AssertionError(f"the job ended before it printed {pattern}")
+
+
 def run_job(system, folder, documents, rate=RATE, faults=()):
     """Run the job, without a limit if `rate` is None. The `faults` are called at even intervals of its progress."""
     path = folder / f"documents-{len([*folder.iterdir()])}.parquet"
@@ -105,10 +114,10 @@ def run_job(system, folder, documents, rate=RATE, faults=()):
                     due = documents * k // (len(faults) + 1)
                     eventually(lambda due=due: len(service.requests) >= due, PATIENCE_S, f"{due} documents are served")
                     fault(system)
-                assert "100%" in job.stdout.readline()
-                assert job.stdout.readline() == "0 failed\n"
+                assert "100%" in next_line(job, path.name)
+                assert (failed := next_line(job, r"\d+ failed")) == "0 failed\n", failed
                 took_s, used_s = time.monotonic() - began_s, processor_s(system) - before_s
-                assert job.stdout.readline() == f"{[(f'topic {k}', documents // 4) for k in range(4)]}\n"
+                assert next_line(job, r"\[") == f"{[(f'topic {k}', documents // 4) for k in range(4)]}\n"
                 assert job.wait(PATIENCE_S) == 0
             finally:
                 job.kill()

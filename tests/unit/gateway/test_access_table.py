@@ -102,6 +102,7 @@ TABLE = [
     Row("GET", f"{CONSOLE}system", NOBODY),
     Row("GET", f"{CONSOLE}doctor", NOBODY),
     Row("GET", f"{CONSOLE}classes", FILTERED, shows="Desk"),
+    Row("GET", f"{CONSOLE}calls?class=Desk", NOBODY),
     Row("GET", f"{CONSOLE}marks?class=Desk&id=war", READ),
     Row("GET", f"{CONSOLE}timeline?class=Desk&id=war", READ, shows=SECRET),
     Row("GET", f"{CONSOLE}events?class=Desk&id=war&seq=1", READ),

@@ -99,6 +99,16 @@ async def test_workers_and_classes_share_the_rate_and_the_concurrency_although_r
     assert 2 <= service.peak <= 4
 
 
+@pytest.mark.parametrize("delayed", [range(20), range(40), range(100, 500)], ids=str)
+@in_system
+async def test_bursts_that_are_delayed_as_a_whole_are_not_taken_for_a_slow_service(system, delayed):
+    service = Service(rate=20)
+    service.delay_s = lambda: 0.3 * (len(service.names) in delayed)
+    async with system.working(service.app):
+        await system.client.actor(service.Document, "flood").flood.options(timeout_s=None)(delayed.stop + 40)
+    assert service.most_within(1) == 20
+
+
 @pytest.mark.parametrize("seconds", [0.01, 0.4, 3])
 @in_system
 async def test_a_service_gets_its_rate_however_slow_it_is(system, seconds):

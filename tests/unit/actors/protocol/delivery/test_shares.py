@@ -112,6 +112,19 @@ def test_a_blocked_worker_keeps_only_the_share_of_its_call_while_it_reports_that
     assert group.shares["b"] == ALL_SHARES
 
 
+def test_a_busy_worker_keeps_all_its_shares_while_it_reports_that() -> None:
+    group = Group("a", "b")
+    before = group.shares["b"]
+    group.stalled.add("a")
+    group.commit(*((session, b"") for session in SESSIONS))
+    for _ in range(4):
+        group.feeds.blocked("g", "a", "", group.now_ms)
+        group.wait(SILENT_MS - 1)
+    assert (group.shares["b"], group.feeds.blocking_calls) == (before, [])
+    group.wait(SILENT_MS)
+    assert group.shares["b"] == ALL_SHARES
+
+
 def test_a_checkpoint_has_the_earliest_progress_of_its_parts_and_all_their_busy_sessions() -> None:
     first = 1 << share_of("a")
     newest = Checkpoint(1, 1, {"a": None, "b": 7}, ["*"], 0)

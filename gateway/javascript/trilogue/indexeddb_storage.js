@@ -4,7 +4,7 @@
 // A tab may stop at any moment, as for a dialog, and would keep IndexedDB's lock meanwhile. So transactions are optimistic:
 // each read commits by itself, and the writes commit together, without waiting for a response. They add the next *version* as a
 // numeric key, which fails if another tab was faster. A transaction holds the lock only after several such conflicts, or beside
-// tabs of release 0.4, which know no versions.
+// tabs of release 0.4, which know no versions. In Firefox, the writes do wait for their responses (see `canCommitEarly`).
 
 /** @import { Storage, Table } from "../trilogue.js" */
 
@@ -14,6 +14,7 @@ import { isStorageFull } from "./errors.js"
 
 const STORE = "records"
 const VERSION_KEY = 0
+const PROBE_KEY = -1
 const CONFLICTS_MAX = 4
 // The keys of this many versions stay, which is more than can be added while a read is fresh.
 const KEPT_VERSIONS = 1024
@@ -39,6 +40,9 @@ export function commitOf(transaction) {
     transaction.db.addEventListener("close", abort, { signal: ended.signal })
   }).finally(() => ended.abort())
 }
+
+/** @param {IDBRequest} [added] */
+const foundKey = added => added?.readyState === "done" && added.error?.name === "ConstraintError"
 
 const conflict = () => new DOMException("Another tab has written first.", "ConstraintError")
 
@@ -116,6 +120,7 @@ export class IndexedDbStorage {
   mustLock = true
   /** @type {IDBDatabase | undefined} */
   #database
+  #commitsEarly = false
 
   /** @param {string} name */
   constructor(name) {
@@ -127,7 +132,7 @@ export class IndexedDbStorage {
     for (let failures = 0, conflicts = 0, isFull = false; ;) {
       try {
         const database = this.#database ?? await this.#open()
-        if (this.mustLock || isFull || conflicts >= CONFLICTS_MAX) return await locking(database, work, mode, isFull)
+        if (this.mustLock || isFull || conflicts >= CONFLICTS_MAX) return await this.#locking(database, work, mode, isFull)
         return await this.#optimistic(database, work, mode)
       } catch (error) {
         if (!(error instanceof DOMException) || (isFull && isStorageFull(error))) throw error
@@ -158,10 +163,28 @@ export class IndexedDbStorage {
     if (!draft.isFresh || this.mustLock) throw conflict()
     const store = begin(database, mode)
     const added = draft.apply(store, true)
-    store.transaction.commit?.()
+    if (this.#commitsEarly) store.transaction.commit()
     await commitOf(store.transaction).catch(error => {
-      throw added?.readyState === "done" && added.error?.name === "ConstraintError" ? conflict() : error
+      throw foundKey(added) ? conflict() : error
     })
+    return result
+  }
+
+  /**
+   * Runs the work in one transaction of IndexedDB. If the storage `isFull`, mere removals get no version, which would need space.
+   * @template T @param {IDBDatabase} database @param {(table: Table) => Promise<T>} work @param {Mode} mode
+   * @param {boolean} isFull
+   */
+  async #locking(database, work, mode, isFull) {
+    const store = begin(database, mode)
+    const draft = new Draft(ask => ask(store))
+    const working = work(draft).then(async result => {
+      if (draft.version === undefined) await draft.read("", "")
+      if (draft.written.size || draft.removed.length) draft.apply(store, !isFull || draft.written.size > 0)
+      if (this.#commitsEarly) store.transaction.commit()
+      return result
+    })
+    const [result] = await Promise.all([working, commitOf(store.transaction)])
     return result
   }
 
@@ -170,6 +193,7 @@ export class IndexedDbStorage {
     request.addEventListener("upgradeneeded", () => request.result.createObjectStore(STORE))
     const database = await resultOf(request)
     database.addEventListener("versionchange", () => database.close())
+    this.#commitsEarly = await canCommitEarly(database)
     return this.#database = database
   }
 }
@@ -181,19 +205,15 @@ function begin(database, mode) {
 }
 
 /**
- * Runs the work in one transaction of IndexedDB. If the storage `isFull`, mere removals get no version, which would need space.
- * @template T @param {IDBDatabase} database @param {(table: Table) => Promise<T>} work @param {Mode} mode
- * @param {boolean} isFull
+ * Whether a write that fails after `commit()` aborts its transaction. Firefox commits the other writes, and reports success.
+ * @param {IDBDatabase} database
  */
-async function locking(database, work, mode, isFull) {
-  const store = begin(database, mode)
-  const draft = new Draft(ask => ask(store))
-  const working = work(draft).then(async result => {
-    if (draft.version === undefined) await draft.read("", "")
-    if (draft.written.size || draft.removed.length) draft.apply(store, !isFull || draft.written.size > 0)
-    store.transaction.commit?.()
-    return result
-  })
-  const [result] = await Promise.all([working, commitOf(store.transaction)])
-  return result
+async function canCommitEarly(database) {
+  const store = begin(database, "write")
+  if (!store.transaction.commit) return false
+  store.put("0", PROBE_KEY)
+  const added = store.add("0", PROBE_KEY)
+  store.delete(PROBE_KEY)
+  store.transaction.commit()
+  return commitOf(store.transaction).then(() => false, error => foundKey(added) && !isStorageFull(error))
 }

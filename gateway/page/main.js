@@ -198,8 +198,8 @@ function start() {
   followLink()
 }
 
+await takeToken()  // This may reload the page, and WebKit would then never finish installing the worker.
 navigator.serviceWorker?.register("sw.js").then(worker => worker.active?.postMessage("refresh"), () => {})
-await takeToken()
 if (me) await open().then(start, error => say("connection", `This browser cannot save messages. ${error.message}`))
 else {
   addEventListener("hashchange", takeToken)

@@ -29,9 +29,9 @@ NewServer = Callable[..., RedisServer]
 """Starts a server that is stopped after the test. In setting names, `_` stands for `-`. Settings that are None are omitted."""
 
 
-def missing(name: str) -> None:
+def missing(name: str, advice: str = "`make servers` fetches it") -> None:
     """Skip the test with a warning. In CI, fail instead, because the set-up should have fetched the server."""
-    word = f"NOT TESTED: no {name} on this machine. `make servers` fetches it, or name one in {name.upper().replace('-', '_')}"
+    word = f"NOT TESTED: no {name} on this machine. {advice}, or name one in {name.upper().replace('-', '_')}"
     if os.environ.get("CI"):
         pytest.fail(word, pytrace=False)
     pytest.skip(word)

@@ -80,7 +80,9 @@ def room(http):
 @pytest.mark.parametrize("window", [firefox, webkit], indirect=True)
 def test_the_chat_page_sends_goes_offline_reloads_and_receives(window, gateway, http, room):
     def shows(selector, *texts):
-        eventually(lambda: window.evaluate(TEXTS, selector) == [*texts], DEADLINE_S, lambda: str(window.evaluate(TEXTS, selector)))
+        eventually(
+            lambda: window.evaluate(TEXTS, selector) == [*texts], DEADLINE_S, lambda: str(window.evaluate(TEXTS, selector))
+        )
 
     with BadHttpNetwork(seed=0) as network:
         window.goto(f"http://{network.front_of(f'127.0.0.1:{gateway.port}')}/#session={room}&token={token_of(f'ann {room}')}")

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Put redis-server, valkey-server (7.2 and newer: WAITAOF), prometheus, promtool, chromium, nginx, openapi-python-client, tsc, oxlint and the
-# conformance suite of Durable Streams into the environment given ($1, default .venv).
+# Put redis-server, valkey-server (7.2 and newer: WAITAOF), prometheus, promtool, chromium, nginx, openapi-python-client, tsc, oxlint,
+# React and the conformance suite of Durable Streams into the environment given ($1, default .venv).
 #
 # The Makefile calls it. The packages are the distribution's own, fetched and checked by apt-get with lists of its own, and unpacked into
 # $1/servers: no root is needed, nothing is installed or started, nothing outside $1 is changed. Programs already on the PATH are
@@ -19,7 +19,7 @@ npm_install() {
 npm_install durable_streams durable_streams ||
     echo "no conformance suite: see $venv/durable_streams/npm.log. Its tests will be skipped; \`make servers\` tries again" >&2
 npm_install javascript javascript_checks ||
-    echo "no tsc and oxlint: see $venv/javascript_checks/npm.log. \`make servers\` tries again" >&2
+    echo "no tsc, oxlint and React: see $venv/javascript_checks/npm.log. \`make servers\` tries again" >&2
 
 # The generator has an environment of its own, because it needs older versions of httpx and typer than the tests use.
 generator=$venv/openapi_generator

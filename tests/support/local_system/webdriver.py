@@ -1,4 +1,4 @@
-"""Drive the system's own Firefox and WebKit, which Playwright cannot. Both take WebDriver's commands, on different transports."""
+"""Drive the system's own Firefox and WebKit, which Playwright cannot. Both take WebDriver's commands."""
 
 from __future__ import annotations
 

@@ -117,6 +117,22 @@ async def test_forgetting_removes_bodies_states_and_errors_from_the_files_of_the
 
 
 @in_system
+async def test_forgetting_removes_a_members_former_rooms_from_the_files_of_the_stores(
+    system: System, root: Path, erasing_every_second: None
+) -> None:
+    for k in range(70):  # Enough for a compaction.
+        await system.client.grant("ann", f"private {k}")
+        await system.client.revoke("ann", f"private {k - 1}")
+    await system.client.read("private", 0, member="ann")
+    await asyncio.sleep(5)
+    assert stored(root, b"private")
+    await system.client.forget("$trilogue/grants/ann~")
+    await system.client.forget("~read/ann")
+    await asyncio.sleep(10)
+    assert not stored(root, b"private")
+
+
+@in_system
 async def test_forgetting_cancels_a_running_call_and_skips_the_waiting_messages(system: System) -> None:
     running, cancelled = asyncio.Event(), asyncio.Event()
 
@@ -480,7 +496,8 @@ async def test_rebuilt_actors_keep_their_results(system: System) -> None:
         with pytest.raises(TerminalError):
             await ann.transfer("bob", 99)  # The new code would allow this.
         await ann.promise(5)
-        await asyncio.sleep(2)
+        while (await old.state(system.client, "Account/ann")).balance != 12:  # noqa: ASYNC110
+            await asyncio.sleep(0.5)
         assert await new.rebuild(system.client, new_account) == (2, 0, {})
         assert await ann.deposit.result(first.seq) == "receipt 10"
     expected = {"id": ["ann", "bob"], "balance": [12, 3], "fees": [2, 1]}

@@ -63,6 +63,7 @@ from trilogue.durable.handlers.resources import Resources, resource_in
 from trilogue.durable.handlers.running_call import FailureAnswer, RunningCall
 from trilogue.durable.handlers.tracebacks import traceback_of
 from trilogue.durable.replay.attempt_timeouts import attempt_timeout
+from trilogue.durable.replay.loop_hooks import Scope
 from trilogue.durable.retries import DEFAULT_RETRY, LETTER_START, DeadLetter, RetryPolicy, is_expected, needs_newer_code
 from trilogue.durable.states import StateCodec, has_changed
 from trilogue.former_paths import keeps_former_path
@@ -119,7 +120,7 @@ class ActorRunner:
             value = _invoke(method, context, arguments)
             if is_async and (type(value) is CoroutineType or inspect.isawaitable(value)):
                 has_timeout = self._policies.get(method.name, self._retry).timeout_s is not None
-                value = await (self._within_timeout(method, value) if has_timeout else value)
+                value = await (self._within_timeout(method, value, context._call.scope) if has_timeout else value)
             self._finish(event, context, call, method, value)
 
     def may_wait(self, body: bytes) -> bool:
@@ -209,11 +210,11 @@ class ActorRunner:
         elif (receiver := _receivers(call, running.sender_id).reply_to) is not None:
             context.send(receiver.session, _reply(receiver, method.reply_of(value)))
 
-    async def _within_timeout(self, method: MethodInterface, running: Awaitable[Any]) -> Any:
+    async def _within_timeout(self, method: MethodInterface, running: Awaitable[Any], scope: Scope | None = None) -> Any:
         if (timeout_s := self._policies.get(method.name, self._retry).timeout_s) is None:
             return await running
         try:
-            async with attempt_timeout(timeout_s) as timeout:
+            async with attempt_timeout(timeout_s, scope) as timeout:
                 return await running
         except (TimeoutError, asyncio.CancelledError) as error:  # After a stop, asyncio does not convert the cancellation.
             if timeout.expired():

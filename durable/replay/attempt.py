@@ -276,7 +276,7 @@ class Attempt:
         self.failed(
             OpenFailure(entry, subject, inputs, follows_stop=request.follows_stop and expired is not None), request.branch
         )
-        if expired is not None and expired.branch in self._timeouts:
+        if isinstance(expired, BranchTimer) and expired.branch in self._timeouts:
             timer, timeout = self._timeouts.pop(expired.branch)
             if timer is expired:
                 timeout.entry.value = True

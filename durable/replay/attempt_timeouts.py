@@ -8,6 +8,8 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextvars import Context, ContextVar, Token
 from typing import Final
 
+from trilogue.durable.replay.loop_hooks import Scope
+
 
 class AttemptTimeout:
     """Calls `expire` after `timeout_s`, not counting its pauses."""
@@ -66,13 +68,19 @@ def counted_by_timeouts(*, waits: int = 0, holds: int = 0) -> Iterator[None]:
 
 
 @contextlib.asynccontextmanager
-async def attempt_timeout(timeout_s: float | None) -> AsyncIterator[asyncio.Timeout]:
-    """Like `asyncio.timeout`, with pauses. The replay does not follow this timeout."""
+async def attempt_timeout(timeout_s: float | None, scope: Scope | None = None) -> AsyncIterator[asyncio.Timeout]:
+    """Like `asyncio.timeout`, with pauses. The replay of `scope` learns of its expiry, but never delays it."""
+
+    def expire() -> None:
+        if scope is not None:
+            scope.own_branches().root.expired = limit
+        limit.reschedule(0)
+
     async with asyncio.timeout(None) as limit:
         if timeout_s is None:
             yield limit
             return
-        timeout = AttemptTimeout(timeout_s, lambda: limit.reschedule(0))
+        timeout = AttemptTimeout(timeout_s, expire)
         outside = timeout.apply()
         try:
             yield limit

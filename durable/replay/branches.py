@@ -49,7 +49,7 @@ class Branch:
     is_joining: bool = False  # True while it waits for other branches to compensate.
     running: dict[Branch, None] = field(default_factory=dict)  # Its running children, and the orphans of its ended ones.
     timers: list[BranchTimer] = field(default_factory=list)  # The pending ones.
-    expired: BranchTimer | None = None  # The timeout that has just fired.
+    expired: BranchTimer | asyncio.Timeout | None = None  # The timeout that has just fired: its own, or the attempt's.
     children: Counter[str] | None = None
     series: dict[str, Random] = field(default_factory=dict)
     # Its last request, and what it has done since.

@@ -90,6 +90,8 @@ async def test_a_post_repeated_with_its_key_is_stored_once_and_gets_the_same_res
         first, racing = await asyncio.gather(*(one("POST", "stream/s", 1, idempotency_key="k") for one in (http, other)))
         await http("POST", "stream/s", 2)
         late = await other("POST", "stream/s", 1, idempotency_key='"k"', if_match="0" * 16)
+        for one in (first, racing, late):
+            del one.headers["trilogue-time"]
         assert [(one.status, one.headers) for one in (racing, late)] == [(204, first.headers)] * 2
         assert not any(name.startswith("producer") for name in first.headers)
         for changed in (http("POST", "stream/s", 3, idempotency_key="k"),

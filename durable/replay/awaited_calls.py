@@ -354,7 +354,7 @@ class AwaitedCalls:
             self._joined.append(woken := asyncio.get_running_loop().create_future())
             await woken
             return
-        self._joined = joined = deque()
+        self._joined = joined = deque[asyncio.Future[None]]()
         try:
             while True:
                 await self._host.send_calls()

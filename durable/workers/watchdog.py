@@ -54,7 +54,8 @@ class Watchdog:
         self._stopped.set()
 
     def _watch(self) -> None:
-        asked_s, before = 0.0, None
+        asked_s = 0.0
+        before: object = None
         while not self._stopped.wait(LOOK_S):
             task = asyncio.current_task(self._loop)
             session = (task and session_of(task)) or self._worker.inline_session

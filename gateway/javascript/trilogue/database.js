@@ -131,9 +131,10 @@ export class Database {
 
   /**
    * @param {Storage} storage @param {(notices: Notice[]) => void} publish
-   * @param {((tx: Transaction) => Promise<void>)[]} evictions Each frees more space. @param {() => void} onForgotten
+   * @param {((tx: Transaction) => Promise<void>)[]} evictions Each frees more space.
+   * @param {() => void} [onForgotten] Without it, writes continue after a sign-out.
    */
-  constructor(storage, publish, evictions, onForgotten = () => {}) {
+  constructor(storage, publish, evictions, onForgotten) {
     this.#evictions = evictions
     this.#onForgotten = onForgotten
     this.#storage = storage
@@ -174,6 +175,7 @@ export class Database {
    * @param {Transaction} tx
    */
   async #checkSignedIn(tx) {
+    if (!this.#onForgotten) return
     const forgotten = await tx.get("forgotten") ?? ""
     if (forgotten === (this.#forgotten ??= forgotten) || !forgotten) return
     this.#onForgotten()

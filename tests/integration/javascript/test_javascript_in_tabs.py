@@ -74,6 +74,10 @@ SEND_UNTIL_DIALOG = """
 """
 # A client that has heard a tab of release 0.4 holds IndexedDB's lock during its transactions.
 ASK_AS_OLD_TAB = "new BroadcastChannel(`trilogue client ${location.origin}/ ${client.member}`).postMessage({ kind: 'ask' })"
+SIGN_OUT_TWICE = """
+  const outcomes = await Promise.allSettled([0, 1].map(() => client.close({ forget: true })))
+  return outcomes.map(({ status, reason }) => reason?.message ?? status)
+"""
 SEND = "await client.send(...argument); await client.synced()"
 
 
@@ -147,6 +151,10 @@ def test_a_tab_takes_over_from_a_frozen_one_which_catches_up_when_it_resumes(gat
         frozen.page.send("Page.setWebLifecycleState", state="active")
         frozen.run(SEND, [room, "three"])
         frozen.until("[heard, errors]", [["freezes connecting", "one", "two", "three"], []])
+
+
+def test_two_sign_outs_at_once_both_succeed(context, gateway, room):
+    assert joined(context.new_page(), gateway, room).run(SIGN_OUT_TWICE) == ["fulfilled"] * 2
 
 
 def test_the_manual_s_react_hook_gets_each_message_once_across_renders_and_mounts(context, gateway, http, room):

@@ -4,7 +4,7 @@
    moment at which its request has probably arrived.
 2. That is the end of a brief use. A slow service takes most of its time after the arrival, so only the time by which a use
    exceeds the *usual* duration counts as a delay, with a margin, and up to `DELAY_S_MAX`. New connections or a busy worker
-   delay a whole burst, so the usual duration is the lower quartile of the fastest of several recent samples.
+   delay a whole burst, so the usual duration is the shortest one in several recent samples.
 3. A worker that was silent for too long may have lost a grant before reading it. It asks again.
 """
 
@@ -34,7 +34,6 @@ EXPIRIES_PER_PERIOD_MAX: Final = 200
 SAMPLE_S: Final = 1.0
 SAMPLES_MIN: Final = 4
 SAMPLES_MAX: Final = 60
-DURATIONS_MAX: Final = 1_024  # In one sample.
 DECLARED_USES_MAX: Final = 1_000  # In one message.
 
 
@@ -60,9 +59,8 @@ class LimitUses:
         self._withdrawn: list[int] = []
         self._held = self._spent = self._received = 0
         self._expiring: dict[float, int] = {}  # The costs by the times at which they stop counting.
-        self._durations_s: deque[float] = deque(maxlen=DURATIONS_MAX)
         self._usual_s = 0.0
-        self._quartiles_s: deque[float] = deque(maxlen=SAMPLES_MAX)
+        self._shortest_s: deque[float] = deque(maxlen=SAMPLES_MAX)  # The shortest use of each sample.
         self._sample_ends_s = -math.inf
         self._spent_by: dict[bytes, int] = {}
         self._passed_on: dict[bytes, int] = {}
@@ -168,12 +166,11 @@ class LimitUses:
     def _note_duration(self, took_s: float) -> None:
         if (now_s := self._loop.time()) >= self._sample_ends_s:
             self._sample_ends_s = now_s + SAMPLE_S
-            if self._durations_s:
-                self._quartiles_s.append(sorted(self._durations_s)[len(self._durations_s) // 4])
-                self._durations_s.clear()
-            if len(self._quartiles_s) >= SAMPLES_MIN:
-                self._usual_s = min(self._quartiles_s)
-        self._durations_s.append(took_s)
+            self._shortest_s.append(math.inf)
+        if took_s < self._shortest_s[-1]:
+            self._shortest_s[-1] = took_s
+            if len(self._shortest_s) > SAMPLES_MIN:
+                self._usual_s = min(self._shortest_s)
 
     def _set_expiry(self, use: _OwnUse) -> None:
         """Apply rules 1 and 2."""

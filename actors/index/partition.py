@@ -169,7 +169,7 @@ class PartitionIndex:
         segments = disk_index.segments_with(self.partition, session)
         last_n = disk_index.senders(segments, session, senders_max + 1)
         for entry in memory:
-            last_n.update((sender_id, entry.last_n(sender_id)) for sender_id in entry.senders)
+            last_n.update((sender_id, entry.last_n(sender_id)) for sender_id in islice(entry.senders, senders_max + 1))
         if self.has_folds:
             folded = self.folds.senders(session, senders_max + 1)
             last_n.update((sender_id, max(n, last_n.get(sender_id, 0))) for sender_id, n in folded.items())

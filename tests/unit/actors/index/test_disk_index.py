@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cProfile
 import re
 import sqlite3
 from collections.abc import Callable
@@ -13,7 +14,7 @@ from indexed_log import FOR_EVER, SENDERS, SMALL, Log
 from trilogue.actors.index import disk_index
 from trilogue.actors.index.disk_index import FILE, DiskIndex, DiskIndexDamaged, DiskIndexWriter, Segment, crc_of
 from trilogue.actors.index.manager import IndexManager
-from trilogue.actors.protocol.format.records import Run, messages_of
+from trilogue.actors.protocol.format.records import RUN, Run, messages_of
 from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
 
 STEPS = [(k % 3, k % 2, 1 + k % 3) for k in range(40)]
@@ -249,3 +250,16 @@ def test_trimmed_sessions_are_listed_in_name_order_with_their_first_available_se
         found += some
     assert found == [("a", 9), ("b", 8), ("c", 9), ("e", 9), ("f", 7), ("g", 9)]
     assert on_disk.trimmed_sessions(1, "", 2) == [("d", 6)]
+
+
+def test_the_cost_of_looking_up_a_sender_does_not_grow_with_the_other_senders(tmp_path: Path) -> None:
+    def function_calls(senders: int) -> int:
+        log = Log([])
+        log.append([Run(RUN, "s", f"sender-{k}", 1, k + 1, 5, [7], [b""]) for k in range(senders)])
+        index = log.index(log.keeper(tmp_path / str(senders)))
+        with cProfile.Profile() as profile:
+            [state] = index.states([SessionStateQuery("s", ["sender-99"], [])], 64, LOTS)[2]
+        assert state[:3] == [senders, {"sender-99": 1}, False]
+        return sum(one.callcount for one in profile.getstats())
+
+    assert function_calls(1_000) < 2 * function_calls(100)

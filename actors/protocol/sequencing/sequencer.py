@@ -234,9 +234,9 @@ class Sequencer:
         return state.committed_seq if state is not None else 0
 
     def deleted_upto(self, session: str) -> int:
-        """Return the seq up to which committed deletions have removed a cached session, or 0 if the session is not cached."""
+        """Return the seq up to which committed deletions have removed a cached or recently evicted session, or else 0."""
         state = self._states.hot.get(session)
-        return state.deleted_upto if state is not None else 0
+        return state.deleted_upto if state is not None else self._states.evicted_deletions.get(session, 0)
 
     def owns(self, session: str) -> bool:
         """Return whether the session belongs to this partition."""

@@ -38,6 +38,7 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
 )
 from trilogue.actors.protocol.sequencing.uncached_names import UncachedNames
 
+EVICTED_DELETIONS_MAX = 16_384
 PINNED_AT_ONCE = 64
 """An eviction pass stops after it has met this many session states that cannot be evicted."""
 HOT_PER_NEW_SESSION = 1_024
@@ -124,6 +125,8 @@ class SessionStates:
 
     def __init__(self, limits: Limits, covers_upto: int = 0) -> None:
         self.hot: OrderedDict[str, SessionState] = OrderedDict()  # least recently used first
+        # An event may evict a session before its effects have read `deleted_upto`.
+        self.evicted_deletions: OrderedDict[str, int] = OrderedDict()
         self.awaited: dict[str, _Awaited] = {}
         self.to_ask: deque[str] = deque()  # sessions whose lookup is queued but has not been sent yet
         self.crowded: set[str] = set()  # sessions that exceed the sender limit
@@ -395,6 +398,11 @@ class SessionStates:
                 passes -= 1
                 continue
             self.uncached.add((session,))
+            if state.deleted_upto:
+                self.evicted_deletions[session] = state.deleted_upto
+                self.evicted_deletions.move_to_end(session)
+                if len(self.evicted_deletions) > EVICTED_DELETIONS_MAX:
+                    self.evicted_deletions.popitem(last=False)
             self._senders -= len(state.last_n)
             self._keys -= len(state.keys or ())
             last_record = max(state.last_record, last_record)

@@ -79,7 +79,7 @@ export interface Client {
 
   /** Adds a listener, and returns a function that removes it. Every tab gets the events, whichever has the stream. */
   on<Name extends keyof Events>(event: Name, listener: (detail: Events[Name]) => void): () => void
-  /** Resolves once the client is online, and all messages, calls, joins and read positions are stored or refused. */
+  /** Resolves once the client is online with all edits, and all messages, calls, joins and reads are stored or refused. */
   synced(): Promise<void>
   /** Asks for a new token, opens a new stream, and retries at once. Use it after a sign-in. */
   reconnect(): void

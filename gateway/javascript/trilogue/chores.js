@@ -46,6 +46,7 @@ async function edits(gateway, database) {
     await database.write(async tx => {
       const room = await getRoom(tx, name)
       if (!room || room.revision >= room.latestRevision) tx.remove(keyOf("stale", name))
+      tx.changed(name)
     })
   })
 }

@@ -181,8 +181,10 @@ class Client {
   /** @param {string} room */
   async leave(room) {
     const left = Promise.resolve(this.#leaves.get(checkName(room))).then(async () => {
-      await this.#database.write(tx => rooms.dropPosition(tx, room))
+      const drop = () => this.#database.write(tx => rooms.dropPosition(tx, room))
+      if (this.#gateway.isOlder) await drop()  // There, a queued position would join again.
       await this.#gateway.ask("POST", "v1/read", { value: { [room]: null } })
+      await drop()
     })
     this.#leaves.set(room, left.catch(() => {}))
     const [oldest] = this.#leaves.keys()
@@ -245,8 +247,11 @@ class Client {
     const { progress, closed } = this.#engine
     while (this.state !== "closed") {
       const rings = progress.rings
-      const isIdle = await this.#database.read(async tx =>
-        !(await outbox.countersOf(tx)).unsent && !(await tx.all("position")).length && !(await tx.all("suspect")).length)
+      const isIdle = await this.#database.read(async tx => {
+        if ((await outbox.countersOf(tx)).unsent) return false
+        for (const kind of ["position", "suspect", "stale"]) if ((await tx.all(kind)).length) return false
+        return true
+      })
       if (isIdle && this.state === "online") return
       if (rings === progress.rings) await progress.wait(closed)
     }

@@ -84,6 +84,7 @@ export class Feed {
     const { database, history } = this.#parts
     const room = await database.read(tx => getRoom(tx, name))
     if (!room || room.joining || room.isActor) return
+    if (room.revision < room.latestRevision) return  // A stored message may have been erased.
     const cursor = await this.#cursorOf(room)
     cursor.seq = Math.max(cursor.seq, room.firstSeq - 1)
     if (cursor.seq >= room.lastSeq) return
@@ -98,10 +99,10 @@ export class Feed {
   }
 
   /** @param {RoomRecord} room */
-  async #cursorOf({ name, epoch, startSeq, absentAt, lastSeq }) {
+  async #cursorOf({ name, epoch, startSeq, absentAt, joinedAt, lastSeq }) {
     const known = this.#cursors.get(name)
     if (known?.epoch === epoch) return known
-    const joinedSeq = absentAt === undefined ? startSeq : await fetchSeqAtJoining(this.#parts.gateway, name, absentAt)
+    const joinedSeq = absentAt === undefined ? startSeq : await fetchSeqAtJoining(this.#parts.gateway, name, absentAt, joinedAt)
     const firedSeq = Math.min(this.#cursors.get(name)?.seq ?? 0, lastSeq)
     const cursor = { epoch, seq: Math.max(Math.min(joinedSeq, startSeq), firedSeq) }
     this.#cursors.delete(name)

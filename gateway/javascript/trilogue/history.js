@@ -71,11 +71,17 @@ async function fetchLastSeq(gateway, room) {
 /**
  * Returns the room's last seq when the member got it, which was after the gateway's time `absentAt`.
  * @param {Gateway} gateway @param {string} room @param {number} absentAt
+ * @param {number} [joinedAt] This device's first join, in its own time. The gateway may know only a later one.
  */
-export async function fetchSeqAtJoining(gateway, room, absentAt) {
-  const query = `view=messages&since=${new Date(absentAt).toISOString()}&joined=true&limit=1`
-  const { json, headers } = await gateway.ask("GET", `${pathOf("stream", room)}?${query}`)
-  return json.length ? json[0].seq - 1 : Number(headers.get("stream-next-offset"))
+export async function fetchSeqAtJoining(gateway, room, absentAt, joinedAt) {
+  /** @param {number} time */
+  async function seqAt(time, more = "") {
+    const query = `view=messages&since=${new Date(time).toISOString()}${more}&limit=1`
+    const { json, headers } = await gateway.ask("GET", `${pathOf("stream", room)}?${query}`)
+    return json.length ? json[0].seq - 1 : Number(headers.get("stream-next-offset"))
+  }
+  const seq = await seqAt(absentAt, "&joined=true")
+  return seq && joinedAt ? Math.min(seq, await seqAt(gateway.clock.timeOf(joinedAt))) : seq
 }
 
 /** @param {RoomRecord} room */

@@ -12,7 +12,7 @@
 import { failure, hasType, isRefusal, problemOf, SilenceError, TrilogueError } from "./errors.js"
 import { newId } from "./ids.js"
 import { keepEdits, keepMessage } from "./messages.js"
-import { streamError } from "./responses.js"
+import { ForeignError, streamError } from "./responses.js"
 import { changeRoom, getRoom, keepOnly, keepPosition, keepRow, keepUnread, loseRoom, startOver } from "./rooms.js"
 import { eventsOf } from "./sse.js"
 import { Bell, controllerWith } from "./waiting.js"
@@ -201,7 +201,8 @@ export class Stream {
       if (signal.aborted) return false
       if (hasType(error, "offline") && !isSilent && wasSteady()) return true
       if (polls && isRefusal(error)) this.#pollUntil = this.#pollingMs = 0  // The gateway may be too old for polls.
-      const mayBeBuffered = isSilent && !polls && !this.#isLive
+      const hasTimedOut = isSilent || (error instanceof ForeignError && error.foreignStatus === 504)
+      const mayBeBuffered = hasTimedOut && !polls && !this.#isLive
       if (!(mayBeBuffered && this.#pollingMs)) this.#fail(error)
       if (!mayBeBuffered || !(this.#pollingMs || await this.#gateway.isReachable(signal))) return false
       this.#pollingMs = Math.min(POLLING_MAX_MS, 4 * this.#pollingMs || POLLING_FIRST_MS)

@@ -94,3 +94,58 @@ test("a sign-out after a close ends all tabs, also a frozen one, and leaves only
   assert.doesNotMatch(await dump(storage), /lawyer|advice|question/)
   assert.match(await dump(storage), /"value":"unsent"/)
 })
+
+test("messages fire from the first of two joins", async t => {
+  const { gateway, open, pass } = worldOf(t)
+  gateway.intercept = unreachable
+  const client = await open()
+  const messages = record(client, "message")
+  let joinedAt
+  for (const number of upTo(2)) {
+    await client.join("a")
+    joinedAt = new Date().toISOString()
+    await pass(1000)
+    gateway.append("a", number)
+    await pass(1000)
+  }
+  gateway.intercept = ({ query, serve }) => {
+    if (query.has("joined")) query.set("since", joinedAt)  // The gateway knows only the last join.
+    return serve()
+  }
+  await pass(10_000)
+  assert.deepEqual(messages.map(({ value }) => value), upTo(2))
+})
+
+test("a leave that fails keeps the queued read", async t => {
+  const { gateway, online, within } = worldOf(t)
+  gateway.append("a", 1)
+  const client = await online()
+  gateway.intercept = unreachable
+  await client.read("a")
+  await assert.rejects(client.leave("a"), { type: "offline" })
+  gateway.intercept = ({ serve }) => serve()
+  await within(7000, client.synced())
+  assert.equal(gateway.room("a").position, 1)
+})
+
+test("a device that is in sync shows no text that was erased while it was closed", async t => {
+  const { gateway, online, open, pass, within } = worldOf(t)
+  const storage = sharedStorage()
+  gateway.room("a")
+  const first = await online({ storage })
+  for (const text of ["secret", "other"]) gateway.append("a", text)
+  await pass(100)
+  await first.close()
+  gateway.erase("a", 1)
+  gateway.intercept = async ({ query, serve }) => {
+    if (query.get("view") === "edits") await new Promise(resolve => setTimeout(resolve, 1000))
+    return serve()
+  }
+  const client = await open({ storage })
+  await within(1000, new Promise(resolve => client.on("state", () => client.state === "online" && resolve())))
+  const messages = record(client, "message")
+  await within(2000, client.synced())
+  assert.doesNotMatch(await dump(storage), /secret/)
+  await pass(100)
+  assert.deepEqual(messages.map(({ value }) => value).filter(Boolean), ["other"])
+})

@@ -91,3 +91,13 @@ test("it needs nothing newer than Safari 16, and names what is missing", async t
   t.mock.method(globalThis.TextDecoder.prototype, "decode", () => undefined)
   await assert.rejects(open(), /lacks TextDecoder/)
 })
+
+test("it polls behind a buffering proxy that times out early", async t => {
+  const { gateway, open, within } = worldOf(t)
+  const timeout = () => new Promise(resolve => setTimeout(resolve, 5000, new Response("", { status: 504 })))
+  gateway.intercept = request => Promise.race([buffered(request), timeout()])
+  gateway.room("a")
+  const client = await open()
+  await within(9000, client.synced())
+  assert.equal((await client.rooms()).length, 1)
+})

@@ -68,7 +68,7 @@ async def _now_in(history: History, session: str) -> TimePosition:
 
 
 async def _first_grant(history: History, grants: str, now: TimePosition, session: str, age_us_max: int) -> Message | None:
-    """Return the first change within this age that has granted the session for good, unless that may have been compacted."""
+    """Return the first change within this age that has granted the session permanently, unless it may be compacted."""
     start = (await history.seek([grants], _EPOCH + max(0, now.time_us - age_us_max) * _MICROSECOND))[grants]
     if now.last_seq - start.seq > GRANT_CHANGES_MAX:
         return None

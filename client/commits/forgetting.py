@@ -12,7 +12,7 @@
 5. If anything else commits between the hold and the last commit, a new group appears, or the partitions are divided,
    everything is repeated.
 6. A member's grants and read positions have no handlers, but caches, which notice only new messages. So messages first remove
-   all entries, and the session is deleted only at a seq at which it has none. A cache that is behind that seq begins anew.
+   all entries, and the session is deleted only at a seq at which it has none. A cache that is behind that seq begins again.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ async def forget(parts: ClientParts, session: str) -> int:
 async def delete_past(access: PartitionAccess, names: GroupSessionNames, session: str, cursor: int, number: int) -> None:
     """Delete what precedes commit `number`, with which a handler has forgotten its own session, and that commit too.
 
-    The handler's worker then writes the next commit. If it fails to, the session starts anew, as any session without a commit.
+    The handler's worker then writes the next commit. If it fails to, the session starts again, as any session without a commit.
     """
     result = await access.delete(session, cursor, cursor)
     if result.outcome == MutationOutcome.OVERTAKEN:  # Later messages must stay, and an earlier release can only delete all.

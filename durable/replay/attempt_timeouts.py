@@ -1,4 +1,4 @@
-"""The timeouts of retry policies stand still while their work waits for a thread or a named limit, and holds no limit."""
+"""The timeouts of retry policies pause while their work waits for a thread or a named limit, and holds no limit."""
 
 from __future__ import annotations
 

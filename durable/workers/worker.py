@@ -462,7 +462,7 @@ class _PartitionWorker:
             self._worker.version.report(self._names.partition, version)
             self._set_shares(shares if ownership == FeedOwnership.ON else 0, upto)
             if tenure != (tenure := (link.connection, dispatcher.shares)) and dispatcher.busy:
-                # Another worker may have had these shares for a moment. Its last claims may still be on their way.
+                # Another worker may have had these shares for a moment. Its last claims may still be in flight.
                 dispatcher.doubt_commits()
                 self._loop.call_later(SWEEP_S, lambda: self._now().doubt_commits())
             if above is None or ownership == FeedOwnership.OFF:

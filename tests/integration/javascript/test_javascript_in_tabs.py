@@ -1,4 +1,4 @@
-"""The JavaScript client in Chromium: beside a tab that stands still, and in the manual's React hook."""
+"""The JavaScript client in Chromium: beside a stalled tab, and in the manual's React hook."""
 
 import itertools
 import re

@@ -27,8 +27,8 @@ from trilogue.actors.protocol.format.handler_sessions import (
     plain_name,
     results_in_commit,
 )
-from trilogue.actors.protocol.format.records import Run, run_of
-from trilogue.actors.protocol.format.wire_messages import AWAIT_AGAIN_SINCE, RETURNED, MessageType
+from trilogue.actors.protocol.format.records import Run, run_of, unpack_runs
+from trilogue.actors.protocol.format.wire_messages import AWAIT_AGAIN_SINCE, RETURNED, HistoryRange, MessageType
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.open_partition import OpenPartition
@@ -101,20 +101,54 @@ class CallResults:
                 await connection.drained()
                 with contextlib.suppress(Unavailable):  # The connection has closed.
                     async with connection.turn():
-                        await asyncio.gather(*map(self._find, merged[at : at + LOOKUPS_AT_ONCE_MAX]))
+                        await asyncio.gather(*map(self._find, await self._find_newest(merged[at : at + LOOKUPS_AT_ONCE_MAX])))
             connection.owes(-1)
 
         connection.owes(1)
         spawn(run(), "results of calls")
 
+    async def _find_newest(self, lookups: list[ResultLookup]) -> list[ResultLookup]:
+        """End those of one connection's lookups that the newest commits decide, with one read for all. Return the others."""
+        connection = lookups[0].source
+        if len(lookups) == 1 or connection.closed:
+            return lookups
+        names = [self._name_under(COMMITS, one) for one in lookups]
+        sessions = [*dict.fromkeys([*names, *(one.session for one in lookups)])]
+        try:
+            heads = await self._partition.load(sessions, lambda heads: dict(zip(sessions, heads, strict=True)))
+            commits = await self._bodies({name: heads[name] for name in names if heads[name]})
+        except (Unavailable, Refused):
+            return lookups
+        others, found = list[ResultLookup](), list[tuple[str, int, bytes | None]]()
+        for lookup, name in zip(lookups, names, strict=True):
+            cursor, results, forgets, cancelled = results_in_commit(commits.get(name, b""))
+            ended = sorted(seq for seq in lookup.seqs if seq <= cursor)
+            is_known = (name in commits or not heads[name]) and max(lookup.seqs) <= heads[lookup.session]
+            if is_known and not forgets and not cancelled and all(seq in results for seq in ended):
+                self.waiters.found(lookup, ended)
+                found += ((lookup.session, seq, results[seq]) for seq in ended)
+            else:
+                others.append(lookup)
+        _send(connection, found)
+        return others
+
+    async def _bodies(self, seqs: dict[str, int]) -> dict[str, bytes]:
+        """Read one message of each session. The read ends at its size limit, or at a trimmed message."""
+        if not seqs:
+            return {}
+        log, ranges = self._partition.log, [HistoryRange(session, seq - 1, seq, True) for session, seq in sorted(seqs.items())]
+        records, _ = await log.ask(MessageType.RECORDS, log.partition, log.committed, ranges)
+        return {run.session: run.bodies[0] for run in unpack_runs(records) if run.first_seq == seqs[run.session]}
+
+    def _name_under(self, prefix: str, lookup: ResultLookup) -> str:
+        name = f"{prefix}{lookup.group}/{plain_name(lookup.session)}"
+        return name_in_partition(name, self._partition.number, self._partition.partitions)
+
     async def _find(self, lookup: ResultLookup) -> None:
-        connection, group, session, seqs = lookup
+        connection, _, session, seqs = lookup
         if connection.closed:
             return
-        number = self._partition.number
-        partitions = self._partition.partitions
-        commits = name_in_partition(f"{COMMITS}{group}/{plain_name(session)}", number, partitions)
-        archive = name_in_partition(f"{RESULTS}{group}/{plain_name(session)}", number, partitions)
+        commits, archive = self._name_under(COMMITS, lookup), self._name_under(RESULTS, lookup)
         try:
             if max(seqs) > await self._head(session):  # Only the current writer can know that a call does not exist.
                 await self._partition.log.confirm_epoch()

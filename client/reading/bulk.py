@@ -29,12 +29,10 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from functools import partial
 from typing import Any, NamedTuple
 
-import msgpack
-
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.request_strategies import first_response, retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, ProtocolError, Unavailable
-from trilogue.actors.protocol.format.records import Run, part_of, unpack_record
+from trilogue.actors.protocol.format.records import Run, part_of, unpack_record, unpack_runs
 from trilogue.actors.protocol.format.wire_messages import Code, HistoryRange, MessageType, error_of, is_final
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.layout import partition_number
@@ -177,20 +175,6 @@ def parse_records_page(response: object) -> RecordsPage:
         case [bytes(records), [str(session), int(first_available)]]:
             return RecordsPage(unpack_runs(records), len(records), (session, first_available))
     raise ProtocolError("the response to RECORDS is malformed")
-
-
-def unpack_runs(records: bytes) -> list[Run]:
-    """Unpack concatenated runs. Raises `ProtocolError` if the data contains anything else."""
-    unpacker = msgpack.Unpacker(raw=False, max_buffer_size=max(len(records), 1), strict_map_key=True)
-    unpacker.feed(records)
-    try:
-        runs = [unpack_record(item) for item in unpacker]
-    except (ValueError, msgpack.exceptions.UnpackException) as error:
-        raise ProtocolError(f"a record is not msgpack: {error}") from None
-    for run in runs:
-        if not isinstance(run, Run):
-            raise ProtocolError("the response to RECORDS has a record that is not a run")
-    return runs  # type: ignore[return-value]
 
 
 def page_problem(pending: list[Window], page: RecordsPage) -> str | None:

@@ -36,7 +36,7 @@ from trilogue.durable.replay.replay_order import QUIET_ITERATIONS, BranchRequest
 from trilogue.durable.replay.stopping import Stop
 
 CHAIN_CALLS_MAX: Final = 64
-WOKEN_BRANCHES_MAX: Final = 256  # In one iteration of the event loop.
+WOKEN_BRANCHES_MAX: Final = 16  # In one iteration of the event loop.
 ORPHANED_CALLS_MAX: Final = 32  # A failure that leaves more calls running gives a warning.
 INLINE_OUTCOMES_BYTES_MAX: Final = 64 * 1024  # While the journal must stay in the commit, it omits outcomes beyond this size.
 CALL_SEQ_BYTES: Final = 24  # An entry of a commit's `call_seqs`, without its session.
@@ -72,10 +72,16 @@ class _Wait:
 
     call: OutgoingCall
     request: BranchRequest
-    record: CallRecord
     is_new: bool = False  # False while it may take a stored record.
     is_abandoned: bool = False
     error: Exception | None = None
+
+    @property
+    def record(self) -> CallRecord:
+        """Its description. That is made on first use, so the first turn of a fan-out does not wait for those of all calls."""
+        call, request = self.call, self.request
+        request.call = request.call or call_record(call.session, call.method, call.arguments, request.branch.id, call.name)
+        return request.call
 
 
 class _Leaving(NamedTuple):
@@ -96,6 +102,7 @@ class AwaitedCalls:
         self._host = host
         self._chain = chain
         self._calls = CallMatcher(self._journal)
+        self._has_earlier_calls = bool(self._journal.calls)
         self._one_way = SendMatcher[Send](self._journal.left)
         self.seqs_logged, seqs = listed_seqs(attempt.machine.call_seqs)  # The journal has the seqs of this many calls.
         self._has_seqs = self.seqs_logged + len(seqs) == len(self._journal.calls)  # An earlier release may have dropped them.
@@ -259,11 +266,12 @@ class AwaitedCalls:
             raise
 
     async def _index_of(self, call: OutgoingCall, request: BranchRequest) -> int:
-        record = request.call = call_record(call.session, call.method, call.arguments, request.branch.id, call.name)
-        wait = self._waits[id(call.send)] = _Wait(call, request, record)
+        wait = self._waits[id(call.send)] = _Wait(call, request)
         try:
             self._check_chain(call)
-            if (index := await self._match(request, record)) is not None:
+            if not self._has_earlier_calls:
+                await self._attempt.defer(request)
+            elif (index := await self._match(request, wait.record)) is not None:
                 request.is_inserted = False
                 self._attempt.identify(request, index)
                 return index

@@ -54,7 +54,7 @@ def call_record(session: str, method: str, arguments: Arguments, branch: bytes, 
 def _without_times_and_uuids(text: str) -> str:
     """Search only where a match can be, because the pattern is slow on long prose."""
     classes, kept, at = text.encode("ascii", "replace").translate(_AS_ZEROS), [], 0
-    for run in _ZEROS.finditer(classes):
+    for run in _ZEROS.finditer(classes) if b"00000000" in classes else ():
         for match in _TIMES_AND_UUIDS.finditer(text, run.start(), run.end() + 1):
             kept.append(text[at : match.start()])
             at = match.end()

@@ -46,14 +46,18 @@ class Watchdog:
         self._stopped = threading.Event()
         self._name = self._links.routes.cluster, worker.slot.group, worker.slot.worker
         _watchdogs.add(self)
-        threading.Thread(target=self._watch, name="trilogue-watchdog", daemon=True).start()
+        threading.Thread(target=self._run, name="trilogue-watchdog", daemon=True).start()
 
     def stop(self) -> None:
         """End the thread."""
         _watchdogs.discard(self)
         self._stopped.set()
 
-    def _watch(self) -> None:
+    def _run(self) -> None:
+        with contextlib.closing(asyncio.Runner()) as runner:  # Closing one visits every task of the process, so it is reused.
+            self._watch(runner)
+
+    def _watch(self, runner: asyncio.Runner) -> None:
         asked_s = 0.0
         before: object = None
         while not self._stopped.wait(LOOK_S):
@@ -67,9 +71,9 @@ class Watchdog:
             elif self._iterations_left:
                 lag_s, is_stuck = time.monotonic() - asked_s, before == (before := (task, session, self._iterations_left))
                 if is_stuck and session is not None:
-                    asyncio.run(self._stand_in(session, keeps_share=lag_s < BLOCKED_S_MAX))
+                    runner.run(self._stand_in(session, keeps_share=lag_s < BLOCKED_S_MAX))
                 elif lag_s < BUSY_S_MAX:
-                    asyncio.run(self._report_busy())
+                    runner.run(self._report_busy())
 
     def _count_iteration(self) -> None:
         self._iterations_left -= 1

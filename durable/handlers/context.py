@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from hashlib import sha256
 from random import Random
+from types import FunctionType
 from typing import Any, Final, TypeVar, overload
 from urllib.parse import quote
 from uuid import UUID
@@ -364,8 +365,9 @@ class Context:
 def _is_step_policy(retry: object, work: Callable[..., Any]) -> bool:
     if not isinstance(retry, RetryPolicy):
         return False
+    may_take_it = type(work) is not FunctionType or work.__dict__ or "retry" in work.__code__.co_varnames  # A quick look.
     with contextlib.suppress(TypeError, ValueError):  # Some built-in functions have no signature.
-        if "retry" in signature_of(work).parameters:
+        if may_take_it and "retry" in signature_of(work).parameters:
             return False
     if retry.dead_letter is not None:
         raise UsageError("a step's retry policy cannot have a dead_letter: catch the step's last failure instead")

@@ -10,7 +10,7 @@ from __future__ import annotations
 import dataclasses
 from collections import deque
 from collections.abc import Iterator, Mapping
-from functools import partial
+from functools import lru_cache, partial
 from itertools import islice
 from types import BuiltinMethodType, CellType, CodeType, FunctionType, MethodType
 from typing import Any, Final, NamedTuple
@@ -20,6 +20,7 @@ from trilogue.client.values.value_format import PRIMITIVES
 _DEPTH_MAX: Final = 32
 WHOLE_COPIES_STEPS_MAX: Final = 100
 END_ITEMS: Final = 16
+CACHED_CODE_OBJECTS_MAX: Final = 1_024
 
 
 class Input(NamedTuple):
@@ -51,11 +52,14 @@ class Inputs:
     def accept_changes(self, inputs: list[Input]) -> None:
         """Record the changes that a step has just made to its own inputs."""
         for one in inputs:
-            self._latest[id(one.value)] = self._latest[id(one.value)]._replace(snapshot=self._copy(one.value))
+            if type(one.value) not in PRIMITIVES:
+                self._latest[id(one.value)] = Input(one.value, self._copy(one.value), self._latest[id(one.value)].version)
 
     def _copy(self, value: Any) -> Any:
         if type(value) in PRIMITIVES:
             return value
+        if type(value) is CodeType:
+            return _code_contents(value)
         seen = _Seen()
         seen.is_whole = self._steps <= WHOLE_COPIES_STEPS_MAX
         return _snapshot(value, seen)
@@ -142,6 +146,12 @@ def _bounded(value: Any, seen: _Seen, depth: int) -> Any:
     return _Large(outline, _contents(value, seen, depth) if seen.is_whole else None)
 
 
+@lru_cache(CACHED_CODE_OBJECTS_MAX)
+def _code_contents(code: CodeType) -> Any:
+    constants = repr([one for one in code.co_consts if type(one) is not CodeType])
+    return code.co_code, code.co_names, constants, [_code_contents(one) for one in code.co_consts if type(one) is CodeType]
+
+
 def _contents(value: Any, seen: _Seen, depth: int) -> Any:
     copy, cls = partial(_snapshot, seen=seen, depth=depth), type(value)
     if cls is CellType:
@@ -150,9 +160,7 @@ def _contents(value: Any, seen: _Seen, depth: int) -> Any:
         except ValueError:  # the variable is not bound yet
             return CellType
     if cls is CodeType:
-        constants = repr([one for one in value.co_consts if type(one) is not CodeType])
-        nested_code = [copy(one) for one in value.co_consts if type(one) is CodeType]
-        return value.co_code, value.co_names, constants, nested_code
+        return _code_contents(value)
     if isinstance(value, partial | MethodType | BuiltinMethodType | FunctionType):
         return "function", [*map(copy, _parts(value))]
     if isinstance(value, dict):

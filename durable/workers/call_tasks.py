@@ -235,6 +235,8 @@ class RunningCalls:
             release = await acquire()
         finally:
             one.limit_waits -= is_first
+            if self._running.get(handled) is one:
+                self._watch(one)
         try:
             if deaths:
                 await one.call.keep(deaths)
@@ -423,7 +425,9 @@ class RunningCalls:
                 self._tasks.spawn(one.call.keep(), "trilogue-claim")
             else:
                 self._host.still_running(handled)
-                if is_owned and (one.began_s is None or awaited_s >= SWEEP_S):
+                if is_owned and one.is_queued:
+                    del self._swept[handled]
+                elif is_owned and (one.began_s is None or awaited_s >= SWEEP_S):
                     del self._swept[handled]
                     if one.waits and one.look is None:
                         self._look_soon(one, COPY_MESSAGE_S)

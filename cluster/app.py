@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 from trilogue.actors.protocol.errors import InvalidRange, UsageError
 from trilogue.actors.protocol.limits import WORKERS_MAX
 from trilogue.actors.protocol.messages import Ack
+from trilogue.actors.runtime.process import rare_collections
 from trilogue.client import Client, SyncClient
 from trilogue.client.calls.schedules import Duration
 from trilogue.client.connection.queries import SEQ_MAX, check_count
@@ -140,7 +141,8 @@ class App:
     def run(self, workers: int = 0, **ray_options: Any) -> None:
         """Call `start`, then block until Ctrl-C or SIGTERM, or until the workers are stopped or replaced.
 
-        Unlike `start`, this waits for a system whose address is known, but which does not respond.
+        Unlike `start`, this waits for a system whose address is known, but which does not respond. In the main thread, it makes
+        garbage collections rarer until it returns, unless the program has called `gc.set_threshold`.
         """
         with (
             suppress(KeyboardInterrupt),
@@ -149,6 +151,7 @@ class App:
         ):
             if threading.current_thread() is threading.main_thread():
                 cleanup.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, signal.default_int_handler))
+                cleanup.enter_context(rare_collections())
             running.wait()
 
     def start(self, workers: int = 0, **ray_options: Any) -> Workers:

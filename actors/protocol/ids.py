@@ -86,7 +86,7 @@ def slot_of(session: str) -> int:
 
 def partition_of(session: str, partitions: int) -> int:
     """Return the session's partition. Each partition owns an equal, contiguous range of hash slots (`slot_of`)."""
-    return slot_of(session) * partitions // SLOTS
+    return 0 if partitions == 1 else slot_of(session) * partitions // SLOTS
 
 
 def sender_id_of(sender: str, outbox_id: str) -> str:

@@ -6,6 +6,7 @@ The process must exit so that Ray restarts it. After a mere exception, Ray would
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ctypes
 import functools
 import gc
@@ -16,7 +17,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import NoReturn, TypeVarTuple
 
 from trilogue.actors.printable import printable_block
@@ -33,6 +34,7 @@ BUSY_CORES = 0.1  # CPU use, in cores, above which a process is busy
 BUSY_WINDOW_S = 5.0  # interval over which CPU use is averaged
 REUSED_BUFFER_BYTES_MAX = 8 * 1024 * 1024
 FREE_HEAP_BYTES_MAX = 16 * 1024 * 1024  # Free memory at the top of a heap is returned to the kernel above this size.
+_DEFAULT_THRESHOLDS = 700, 2_000  # up to Python 3.12, and from 3.13 on
 # These parameters are defined in glibc's malloc.h.
 _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
@@ -121,6 +123,19 @@ def settle_process() -> None:
     gc.set_threshold(NEW_OBJECTS_MAX, 20, 100)
     sys.setswitchinterval(THREAD_SWITCH_S)
     _reuse_freed_memory()
+
+
+@contextlib.contextmanager
+def rare_collections() -> Iterator[None]:
+    """Collect garbage as rarely as an actor does during the block, unless the program has set a threshold of its own."""
+    before, *_ = gc.get_threshold()
+    if is_default := before in _DEFAULT_THRESHOLDS:
+        gc.set_threshold(NEW_OBJECTS_MAX)
+    try:
+        yield
+    finally:
+        if is_default:
+            gc.set_threshold(before)
 
 
 def _reuse_freed_memory() -> None:

@@ -11,6 +11,7 @@ from typing import Annotated, Final
 import typer
 
 from trilogue.actors.protocol.errors import UsageError, counted
+from trilogue.actors.runtime.process import rare_collections
 from trilogue.cli.commands.declaring import Commands
 from trilogue.cli.commands.options import Address, Data, Json, named_by
 from trilogue.cli.commands.output import PROBLEMS_SHOWN, end_with
@@ -58,6 +59,7 @@ def run_group(
     with (
         reporting_interruption(f"running {group.name}", "its workers have stopped"),
         start_workers(group, system, workers, {}, waits=True) as running,
+        rare_collections(),
     ):
         where = f"in {counted(workers, 'Ray actor')}" if workers else "in this process"
         write_lines(f"{group.name} handles {', '.join(group.patterns)} {where}; Ctrl-C stops it")

@@ -150,7 +150,7 @@ class Caller:
         if tracer.spans is not None:
             return cast(bytes, await self._run_traced(group, session, body, key, timeout_s, sender, method, True))
         try:
-            outcome: bytes = await self._run(group, session, body, key, timeout_s, sender, True)
+            outcome: bytes = await self._wait(self._enqueue(group, session, body, key, timeout_s, sender, True))
         except ConflictingKey as conflict:
             body = await self._original(conflict, group, session, body, timeout_s, method)
             outcome = await self._run(group, session, body, key, timeout_s, sender, True)
@@ -384,7 +384,7 @@ class Caller:
 
     async def _wait(self, wait: _Wait) -> Any:
         self._waits.add(wait)
-        if (due_s := wait.began_s + min(wait.timeout_s, REMIND_S)) < self._sweep_at_s:
+        if (due_s := wait.began_s + (wait.timeout_s if wait.timeout_s < REMIND_S else REMIND_S)) < self._sweep_at_s:
             self._sweep_at_s = due_s
             self._timer.at(due_s)
         try:

@@ -101,9 +101,12 @@ class MethodInterface:
         if named or len(positional) not in self._counts:
             bound = self._bind(positional, named).items()
         else:
-            bound = zip(self._positional, positional, strict=False)  # type: ignore[assignment]
+            bound = zip(self._positional, positional)  # type: ignore[assignment]  # noqa: B905  # A keyword triples its time.
+        encoded = {}
         try:
-            return {name: values[name].dump(value) for name, value in bound}
+            for name, value in bound:
+                encoded[name] = values[name].dump(value)
+            return encoded
         except UsageError as error:
             raise unsent_call(f"{self.label}: {error}") from None
 

@@ -59,7 +59,7 @@ class ActorRef(_Reference, Generic[A]):
         self._session = session_of(self._interface.name, actor_id)
 
     def __getattr__(self, name: str) -> ActorMethod[..., Any]:
-        method = self._named(name)
+        method = self._interface.methods.get(name) or self._named(name)
         return ActorMethod(self._caller, self._interface.group, self._session, method)
 
     @overload

@@ -22,6 +22,7 @@ import logging
 from collections.abc import Awaitable, Mapping
 from dataclasses import replace
 from datetime import datetime, timedelta
+from functools import cached_property
 from types import CoroutineType
 from typing import Any, Final, NamedTuple, NoReturn
 
@@ -123,6 +124,26 @@ class ActorRunner:
                 value = await (self._within_timeout(method, value, context._call.scope) if has_timeout else value)
             self._finish(event, context, call, method, value)
 
+    @cached_property
+    def simple_methods(self) -> Mapping[str, MethodInterface]:
+        """The methods whose calls can be ``simple_calls``."""
+        methods = self.interface.methods.items()
+        return {name: one for name, one in methods if not (one.takes_context or one.is_read_only or name in self.async_methods)}
+
+    def run_simple(self, actor: object, method: MethodInterface, call: CallMessage) -> bytes:
+        """Run an unrestricted call of one of the `simple_methods`, and return its outcome."""
+        value = getattr(actor, method.name)(**method.decode(call.arguments, call.is_json))
+        if type(value) not in PRIMITIVES:
+            self._check_value(method, value)
+        return method.outcome_of(value, call.is_json)
+
+    def _check_value(self, method: MethodInterface, value: Any) -> None:
+        if inspect.isawaitable(value):
+            if isinstance(value, ActorCall):
+                raise UsageError(f"{method.label} returned an awaitable: {value.mistake}")
+            if method.name not in self.async_methods:
+                raise UsageError(f"{method.label} returned an awaitable: write it as `async def`")
+
     def may_wait(self, body: bytes) -> bool:
         """Return whether the event with this body calls an async method."""
         call = unpack_call(body)
@@ -197,11 +218,8 @@ class ActorRunner:
 
     def _finish(self, event: Event, context: Context, call: CallMessage, method: MethodInterface, value: Any) -> None:
         running = context._call
-        if type(value) not in PRIMITIVES and inspect.isawaitable(value):
-            if isinstance(value, ActorCall):
-                raise UsageError(f"{method.label} returned an awaitable: {value.mistake}")
-            if method.name not in self.async_methods:
-                raise UsageError(f"{method.label} returned an awaitable: write it as `async def`")
+        if type(value) not in PRIMITIVES:
+            self._check_value(method, value)
         if method.is_read_only:
             _check_unchanged(method, context.state, running.committed_state)
         if call.kind == CALL:

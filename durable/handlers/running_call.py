@@ -9,7 +9,8 @@ from trilogue.actors.protocol.format.handler_sessions import Results
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
-from trilogue.client.calls.interface import ActorInterface
+from trilogue.client.calls.call_messages import CallMessage
+from trilogue.client.calls.interface import ActorInterface, MethodInterface
 from trilogue.client.calls.parties import Party, StoredEvent
 from trilogue.client.calls.unfinished import Expression
 from trilogue.client.commits.commits import Parked
@@ -40,7 +41,10 @@ class MethodRunner(Protocol):
     interface: ActorInterface
     concurrency: int | None
 
+    @property
+    def simple_methods(self) -> Mapping[str, MethodInterface]: ...
     def prepare(self) -> None: ...
+    def run_simple(self, actor: object, method: MethodInterface, call: CallMessage) -> bytes: ...
     def may_wait(self, body: bytes) -> bool: ...
     def with_defaults(self, start: CallStart, body: bytes) -> CallStart: ...
     def schedule_own(self, running: RunningCall, body: bytes) -> None: ...

@@ -249,7 +249,7 @@ class Dispatcher:
         """Give each run to its session, or queue it until the session's turn. Return False if the backlog has refused any."""
         busy, backlog, progress = self.busy, self.backlog, self.progress
         touched: dict[HandledSession, None] = {}
-        is_whole = True
+        is_whole, working_max = True, progress.working_max
         for item in runs:
             run = named_run(item)
             progress.has_changed = True
@@ -259,7 +259,7 @@ class Dispatcher:
                         progress.take_alarms(run)
                     continue
                 party = backlog.party_of(run, handler, is_old=arrival.is_old)
-                if party.queues or not backlog.has_turn(party, working := progress.working) or working > progress.working_max:
+                if party.queues or not backlog.has_turn(party, working := progress.working) or working > working_max:
                     may_refuse = progress.may_read_ahead and not arrival.is_old
                     is_whole &= backlog.add(party, run, headers_of(item), arrival, may_refuse=may_refuse)
                     continue
@@ -394,10 +394,10 @@ class Dispatcher:
             elif phase is RUNNING:
                 self._watch_call(handled)
                 return
-            elif (commit is None or handled.is_stale) and self.owns(handled.session):
+            elif (is_own := self.shares == ALL_SHARES or self.owns(handled.session)) and (commit is None or handled.is_stale):
                 self._block(handled, Phase.LOADING, LoadCommitEffect(handled, handled.is_stale))
                 handled.is_stale = False
-            elif commit is None or not self.owns(handled.session) or not self._begin_next(handled, commit):
+            elif commit is None or not is_own or not self._begin_next(handled, commit):
                 self._make_idle(handled)
                 return
 
@@ -717,7 +717,7 @@ class Dispatcher:
         """
         commit, machine = handled.commit, handled.machine
         assert machine is not None
-        if commit is None or commit.needs_operator:
+        if commit is None or (commit.parked is not None and commit.needs_operator):
             self.effects.append(CancelCallEffect(handled))
         elif machine.must_renew and self._holds(commit):
             self._write(handled, commit._replace(sends=()))

@@ -198,7 +198,10 @@ class HandledSession:
         """Leave `phase`, whose response has arrived. Raise `InvariantBroken` if the session is in another phase."""
         if self.phase is not phase:
             violated("session {!r} got a response for phase {} in phase {}", self.session, phase.name, self.phase.name)
-        self.enter(READY if self.machine is None else RUNNING)
+        if self.machine is None:
+            self.phase = READY  # It may follow any blocked phase.
+        else:
+            self.enter(RUNNING)
 
 
 class LoadCommitEffect(NamedTuple):

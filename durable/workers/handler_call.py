@@ -299,7 +299,9 @@ class HandlerCall:
             try:
                 await requests.finish_stop()
             except (Exception, Superseded) as other:
-                return self._failed(error if isinstance(other, Superseded) and isinstance(error, Exception) else other)
+                return self.result_of_failure(
+                    error if isinstance(other, Superseded) and isinstance(error, Exception) else other
+                )
             if (failure := requests.failure_after_stop(error)) is None:
                 return self._stopped()
             error, is_undoing = failure
@@ -310,7 +312,7 @@ class HandlerCall:
             may_retry = bool(self.stored_steps) if requests is None else requests.may_reach_stop
             if isinstance(error, _StopMissed) or not may_retry:
                 return self.end() if requests is not None and requests.move_stop() else self._stopped()
-        return self._failed(error)._replace(is_undoing=is_undoing)
+        return self.result_of_failure(error)._replace(is_undoing=is_undoing)
 
     async def _await_last_steps(self, steps: Steps, error: Exception) -> None:
         """Apply rule 6."""
@@ -328,7 +330,8 @@ class HandlerCall:
     def _stopped(self) -> CallResult:
         return self.end(STOP_MESSAGE)._replace(is_stopped=True)
 
-    def _failed(self, error: BaseException) -> CallResult:
+    def result_of_failure(self, error: BaseException) -> CallResult:
+        """End the call, whose current event has failed with this error."""
         if self._requests is not None and self._requests.must_restart and self._effect.claiming is not Claiming.NEVER:
             return self.end()
         is_outdated = self.is_outdated and not self.is_answered
@@ -350,15 +353,8 @@ class HandlerCall:
 
     def _finish_event(self, state: State) -> bool:
         """Add the current event to the next commit, and return whether that commit should take no further event (rule 5)."""
-        limits, timers = self.limits, self.timers
-        state_bytes = len(state) if type(state) is bytes else commit_bytes_of(state, limits)
-        size = state_bytes + self.sends_bytes + (timers.commit_bytes if timers.is_used else 0)
-        sends = len(self._done_sends) + len(self.sends)
-        is_full = 2 * size > limits.commit_bytes_max or 2 * sends > limits.commit_sends_max
-        if is_full:
-            self._check_room(size, sends)
-            if 2 * state_bytes > limits.commit_bytes_max:
-                self._warn_of_size(state)
+        timers = self.timers
+        is_full = self.check_size(state, self.sends_bytes + (timers.commit_bytes if timers.is_used else 0))
         self.cursor = self.event.seq or self.cursor
         self._done_state = state
         self._done_forgets = self.forgets
@@ -369,6 +365,18 @@ class HandlerCall:
         if timers.is_used:
             timers.finish_event()
         return (is_full and self.sends_bytes > 0) or self.forgets
+
+    def check_size(self, state: State, other_bytes: int) -> bool:
+        """Return whether a commit with this state would be half full. Raises `MessageTooLarge`."""
+        limits = self.limits
+        state_bytes = len(state) if type(state) is bytes else commit_bytes_of(state, limits)
+        size, sends = state_bytes + other_bytes, len(self._done_sends) + len(self.sends)
+        is_full = 2 * size > limits.commit_bytes_max or 2 * sends > limits.commit_sends_max
+        if is_full:
+            self._check_room(size, sends)
+            if 2 * state_bytes > limits.commit_bytes_max:
+                self._warn_of_size(state)
+        return is_full
 
     def _warn_of_size(self, state: State) -> None:
         handler = self.handled.handler

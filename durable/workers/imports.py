@@ -30,7 +30,10 @@ IMPORTED: Final = "its calls were imported"
 
 def pause_before(runs: Sequence[PendingRun], cursor: int, now_us: int) -> Parked | None:
     """Return the pause of an actor whose first calls are `runs`, after the seq `cursor`, or None if they may run (rule 1)."""
-    if not any(is_imported_id(run.sender_id) if cursor else run.sender_id.endswith(IMPORTED_ID) for run in runs):
+    for run in runs:
+        if is_imported_id(run.sender_id) if cursor else run.sender_id.endswith(IMPORTED_ID):
+            break
+    else:
         return None
     if cursor:
         reason = f"{IMPORTED} without those up to seq {cursor}, so resuming it may build a wrong state"

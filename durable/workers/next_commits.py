@@ -31,27 +31,19 @@ def commit_after(last: HandlerCommit, result: CallResult, state: bytes, number: 
     if result.forgets:
         last = last._replace(results={})
     results, archive = last.next_results(result.results, number) if result.results or last.archive else ({}, ())
-    commit = _new_commit(
-        HandlerCommit,
-        cursor,
-        state,
-        timers,
-        last.alarm_us,
-        steps,
-        steps_timer,
-        (),
-        last.identity,
-        last.next_n,
-        results=results,
-        archive=archive,
-        trail=trail,
-        cancelled=last.cancelled,
-        logs=(last.logs or NO_LOGS)._replace(new_entries=result.journal) if result.journal else last.logs,
-    )
+    sends = headers = ()
+    parked = claim = None
+    # Keyword arguments would double the time of this constructor.
+    first = cursor, state, timers, last.alarm_us, steps, steps_timer, sends, last.identity, last.next_n, parked, claim
+    commit = _new_commit(HandlerCommit, *first, results, archive, trail, headers)
+    if last.cancelled or last.logs is not None or result.journal:
+        logs = (last.logs or NO_LOGS)._replace(new_entries=result.journal) if result.journal else last.logs
+        commit = commit._replace(cancelled=last.cancelled, logs=logs)
     if steps:
         omitted, seqs = listed_seqs(last.call_seqs)
         call_seqs = [-result.seqs_logged, *seqs[result.seqs_logged - omitted :]] if result.seqs_logged else last.call_seqs
-        commit = commit._replace(call_seqs=call_seqs).awaiting(result.sends, result.awaited_positions, number)
+        if call_seqs or result.awaited_positions:
+            commit = commit._replace(call_seqs=call_seqs).awaiting(result.sends, result.awaited_positions, number)
     if result.waits is not None or last.signals or last.taken:
         commit = with_signals(commit, last, result.waits)
     if result.forgets:

@@ -118,6 +118,7 @@ from trilogue.durable.workers.permits import Permits
 from trilogue.durable.workers.read_only_calls import ReadOnlyServer
 from trilogue.durable.workers.recovery import recover
 from trilogue.durable.workers.sends import OnWritten, Sends
+from trilogue.durable.workers.simple_calls import run_if_simple
 from trilogue.durable.workers.slots import Slots
 from trilogue.durable.workers.state_loader import StateLoader
 from trilogue.durable.workers.turns import BRIEF_COMMIT_BYTES_MAX, SHARED_TURN_MS, PartitionTurns
@@ -364,6 +365,7 @@ class _PartitionWorker:
         self._plain_handled: HandledSession | None = None  # The session whose non-async handler is running.
         self._effects: deque[Effect] = deque()
         self._later_calls: deque[CallHandlerEffect] = deque()  # Of sessions that are not prompt.
+        self._finished: list[tuple[HandledSession, CallResult]] = []  # The inline calls of this turn.
         self._sends = Sends(self._send, self._written)
         self._events = EventWriters(self, names)
         self._suspended = SuspendedList(access, names)
@@ -578,31 +580,39 @@ class _PartitionWorker:
             if type(effect) is CallHandlerEffect and not (effect.handled.is_prompt or is_free):
                 self._later_calls.append(effect)
             else:
-                self._do_with_consequences(effect)
+                self._do(effect)
                 if clock() - began_s > turns.turn_s:
                     turns.request(self._take_turn)
-                    return
+                    break
+        self._do_consequences()
 
     def _do_later_calls(self) -> None:
         while self._later_calls:
             effect = self._later_calls.popleft()
             if self._dispatcher.owns(effect.handled.session):
-                self._do_with_consequences(effect)
+                self._do(effect)
             else:
                 self._now().call_reported(effect.handled, None)
             if self._turns.is_over:
-                return
+                break
+        self._do_consequences()
 
-    def _do_with_consequences(self, effect: Effect) -> None:
-        """Execute an effect, and then the effects that it causes, so that a call's commit leaves in the same turn."""
-        new = self._dispatcher.effects
-        self._do(effect)
-        while new:
-            effect = new.pop(0)
-            if type(effect) is CallHandlerEffect:
-                self._later_calls.append(effect)
-            else:
-                self._do(effect)
+    def _do_consequences(self) -> None:
+        """Report the turn's inline calls, and execute the effects of that, so that their commits leave in the same turn.
+
+        One short loop for each stage is much faster than one long loop, which exceeds the processor's caches.
+        """
+        dispatcher, finished = self._dispatcher, self._finished
+        for handled, result in finished:
+            self._report(dispatcher, handled, result)
+        finished.clear()
+        while new := dispatcher.effects[:]:
+            dispatcher.effects.clear()
+            for effect in new:
+                if type(effect) is CallHandlerEffect:
+                    self._later_calls.append(effect)
+                else:
+                    self._do(effect)
 
     def _do(self, effect: Effect) -> None:
         if isinstance(effect, WriteCommitEffect):
@@ -650,7 +660,7 @@ class _PartitionWorker:
 
     def _write_commit(self, write: WriteCommitEffect) -> None:
         access, session = self._access, write.handled.name
-        if self.is_divided:
+        if self._routes.layout is not access.layout and self.is_divided:
             access, names = self._partition_of(write.handled.session)
             session = names.renamed(session)
         access.writes.post(access.log, session, WRITER, write.number, [write.body], partial(self._written, write))
@@ -838,15 +848,20 @@ class _PartitionWorker:
 
     def _call_at_once(self, effect: CallHandlerEffect) -> None:
         """Run a non-async handler inline, because creating a task would cost as much as all other work for the commit."""
-        began_s, self._plain_handled = self._loop.time(), effect.handled
-        self._worker.inline_session = effect.handled.session
-        try:
-            copy_context().run(self.new_call(effect).run().send, None)
-        except StopIteration as end:
-            self._plain_handled = self._worker.inline_session = None
-            self._report(self._dispatcher, effect.handled, end.value)
+        handled = self._plain_handled = effect.handled
+        began_s, variables = self._loop.time(), copy_context()
+        self._worker.inline_session = handled.session
+        if (result := variables.run(run_if_simple, effect, self)) is not None:
+            self._turns.is_shared(handled.party_key)
         else:
-            violated("the call of a non-async handler was suspended")
+            try:
+                variables.run(self.new_call(effect).run().send, None)
+            except StopIteration as end:
+                result = end.value
+            else:
+                violated("the call of a non-async handler was suspended")
+        self._plain_handled = self._worker.inline_session = None
+        self._finished.append((handled, result))
         if (took_s := self._loop.time() - began_s) > self.limits.feed_tick_ms / 1000:
             text = f"the handler of session {effect.handled.session!r} has blocked its worker for {took_s:.1f} s"
             self.warn("slow", f"{text}: make the handler async, and do slow work in ctx.once")

@@ -117,7 +117,9 @@ BUGS = {
     ),
     "a claim never expires": Bug(40, dispatcher, "watch_claim", "expired=handled.number", ""),
     "a changed commit is not loaded": Bug(10, Dispatcher, "checked", "self._supersede(handled)", "pass"),
-    "deaths are not counted": Bug(77, Dispatcher, "_take_result", "deaths_of(handled, last) if result.is_claim else result.deaths", "0"),
+    "deaths are not counted": Bug(
+        77, Dispatcher, "_take_result", "deaths_of(handled, last) if result.is_claim else result.deaths", "0"
+    ),
     "suspect messages share a call": Bug(13, dispatcher, "guarded", "1 if is_suspect else ", ""),
     "a careful worker does not claim": Bug(13, dispatcher, "guarded", "is_suspect and not is_careful", "is_suspect"),
     "a hung call is not cancelled": Bug(

@@ -36,7 +36,7 @@ from trilogue.durable.replay.replay_order import QUIET_ITERATIONS, BranchRequest
 from trilogue.durable.replay.stopping import Stop
 
 CHAIN_CALLS_MAX: Final = 64
-WOKEN_BRANCHES_MAX: Final = 16  # In one iteration of the event loop.
+WOKEN_BRANCHES_MAX: Final = 48  # In one iteration of the event loop.
 ORPHANED_CALLS_MAX: Final = 32  # A failure that leaves more calls running gives a warning.
 INLINE_OUTCOMES_BYTES_MAX: Final = 64 * 1024  # While the journal must stay in the commit, it omits outcomes beyond this size.
 CALL_SEQ_BYTES: Final = 24  # An entry of a commit's `call_seqs`, without its session.

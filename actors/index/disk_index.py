@@ -39,10 +39,10 @@ from __future__ import annotations
 import contextlib
 import os
 import sqlite3
-from array import array
+from bisect import bisect_left
 from collections.abc import Generator, Iterable, Iterator
 from heapq import merge
-from itertools import groupby, islice
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -58,13 +58,14 @@ from trilogue.actors.index.entries import (
     RecordLocation,
     sender_crc,
     seq_at,
+    unpack_entry,
 )
 from trilogue.actors.index.filters import Filter, SegmentFilter, candidate_segments
 from trilogue.actors.index.folds import FORMAT_WITH_FOLDS, DiskFolds
 from trilogue.actors.index.recent import Recent, RecentSession
+from trilogue.actors.index.rows import SLICE_ROWS, crc_of, insert, transaction
 from trilogue.actors.index.rows import DiskIndexDamaged as DiskIndexDamaged
 from trilogue.actors.index.rows import Job as Job
-from trilogue.actors.index.rows import crc_of, transaction
 from trilogue.actors.protocol.errors import NewerFormat
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey
 from trilogue.actors.protocol.format.records import NO_PROPERTIES, Properties
@@ -81,6 +82,7 @@ PAGE_BYTES: Final = 8192
 CACHE_KIB: Final = 8192
 PART_ENTRIES: Final = 40
 """The number of index entries per row of the table `parts`: as many as fit in one SQLite page together with the row's key."""
+
 
 _SCHEMA: Final = (
     "CREATE TABLE identity (mark TEXT NOT NULL) STRICT",
@@ -185,7 +187,6 @@ _REVISED_BETWEEN: Final = _NAMES_BETWEEN.replace("parts", "properties")
 NAME_ROWS_FIRST = 16
 NAME_ROWS_MAX = 1024
 LEVELS_MAX: Final = 3
-SLICE_ROWS: Final = 128
 MERGE_ROWS: Final = 1024
 SORTED_AT_ONCE: Final = 1024
 FREE_SHARE: Final = 4
@@ -199,9 +200,6 @@ _TABLES: Final = {
     "trims": "session, before, crc",
     "properties": "session, revision, says, crc",
     "edits": "session, seq, erases, revision, frame, start, size, record_crc, crc",
-}
-_INSERTS: Final = {
-    table: f"INSERT INTO {table} VALUES (?{', ?' * (columns.count(',') + 1)})" for table, columns in _TABLES.items()
 }
 
 
@@ -307,7 +305,9 @@ class DiskIndex:
     def segments_with(self, partition: int, session: str) -> list[int]:
         """Return the ids of the segments that hold the session, oldest first. Rare false positives are possible."""
         upto, filters = self._filtered.get(partition) or self._filtered.setdefault(partition, self._filters_of(partition))
-        older = [id_ for (id_,) in self.database.execute(_SEGMENTS_WITH, (partition, session, upto))] if upto else []
+        if not upto:
+            return candidate_segments(filters, session) if filters else []
+        older = [id_ for (id_,) in self.database.execute(_SEGMENTS_WITH, (partition, session, upto))]
         return older + candidate_segments(filters, session)
 
     def _filters_of(self, partition: int) -> tuple[int, list[SegmentFilter]]:
@@ -678,8 +678,7 @@ class DiskIndexWriter:
 
     def _insert(self, table: str, rows: Iterator[tuple[Any, ...]]) -> Job:
         while some := list(islice(rows, SLICE_ROWS)):
-            with transaction(self._database):
-                self._database.executemany(_INSERTS[table], some)
+            insert(self._database, f"INSERT INTO {table}", some)
             yield
 
     def _copy(self, table: str, old: list[int], new: int, after: str, only: str) -> str | None:
@@ -744,33 +743,36 @@ def _list(ids: Iterable[int]) -> str:
 
 def _part_rows(segment: int, session: str, entry: RecentSession) -> Iterator[tuple[Any, ...]]:
     entries = entry.entries
-    whole = entry.part
-    for first in range(0, len(whole), PART_ENTRIES):
-        start, end = first * ENTRY_BYTES, (first + PART_ENTRIES) * ENTRY_BYTES
-        some = bytes(entries[start:end])
+    for start in range(0, len(entries), PART_ENTRIES * ENTRY_BYTES):
+        end = start + PART_ENTRIES * ENTRY_BYTES
+        some = entries[start:end]  # SQLite binds a bytearray faster than bytes.
         if end < len(entries):
             last_seq = seq_at(entries, end) - 1
         else:
             last_seq = entry.last_seq
-            some = some + entry.last_stored_at_us.to_bytes(8, "little", signed=True)
-        head = whole.place(first)
-        key = session, head.first_seq, head.at, last_seq
-        yield (segment, *key, some, part_crc(*key, some))
+            some += entry.last_stored_at_us.to_bytes(8, "little", signed=True)
+        first_seq, _, frame_index, offset, _, _, _ = unpack_entry(some)
+        at = frame_index << POSITION_BITS | offset
+        yield segment, session, first_seq, at, last_seq, some, part_crc(session, first_seq, at, last_seq, some)
 
 
 def _sender_rows(segment: int, session: str, entry: RecentSession) -> Iterator[tuple[Any, ...]]:
-    whole = entry.part
+    """Yield one row for each sender in each row of `parts`."""
+    entries = entry.entries
     for sender_id, own in entry.senders.items():
-        if len(whole) <= PART_ENTRIES:  # This fast path handles most sessions, in a third of the time.
-            groups = [(0, own)]
-        else:
-            groups = [(number, array("I", group)) for number, group in groupby(own, lambda k: k // PART_ENTRIES)]
-        for number, numbers in groups:
-            first = whole.place(numbers[0])
-            head = whole.place(number * PART_ENTRIES)
-            last_n = first.last_n if len(numbers) == 1 else whole.place(numbers[-1]).last_n
-            row = sender_id, first.first_n, last_n, head.first_seq, head.at
-            yield (segment, session, *row, crc_of(session, *row))
+        done = 0
+        while done < len(own):
+            first = own[done]
+            head = first - first % PART_ENTRIES
+            done = bisect_left(own, head + PART_ENTRIES, done)
+            end = (own[done - 1] + 1) * ENTRY_BYTES
+            first_seq, first_n, frame_index, offset, _, _, _ = unpack_entry(entries, head * ENTRY_BYTES)
+            if first != head:
+                _, first_n, _, _, _, _, _ = unpack_entry(entries, first * ENTRY_BYTES)
+            seq, n, _, _, _, _, _ = unpack_entry(entries, end - ENTRY_BYTES)
+            messages = (seq_at(entries, end) if end < len(entries) else entry.last_seq + 1) - seq
+            row = session, sender_id, first_n, n + (messages or 1) - 1, first_seq, frame_index << POSITION_BITS | offset
+            yield (segment, *row, crc_of(*row))
 
 
 def _key_rows(segment: int, session: str, entry: RecentSession) -> Iterator[tuple[Any, ...]]:
@@ -778,7 +780,7 @@ def _key_rows(segment: int, session: str, entry: RecentSession) -> Iterator[tupl
         yield (segment, session, key, seq, stored_at_us, digest, crc_of(session, key, seq, stored_at_us, digest))
 
 
-def part_crc(session: str, first_seq: int, at: int, last_seq: int, entries: bytes) -> int:
+def part_crc(session: str, first_seq: int, at: int, last_seq: int, entries: bytes | bytearray) -> int:
     """Return the CRC of a row of the table `parts`."""
     return crc32(entries, crc_of(session, first_seq, at, last_seq))
 

@@ -28,6 +28,7 @@ _new = tuple.__new__
 
 pack_entry = _ENTRY.pack
 """Pack (first_seq, first_n, frame_index, offset, size, crc, sender) into bytes."""
+unpack_entry = _ENTRY.unpack_from
 
 
 class RecordLocation(NamedTuple):
@@ -134,9 +135,14 @@ class IndexPart(NamedTuple):
         """Return the frame of each entry whose first seq is at least `first` and below `before`."""
         return [frame_index for seq, _, frame_index, *_ in _ENTRY.iter_unpack(self.entries) if first <= seq < before]
 
-    def places(self) -> Iterator[RecordLocation]:
-        """Unpack all entries."""
-        return map(self.place, range(len(self)))
+    def places(self, first: int = 0) -> Iterator[RecordLocation]:
+        """Unpack the entries from number `first` on."""
+        fields = _ENTRY.unpack_from(self.entries, first * ENTRY_BYTES)
+        for at in range((first + 1) * ENTRY_BYTES, len(self.entries), ENTRY_BYTES):
+            following = _ENTRY.unpack_from(self.entries, at)
+            yield _new(RecordLocation, (*fields, following[_FIRST_SEQ_FIELD] - fields[_FIRST_SEQ_FIELD]))
+            fields = following
+        yield _new(RecordLocation, (*fields, self.last_seq + 1 - fields[_FIRST_SEQ_FIELD]))
 
 
 def seq_at(entries: bytes | bytearray, at: int) -> int:

@@ -139,8 +139,10 @@ class PartitionIndex:
 
     def _in_memory(self, session: str) -> list[RecentSession]:
         """Return the session's entries that are not on disk yet, oldest first."""
-        found = [self.leaving.sessions.get(session)] if self.leaving is not None else []
-        return [entry for entry in (*found, self.recent.sessions.get(session)) if entry is not None]
+        found = [entry] if (entry := self.recent.sessions.get(session)) is not None else []
+        if self.leaving is not None and (entry := self.leaving.sessions.get(session)) is not None:
+            found.insert(0, entry)
+        return found
 
     def _last_seq(self, session: str) -> int:
         for entry in reversed(self._in_memory(session)):
@@ -156,17 +158,28 @@ class PartitionIndex:
         for session, senders, keys in asked:
             if size >= bytes_max:
                 break
-            state = self._state(session, senders, keys, senders_max)
+            segments = self._disk_index.segments_with(self.partition, session)
+            if not segments and self._is_unknown(session):
+                found.append([0, {}, True, {}, bool(keys)])
+                size += STATE_ITEM_BYTES
+                continue
+            state = self._state(segments, session, senders, keys, senders_max)
             found.append(state)
             _, last_n, _, known_keys, *_ = state
             size += STATE_ITEM_BYTES + sum(STATE_ITEM_BYTES + 4 * len(sender_id) for sender_id in last_n)
             size += sum(KEY_ITEM_BYTES + 4 * len(key) for key in known_keys)
         return [self.recent.last_stored_at_us, self.upto, found, self.recent.jumps]
 
-    def _state(self, session: str, asked: list[str], keys: list[str], senders_max: int) -> list[Any]:
+    def _is_unknown(self, session: str) -> bool:
+        """Return True only if a session that no index segment has is not in memory either, and has no fold."""
+        old, new = self.leaving or self.recent, self.recent
+        if session in new.sessions or session in old.sessions or session in new.properties or session in old.properties:
+            return False
+        return not self.has_folds or self.folds.newest(session) is None
+
+    def _state(self, segments: list[int], session: str, asked: list[str], keys: list[str], senders_max: int) -> list[Any]:
         disk_index = self._disk_index
         memory = self._in_memory(session)
-        segments = disk_index.segments_with(self.partition, session)
         last_n = disk_index.senders(segments, session, senders_max + 1)
         for entry in memory:
             last_n.update((sender_id, entry.last_n(sender_id)) for sender_id in islice(entry.senders, senders_max + 1))
@@ -392,8 +405,7 @@ class PartitionIndex:
         for part in self._parts_from(session, seq, segments):
             if part.last_seq < seq:
                 continue
-            for k in range(part.from_seq(seq), len(part)):
-                location = part.place(k)
+            for location in part.places(part.from_seq(seq)):
                 if not location.messages or location.first_seq + location.messages <= seq:
                     continue
                 if location.first_seq > seq and location.first_seq > self.trimmed(session):
@@ -405,7 +417,7 @@ class PartitionIndex:
         """Yield the locations of the session's numbered records, including skips, from a few before the seq `seq` on."""
         for part in self._parts_from(session, seq - 1, None):
             if part.last_seq >= seq - 1:
-                yield from map(part.place, range(part.from_seq(seq - 1), len(part)))
+                yield from part.places(part.from_seq(seq - 1))
 
     def _parts_from(self, session: str, seq: int, segments: list[int] | None) -> Iterator[IndexPart]:
         memory = self._in_memory(session)
@@ -582,8 +594,8 @@ class PartitionIndex:
 
     def trimmed(self, session: str) -> int:
         """Return the seq below which TRIM records have removed the session's messages."""
-        memory = (recent.trims.get(session, 0) for recent in (self.leaving, self.recent) if recent is not None)
-        return max(self._disk_index.trimmed(self.partition, session), *memory)
+        old, new = self.leaving or self.recent, self.recent
+        return max(self._disk_index.trimmed(self.partition, session), old.trims.get(session, 0), new.trims.get(session, 0))
 
     def removed(self, session: str, watermarks: Watermarks | None = None) -> tuple[int, int]:
         """Return (seq, frame index), which together say which of the session's messages are removed.

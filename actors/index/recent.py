@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -51,7 +51,8 @@ from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.timing.log_clock import Times
 
 # Memory per indexed item, measured with tracemalloc on CPython 3.11, using names of 20 and 40 characters.
-SESSION_BYTES = 470
+SESSION_BYTES = 330
+SENDERS_BYTES = 280  # Added when a session gets its second sender.
 SENDER_BYTES = 140
 RECORD_BYTES = ENTRY_BYTES + 8
 KEY_BYTES = 330
@@ -83,16 +84,38 @@ class TrimOrEdit(NamedTuple):
 
 
 class RecentSession:
-    """One session's index entries in log order, and a map from each sender to the positions of its entries."""
+    """One session's index entries in log order, and their senders."""
 
-    __slots__ = ("entries", "keys", "last_seq", "last_stored_at_us", "senders")
+    __slots__ = ("_positions", "entries", "keys", "last_seq", "last_stored_at_us", "only_sender")
 
-    def __init__(self, last_seq: int) -> None:
+    def __init__(self, last_seq: int, sender_id: str) -> None:
         self.last_seq = last_seq
         self.last_stored_at_us = 0
         self.entries = bytearray()
-        self.senders: dict[str, array[int]] = {}
+        self.only_sender: str | None = sender_id  # Most sessions have one sender, and need no `_positions`.
+        self._positions: dict[str, array[int]]
         self.keys: dict[str, KnownKey] | None = None  # Idempotency keys, or None until the first one is added.
+
+    @property
+    def senders(self) -> Mapping[str, Sequence[int]]:
+        """The positions of each sender's entries."""
+        if self.only_sender is None:
+            return self._positions
+        return {self.only_sender: range(len(self.entries) // ENTRY_BYTES)}
+
+    def note_sender(self, sender_id: str) -> int:
+        """Note the sender of the next entry, who is not `only_sender`. Return the additional memory in bytes."""
+        size = 0
+        count = len(self.entries) // ENTRY_BYTES
+        if self.only_sender is not None:
+            self._positions = {self.only_sender: array("I", range(count))}
+            self.only_sender = None
+            size = SENDERS_BYTES
+        if (own := self._positions.get(sender_id)) is None:
+            own = self._positions[sender_id] = array("I")
+            size += SENDER_BYTES
+        own.append(count)
+        return size
 
     def note_keys(self, first_seq: int, stored_at_us: int, keyed: Iterable[tuple[int, str, bytes]]) -> int:
         """Add a run's keys, each given as (message offset, key, digest). Return the additional memory in bytes."""
@@ -193,22 +216,21 @@ class Recent:
     def take(self, frame: bytes, last_seq_before: LastSeq, trimmed_before: TrimmedBefore) -> None:
         """Index the next frame. This is the index's hot path, so plain message runs are not converted to records."""
         at = records_at(frame)
-        payload = payload_of_records(frame)
-        unpacker = msgpack.Unpacker(raw=False, max_buffer_size=len(frame), read_size=len(frame))
-        unpacker.feed(payload)
+        unpacker = msgpack.Unpacker(max_buffer_size=len(frame), read_size=len(frame))
+        unpacker.feed(payload_of_records(frame))
         unpack = unpacker.unpack
         tell = unpacker.tell
         sessions = self.sessions
-        sender_crcs = self._sender_crcs
+        shared_id, id_crc = "", 0  # The previous record's sender. The CRC of "" is 0.
         frame_index = self.upto + 1
         size = 0
         count = unpacker.read_array_header()
         compacted = is_compacted(frame)
-        end = tell()
+        end = at + tell()
         for _ in range(count):
             item = unpack()
-            start, end = end, tell()
-            crc = crc32(payload[start:end])
+            start, end = end, at + tell()
+            crc = crc32(frame[start:end])
             if is_plain_run(item):
                 _, session, sender_id, first_n, first_seq, stored_at_us, _, bodies = item
                 messages = len(bodies)
@@ -219,7 +241,7 @@ class Recent:
             elif isinstance(record, Unnumbered):
                 self.last_stored_at_us = max(record.stored_at_us, self.last_stored_at_us)
                 compacted = compacted or isinstance(record, Inherited)  # The parent's frame may have been compacted.
-                size += self._take_unnumbered(record, (at + start, end - start, crc), trimmed_before)
+                size += self._take_unnumbered(record, (start, end - start, crc), trimmed_before)
                 continue
             elif isinstance(record, TrimmedRun):
                 _, session, sender_id, first_n, first_seq, stored_at_us, messages, _ = record
@@ -233,28 +255,23 @@ class Recent:
                 first_seq = (known.last_seq if known is not None else last_seq_before(session)) + 1
             if stored_at_us > self.last_stored_at_us:
                 self.last_stored_at_us = stored_at_us
+            if sender_id != shared_id:
+                shared_id, id_crc = self._sender_crcs.get(sender_id) or self._new_sender(sender_id)
             entry = sessions.get(session)
             if entry is None:
                 last_seq = 0 if self._is_first else first_seq - 1
                 if self.whole_from >= frame_index:  # Look for a gap.
                     last_seq = last_seq_before(session)
-                entry = sessions[session] = RecentSession(last_seq)
+                entry = sessions[session] = RecentSession(last_seq, shared_id)
                 size += SESSION_BYTES + 2 * len(session)
             if first_seq != entry.last_seq + 1:
-                entry = self._after_gap(session, first_seq, entry.last_seq)
+                entry = self._after_gap(session, shared_id, first_seq, entry.last_seq)
             if messages:
                 entry.last_seq += messages
                 entry.last_stored_at_us = stored_at_us
-            sender = sender_crcs.get(sender_id)
-            if sender is None:
-                sender = sender_crcs[sender_id] = sender_id, sender_crc(sender_id)
-            shared_id, id_crc = sender  # All sessions share one copy of the id.
-            own = entry.senders.get(sender_id)
-            if own is None:
-                own = entry.senders[shared_id] = array("I")
-                size += SENDER_BYTES
-            own.append(len(entry.entries) // ENTRY_BYTES)
-            entry.entries += pack_entry(first_seq, first_n, frame_index, at + start, end - start, crc, id_crc)
+            if entry.only_sender is not shared_id:
+                size += entry.note_sender(shared_id)
+            entry.entries += pack_entry(first_seq, first_n, frame_index, start, end - start, crc, id_crc)
             size += RECORD_BYTES
             if item[KIND] != RUN or compacted:
                 size += self._take_keys_and_erasures(entry, record or Run(*item), item, first_seq, compacted=compacted)
@@ -262,12 +279,16 @@ class Recent:
         self.frame_crc = int.from_bytes(frame[at - 4 : at], "little")
         self.size_bytes += size
 
-    def _after_gap(self, session: str, first_seq: int, last_seq: int) -> RecentSession:
+    def _new_sender(self, sender_id: str) -> tuple[str, int]:
+        """Return the copy of the id that all sessions share, and its CRC."""
+        return self._sender_crcs.setdefault(sender_id, (sender_id, sender_crc(sender_id)))
+
+    def _after_gap(self, session: str, sender_id: str, first_seq: int, last_seq: int) -> RecentSession:
         """Begin a session again after removed records (rule 2). The fold that covers them also covers its earlier entries."""
         if first_seq <= last_seq or not self.whole_from:
             violated("session {!r} has a gap at seq {}", session, first_seq)
         self.size_bytes += self._raise_trim(session, first_seq)
-        entry = self.sessions[session] = RecentSession(first_seq - 1)
+        entry = self.sessions[session] = RecentSession(first_seq - 1, sender_id)
         return entry
 
     def _raise_trim(self, session: str, before: int) -> int:

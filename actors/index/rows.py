@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import sqlite3
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Iterator, Sequence
+from itertools import chain
+from typing import Any, Final
 
 from zlib_ng.zlib_ng import crc32
+
+SLICE_ROWS: Final = 128
 
 Job = Iterator[None]
 """A long task, written as a generator so that the thread can do other work at each `yield`."""
@@ -20,6 +23,17 @@ class DiskIndexDamaged(Exception):
 def crc_of(*values: Any) -> int:
     """Return the CRC of a row with these values."""
     return crc32(repr(values).encode())
+
+
+def insert(database: sqlite3.Connection, verb: str, rows: Sequence[tuple[Any, ...]]) -> None:
+    """Write the rows with statements that begin with `verb`, such as `INSERT INTO parts`.
+
+    `executemany` would release the GIL for each row, and wait to get it back whenever another thread is busy.
+    """
+    for first in range(0, len(rows), SLICE_ROWS):
+        some = rows[first : first + SLICE_ROWS]
+        values = ", ".join([f"(?{', ?' * (len(some[0]) - 1)})"] * len(some))
+        database.execute(f"{verb} VALUES {values}", [*chain.from_iterable(some)])
 
 
 @contextlib.contextmanager

@@ -627,8 +627,12 @@ def _are_strings(items: Any) -> bool:
 def _parse_state_query(item: Any) -> SessionStateQuery:
     """Parse one item of a STATES request. Raises `ProtocolError` if it is malformed."""
     # Avoid `match`: it would cost the event loop 3 µs for each of thousands of items.
-    if type(item) is list and [*map(type, item)] == [str, list, list]:
-        query = SessionStateQuery._make(item)
-        if {*map(type, query.senders + query.keys)} <= {str}:
-            return query
+    if type(item) is list and len(item) == len(SessionStateQuery._fields):
+        session, senders, keys = item
+        if type(session) is str and type(senders) is type(keys) is list:
+            for name in senders + keys:
+                if type(name) is not str:
+                    break
+            else:
+                return tuple.__new__(SessionStateQuery, item)
     raise ProtocolError("an item of a STATES request has an unknown shape")

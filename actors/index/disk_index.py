@@ -53,7 +53,6 @@ from trilogue.actors.index.entries import (
     ENTRY_BYTES,
     POSITION_BITS,
     EditEntry,
-    FoldEntry,
     IndexPart,
     RecordLocation,
     sender_crc,
@@ -61,7 +60,7 @@ from trilogue.actors.index.entries import (
     unpack_entry,
 )
 from trilogue.actors.index.filters import Filter, SegmentFilter, candidate_segments
-from trilogue.actors.index.folds import FORMAT_WITH_FOLDS, DiskFolds
+from trilogue.actors.index.folds import FORMAT_WITH_FOLDS, CountedFold, DiskFolds
 from trilogue.actors.index.recent import Recent, RecentSession
 from trilogue.actors.index.rows import SLICE_ROWS, crc_of, insert, transaction
 from trilogue.actors.index.rows import DiskIndexDamaged as DiskIndexDamaged
@@ -560,6 +559,7 @@ class DiskIndexWriter:
         there = {id for table in _TABLES for id in self._ids_in(table)}
         self._garbage = there - {segment.id for segment in disk_index.segments}
         self._has_swept = True  # Rows were deleted, so the file may have free pages.
+        self._merged: Segment | None = None  # The target of the latest merge.
         self._next_id = max((0, *there, *(segment.id for segment in disk_index.segments))) + 1
 
     def _ids_in(self, table: str) -> Iterator[int]:
@@ -614,7 +614,7 @@ class DiskIndexWriter:
         return None
 
     def _merge(self, old: list[Segment]) -> Job:
-        new = old[-1]._replace(id=self._new_id(), level=old[0].level + 1)
+        new = self._merged = old[-1]._replace(id=self._new_id(), level=old[0].level + 1)
         keys_over_us = expiry_cutoff_us(new.jumps, new.last_stored_at_us, wall_us(), self._key_honoured_us)
         for table in _TABLES:
             after: str | None = ""
@@ -664,10 +664,11 @@ class DiskIndexWriter:
             self._disk_index.folds.forget(partition)
         self._take_out(gone)
 
-    def purge(self, partition: int, session: str, fold: FoldEntry, journal_segments: set[int]) -> None:
-        """Delete the entries that a pending fold covers."""
-        segments = [segment.id for segment in self._disk_index.segments if segment.partition == partition]
-        self._disk_index.folds.purge(partition, session, fold, segments, journal_segments)
+    def purge(self, partition: int, folds: list[CountedFold]) -> None:
+        """Delete the entries that pending folds cover, also from what a running merge has copied."""
+        disk_index = self._disk_index
+        segments = [one.id for one in (*disk_index.segments, self._merged) if one is not None and one.partition == partition]
+        disk_index.folds.purge(partition, folds, segments, [table for table in _TABLES if disk_index.filled(table, partition)])
         self._has_swept = True
 
     def note_counted(self, values: bytes) -> None:

@@ -133,7 +133,7 @@ class IndexPart(NamedTuple):
 
     def frames_between(self, first: int, before: int) -> list[int]:
         """Return the frame of each entry whose first seq is at least `first` and below `before`."""
-        return [frame_index for seq, _, frame_index, *_ in _ENTRY.iter_unpack(self.entries) if first <= seq < before]
+        return [frame_index for seq, _, frame_index, _, _, _, _ in _ENTRY.iter_unpack(self.entries) if first <= seq < before]
 
     def places(self, first: int = 0) -> Iterator[RecordLocation]:
         """Unpack the entries from number `first` on."""

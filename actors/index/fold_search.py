@@ -48,6 +48,8 @@ class FoldSearch:
         is_closed: Callable[[int], bool],
         has_time: Callable[[], bool],
     ) -> None:
+        self.sessions = 0  # How many sessions it has examined.
+        self.records = 0  # How many records it has folded.
         self._index = index
         self._read = read
         self._keys_upto = keys_upto
@@ -59,6 +61,7 @@ class FoldSearch:
         folds: list[Fold] = []
         size_bytes = 0
         for session in self._names(start):
+            self.sessions += 1
             fold, has_more = self._fold(session)
             if fold is not None:
                 folds.append(fold)
@@ -94,6 +97,7 @@ class FoldSearch:
                 return None, False
             fold = extended
             numbers = earlier
+        self.records += len(dead)
         stays = self._add(numbers, session, dead)
         fold = fold._replace(upto_frame=stays.frame_index - 1, before=stays.first_seq, packed=numbers.packed(), stored_at_us=0)
         return fold, has_more or stays is not dead[-1]
@@ -113,7 +117,8 @@ class FoldSearch:
             if (first_seq := first_seq + location.messages) > first_available:
                 break
             records.append(location)
-            if _may_stay(records, len(records) - 1):
+            is_first_run = location.messages and len(records) > 1 and records[-2].frame_index < location.frame_index
+            if is_first_run or _may_stay(records, len(records) - 1):
                 count = len(records)
                 if count > RECORDS_AT_ONCE:
                     return records, True

@@ -14,16 +14,15 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterator, Sequence
-from typing import Any, Final
+from collections.abc import Collection, Iterator, Sequence
+from typing import Any, Final, NamedTuple
 
 from trilogue.actors.index.entries import FoldEntry
-from trilogue.actors.index.rows import DiskIndexDamaged, Job, crc_of, transaction
+from trilogue.actors.index.rows import SLICE_ROWS, DiskIndexDamaged, Job, crc_of, insert, transaction
 from trilogue.actors.protocol.format.folds import SenderRange
 from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES
 
 FORMAT_WITH_FOLDS: Final = 9
-SLICE_ROWS: Final = 128
 _SCHEMA: Final = (
     "CREATE TABLE folds (partition INTEGER NOT NULL, session TEXT NOT NULL, after_frame INTEGER NOT NULL,"
     " upto_frame INTEGER NOT NULL, before INTEGER NOT NULL, frame INTEGER NOT NULL, start INTEGER NOT NULL,"
@@ -51,13 +50,21 @@ _NUMBERS: Final = (
     f"{_SENDERS} AND sender_id = ?3 AND first_n <= ?5 AND first_n >= coalesce((SELECT max(first_n) FROM fold_senders"
     " WHERE partition = ?1 AND session = ?2 AND sender_id = ?3 AND first_n <= ?4), 0)"
 )
-_COVERED: Final = (
-    "DELETE FROM parts WHERE {} AND first_seq < :before AND last_seq < :before",
-    "DELETE FROM keys WHERE {} AND seq < :before",
-    "DELETE FROM trims WHERE {} AND before < :before",
-    "DELETE FROM edits WHERE {} AND frame <= :upto AND (NOT erases OR revision < 0)",
-    "DELETE FROM properties WHERE {0} AND revision < (SELECT max(revision) FROM properties WHERE {0})",
-)
+_COVERED: Final = {
+    "parts": "first_seq < :before AND last_seq < :before",
+    "keys": "seq < :before",
+    "trims": "before < :before",
+    "edits": "frame <= :upto AND (NOT erases OR revision < 0)",
+    "properties": "revision < (SELECT max(revision) FROM properties WHERE {own})",
+}
+
+
+class CountedFold(NamedTuple):
+    """A pending fold, and the journal segments that have the records which it covers."""
+
+    session: str
+    entry: FoldEntry
+    journal_segments: set[int]
 
 
 class DiskFolds:
@@ -134,48 +141,49 @@ class DiskFolds:
                 for statement in _SCHEMA:
                     self._database.execute(statement)
             self._has_tables = True
-        written = 0
-        while written < len(folds):
-            with transaction(self._database):
-                rows = 0
-                while written < len(folds) and rows < SLICE_ROWS:
-                    rows += self._write_one(partition, *folds[written])
-                    written += 1
-            self.partitions.add(partition)
-            yield
+        rows: list[tuple[Any, ...]] = []
+        senders: list[tuple[Any, ...]] = []
+        for number, (session, entry) in enumerate(folds, 1):
+            *values, _senders = entry
+            after = entry.after_frame
+            rows.append((partition, session, *values, crc_of(session, *values), 1))
+            senders += [(partition, session, *one, after, crc_of(session, *one, after)) for one in entry.senders]
+            if len(rows) + len(senders) >= SLICE_ROWS or number == len(folds):
+                with transaction(self._database):
+                    insert(self._database, "REPLACE INTO folds", rows)
+                    insert(self._database, "REPLACE INTO fold_senders", senders)
+                self.partitions.add(partition)
+                rows.clear()
+                senders.clear()
+                yield
 
-    def _write_one(self, partition: int, session: str, entry: FoldEntry) -> int:
-        *values, _senders = entry
-        row = partition, session, *values, crc_of(session, *values)
-        self._database.execute("REPLACE INTO folds VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, 1)", row)
-        rows = [
-            (partition, session, *one, entry.after_frame, crc_of(session, *one, entry.after_frame)) for one in entry.senders
-        ]
-        self._database.executemany("REPLACE INTO fold_senders VALUES (?, ?, ?, ?, ?, ?, ?)", rows)
-        return 1 + len(rows)
+    def purge(self, partition: int, folds: Sequence[CountedFold], segments: Sequence[int], tables: Collection[str]) -> None:
+        """Delete what pending folds cover in these index segments, and the folds that they supersede.
 
-    def purge(
-        self, partition: int, session: str, entry: FoldEntry, segments: Sequence[int], journal_segments: set[int]
-    ) -> None:
-        """Delete what a pending fold covers in these index segments, and the folds that it supersedes."""
+        `tables` are those in which the segments have any rows.
+        """
         execute = self._database.execute
-        ids = ", ".join(map(str, segments))
-        own = f"segment IN ({ids}) AND session = :session"
+        own = f"segment IN ({', '.join(map(str, segments))}) AND session = :session"
         its = "partition = :partition AND session = :session AND after_frame = :after"
-        values = {"partition": partition, "session": session, "before": entry.before}
-        values |= {"after": entry.after_frame, "upto": entry.upto_frame}
+        statements = [
+            *(f"DELETE FROM {one} WHERE {own} AND {_COVERED[one].format(own=own)}" for one in _COVERED if one in tables),
+            f"DELETE FROM folds WHERE {its} AND upto_frame < :upto",
+            f"UPDATE folds SET is_pending = 0 WHERE {its} AND upto_frame = :upto",
+        ]
+        # `fold_senders` describes the newest fold with this `after_frame`. An earlier one leaves the senders to that.
+        is_newest = f":upto = (SELECT max(upto_frame) FROM folds WHERE {its})"
+        senders = f"SELECT sender_id, last_n FROM fold_senders WHERE {its} AND {is_newest}"
+        covered = f"DELETE FROM senders WHERE {own} AND sender_id = :sender AND first_n <= :n AND last_n <= :n"
         with transaction(self._database):
-            remains = [(partition, session, one) for one in journal_segments]
-            self._database.executemany("INSERT OR IGNORE INTO fold_remains VALUES (?, ?, ?)", remains)
-            for statement in _COVERED:
-                execute(statement.format(own), values)
-            # `fold_senders` describes the newest fold with this `after_frame`. An earlier one leaves the senders to that.
-            if self.below(partition, session, (entry.after_frame + 1, 0)) == entry:
-                covered = f"DELETE FROM senders WHERE {own} AND sender_id = :sender AND first_n <= :n AND last_n <= :n"
-                for sender_id, last_n in execute(f"SELECT sender_id, last_n FROM fold_senders WHERE {its}", values).fetchall():
+            remains = [(partition, fold.session, one) for fold in folds for one in fold.journal_segments]
+            insert(self._database, "INSERT OR IGNORE INTO fold_remains", remains)
+            for session, entry, _ in folds:
+                values = {"partition": partition, "session": session, "before": entry.before}
+                values |= {"after": entry.after_frame, "upto": entry.upto_frame}
+                for sender_id, last_n in execute(senders, values).fetchall():
                     execute(covered, values | {"sender": sender_id, "n": last_n})
-            execute(f"DELETE FROM folds WHERE {its} AND upto_frame < :upto", values)
-            execute(f"UPDATE folds SET is_pending = 0 WHERE {its} AND upto_frame = :upto", values)
+                for statement in statements:
+                    execute(statement, values)
 
     def compacted(self, journal_segment: int) -> None:
         """Note that a journal segment has lost its covered records."""

@@ -12,6 +12,8 @@ Only `status` is thread-safe. Rules:
 5. The compactor counts how many bytes it could reclaim, and saves these counts in the index file. For each partition, it also
    saves the frame up to which it has counted. The saved counts are reused only if the journal still holds that frame, and the
    on-disk index does not extend past it. The trims in later frames are then reported to the compactor again.
+6. Folds free space only once they are flushed. So a busy store flushes an index with folds early, if its sessions have enough
+   entries to make that cheap.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import sqlite3
+from collections import Counter
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from time import monotonic
@@ -26,7 +29,7 @@ from time import monotonic
 import msgpack
 
 from trilogue.actors.index.disk_index import FILE, DiskIndex, DiskIndexDamaged, DiskIndexWriter, Job, remove
-from trilogue.actors.index.entries import FoldEntry
+from trilogue.actors.index.folds import CountedFold
 from trilogue.actors.index.partition import PartitionIndex, ReadFrame
 from trilogue.actors.protocol.format.watermarks import Watermarks
 from trilogue.actors.protocol.limits import Limits
@@ -40,6 +43,10 @@ CrcAt = Callable[[int, int], int | None]
 RETRY_S = 10.0
 IDLE_FLUSH_S = 60.0
 """An idle store writes new index entries to disk at this interval, however few there are."""
+EARLY_FLUSH_SHARE = 8
+EARLY_FLUSH_SESSION_BYTES_MIN = 1536
+"""Rule 6 applies from 1 / EARLY_FLUSH_SHARE of an index's memory on, if its average session takes this much."""
+OVERDUE_MERGES_MAX = 4
 
 
 class IndexManager:
@@ -151,12 +158,29 @@ class IndexManager:
         An idle store passes `rest=True`, so that nearly all in-memory entries are flushed.
         """
         while self._clock() < deadline:
-            if self._flush is not None or self._is_full() or (rest and self._is_worth_writing()):
+            if self._flush is not None or self._is_full() or self._flushed_early() or (rest and self._is_worth_writing()):
                 if not self._write_a_little(deadline):
                     return False
             elif not self._merge_step():
                 return False
         return True
+
+    @property
+    def merges_lag(self) -> bool:
+        """Whether flushes have left merges so little time that a partition's segments pile up."""
+        flushed = Counter(one.partition for one in self.disk_index.segments if not one.level)
+        most = OVERDUE_MERGES_MAX * self._limits.index_merge_segments_max
+        return max(flushed.values(), default=0) > most and not self.write_error
+
+    def _flushed_early(self) -> PartitionIndex | None:
+        """Return an index to which rule 6 applies."""
+        for index in self.indexes.values():
+            recent = index.recent
+            if recent.folds and recent.size_bytes >= EARLY_FLUSH_SESSION_BYTES_MIN * len(recent.sessions):
+                least_bytes = self._limits.index_recent_bytes_max // EARLY_FLUSH_SHARE // len(self.indexes)
+                if recent.size_bytes >= least_bytes and self._may_write():
+                    return index
+        return None
 
     def _recent_bytes(self) -> int:
         return sum(index.recent.size_bytes for index in list(self.indexes.values()))
@@ -182,7 +206,8 @@ class IndexManager:
         """Continue the current flush, or start flushing the largest in-memory index. Return False if the disk is full."""
         try:
             if self._flush is None:
-                index = self._writing or max(self.indexes.values(), key=lambda one: one.recent.size_bytes)
+                largest = max(self.indexes.values(), key=lambda one: one.recent.size_bytes)
+                index = self._writing or self._flushed_early() or largest
                 recent = index.leaving or index.leave()
                 self._flush = self._segments.flush(index.partition, recent)
                 self._writing = index
@@ -236,13 +261,13 @@ class IndexManager:
             return True
         return False
 
-    def purge(self, partition: int, session: str, fold: FoldEntry, journal_segments: set[int]) -> bool:
-        """Delete the entries that a pending fold covers, and note the journal segments that have those records instead.
+    def purge(self, partition: int, folds: list[CountedFold]) -> bool:
+        """Delete the entries that pending folds cover, and note the journal segments that have those records instead.
 
         Return False if the disk is full.
         """
         with contextlib.suppress(sqlite3.OperationalError):
-            self._segments.purge(partition, session, fold, journal_segments)
+            self._segments.purge(partition, folds)
             return True
         return False
 

@@ -106,6 +106,12 @@ class PartitionIndex:
         return bool(self.partition in self._disk_index.folds.partitions or self.recent.folds or is_leaving)
 
     @property
+    def has_edits(self) -> bool:
+        """Whether any message may be edited or erased."""
+        is_leaving = self.leaving is not None and self.leaving.edits
+        return bool(self.recent.edits or is_leaving or self._disk_index.filled("edits", self.partition))
+
+    @property
     def upto(self) -> int:
         """The index of the last indexed frame."""
         return self.recent.upto
@@ -238,7 +244,9 @@ class PartitionIndex:
 
     def has_keys(self, session: str) -> bool:
         """Return whether the index has an idempotency key of the session, which may have expired."""
-        found, _ = self._disk_index.keys(self._disk_index.segments_with(self.partition, session), session, 1)
+        disk_index = self._disk_index
+        segments = disk_index.filled("keys", self.partition) and disk_index.segments_with(self.partition, session)
+        found, _ = disk_index.keys(segments, session, 1)
         return bool(found) or any(entry.keys for entry in self._in_memory(session))
 
     def unfolded_senders(self, session: str, count: int) -> set[str]:
@@ -527,6 +535,8 @@ class PartitionIndex:
         """
         session = item[SESSION]
         if item[KIND] != EDIT:
+            if not self.has_edits:
+                return []
             edits = self._in_force(session, item[FIRST_SEQ], len(item[BODIES]))
         elif (edited_seq := Edit._make(item).seq) < self.first_available(session):
             return [edited_seq]

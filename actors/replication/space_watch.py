@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Unavailable
@@ -24,6 +24,13 @@ from trilogue.actors.runtime.process import spawn
 REPORT_WAIT_MS: Final = 1_000
 ASK_AGAIN_S: Final = 2.0
 ADVICE: Final = "delete or trim sessions, set a retention limit, or add space; sending then resumes"
+
+
+class BacklogReport(NamedTuple):
+    """A response to BACKLOG (``store.backlog``)."""
+
+    is_behind: bool = False
+    is_sweep_due: bool = False
 
 
 class SpaceWatch:
@@ -84,6 +91,19 @@ class SpaceWatch:
             self.refusal = refusal
             self.may_replace = may_replace
             self._on_change()
+
+    async def backlog(self, partition: int) -> BacklogReport:
+        """Ask the replicas about their background work. One that is too old, or does not respond, counts as keeping up."""
+
+        async def ask(store: str) -> BacklogReport:
+            if (connection := self._links.by_key.get(store)) is not None:
+                with contextlib.suppress(Unavailable, Refused):
+                    return BacklogReport(*await connection.request(MessageType.BACKLOG, partition, timeout_ms=REPORT_WAIT_MS))
+            return BacklogReport()
+
+        reports = await asyncio.gather(*map(ask, self._log.whole if self._log is not None else ()))
+        # Only the first replica sees whole sweeps.
+        return BacklogReport(any(one.is_behind for one in reports), bool(reports) and reports[0].is_sweep_due)
 
     async def _ask_while_full(self) -> None:
         while self.refusal:

@@ -44,6 +44,7 @@ from trilogue.actors.session.inheritance import Inheritance
 from trilogue.actors.session.open_partition import read_log_end
 from trilogue.actors.session.router import MessageRouter, NotHere, UnknownShape
 from trilogue.actors.session.services import PartitionServices
+from trilogue.actors.session.throttle import Throttle
 from trilogue.actors.session.worker_feed import blocking_calls_in
 from trilogue.actors.status import SessionActorStatus
 
@@ -232,7 +233,9 @@ class SessionActor:
         services.partition.time.synchronize(end.clocks.clock_us)
         spawn(services.partition.time.run(), "log time")
         spawn(services.retention.run(), "retention")
-        spawn(Folding(services.partition).run(), "folding")
+        folding = Folding(services.partition)
+        spawn(folding.run(), "folding")
+        spawn(Throttle(services.partition, self._router, folding.hasten).run(), "the watch for backlogs")
         self._log.reached("open")
         logger.info("is open after %.0f ms, at frame %d", self._log.took_ms["open"], upto)
         self.log_waits(self._log.why_waiting())

@@ -14,6 +14,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Final
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import Server
@@ -26,12 +27,16 @@ from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.runtime.process import end_process, guarded
 from trilogue.actors.runtime.tasks import Timer
 
+GROWTH_BYTES: Final = 1024 * 1024
+
 
 class FrameCutter:
     """Moves one partition's records from its sequencer to its log."""
 
     def __init__(self, sequencer: Sequencer, log: ReplicatedLog, server: Server, limits: Limits) -> None:
         self.is_paused = False  # whether the server's connections are not being read (rule 2)
+        self.has_grown = asyncio.Event()  # set after every `GROWTH_BYTES` of frames
+        self._grown_bytes = 0
         self._sequencer = sequencer
         self._log = log
         self._server = server
@@ -109,7 +114,12 @@ class FrameCutter:
             if self._held_by or in_flight * self._limits.frame_bytes_target >= window_bytes or not (index := log.next_index):
                 break
             records = sequencer.cut_frame(index)
-            log.propose(pack_records(records), len(records))
+            payload = pack_records(records)
+            log.propose(payload, len(records))
+            self._grown_bytes += len(payload)
+            if self._grown_bytes >= GROWTH_BYTES:
+                self._grown_bytes = 0
+                self.has_grown.set()
             self._server.counts.frames += 1
             if pacer.sync_us:
                 pacer.proposed(index, self._loop.time())

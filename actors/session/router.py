@@ -34,6 +34,7 @@ class MessageRouter:
     """The handlers of one SessionActor. `unserved` gets each message that has no handler, or an `UnknownShape`."""
 
     def __init__(self, unserved: OnMessage, users: LightUsers) -> None:
+        self.observer: OnMessage | None = None  # Gets each message after its handler.
         self._unserved = unserved
         self._users = users
         self._now_s = asyncio.get_running_loop().time
@@ -77,6 +78,8 @@ class MessageRouter:
                 self._unserved(connection, message)
         except UnknownShape:
             self._unserved(connection, message)
+        if self.observer is not None:
+            self.observer(connection, message)
 
 
 def _serve(on_request: OnRequest, connection: Connection, message: list[Any]) -> None:

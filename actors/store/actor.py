@@ -406,6 +406,8 @@ class StoreActor:
             respond_later(connection, request, partial(self._meter.report, *arguments))
         elif message_type == MessageType.SPACE and self._space is not None:
             self._space.serve(connection, request)
+        elif message_type == MessageType.BACKLOG and [*map(type, arguments)] == [int] and self._reader is not None:
+            connection.reply(request, self._reader.report_backlog(*arguments))
         elif message_type == MessageType.PARTITIONS:
             connection.reply(request, self._held.partitions())
         elif message_type in _ABOUT_A_PARTITION and [*map(type, arguments)] == [int] and self._accepts(*arguments):

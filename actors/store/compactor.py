@@ -20,6 +20,8 @@
    Compaction then removes the records (``folded_records``), and merges the emptied frames into spans.
 7. While the store is full, a much smaller gain is worthwhile, and the last segment is closed for it if necessary. A compaction
    that has run out of space is repeated after `NO_SPACE_RETRY_S`.
+8. A busy store defers a compaction by rule 1 until it has written half a segment, or for `DEFERRED_S_MAX`. Retention and
+   folding advance meanwhile, so one pass does the work of several. At most `DEFERRED_SEGMENTS_MAX` segments wait.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Generator, Iterable, Sequence
 from functools import cache
+from itertools import islice
 from time import monotonic
 from typing import Any, Final
 
@@ -51,6 +54,9 @@ from trilogue.actors.store.rewrites import Rewrites
 
 logger = logging.getLogger(__name__)
 
+DEFERRED_S_MAX: Final = 20.0
+DEFERRED_SEGMENTS_MAX: Final = 2
+STEP_FOLDS: Final = 8
 URGENT_GAIN_SHARE: Final = 32
 NO_SPACE_RETRY_S: Final = 10.0
 GAIN_BYTES_MIN: Final = 128 * 1024
@@ -75,7 +81,10 @@ class Compactor:
         reason) for each damaged frame. `merged` gets a partition's new spans, and must pass them to `held.merge`."""
         self._merged = merged or held.merge
         self.segments_compacted = 0
+        self.progress_bytes = 0  # The bytes freed, and the size of each segment that was rewritten for another reason.
         self.is_urgent = False  # True while the store is full (rule 7).
+        self.is_busy = False  # True while the store is writing (rule 8).
+        self._due_since: dict[int, tuple[float, int]] = {}  # segment -> (the time, the bytes written) when it became due
         self._retry_at_s: float | None = None
         self._journal = journal
         self._held = held
@@ -192,14 +201,12 @@ class Compactor:
     def _take_folds(self, index: PartitionIndex, folds: list[tuple[str, FoldEntry]]) -> Generator[None]:
         """Count what these folds free, and delete the entries that they cover (rule 6). On a full disk, wait for a flush."""
         upto = self._indexes.disk_index.newest(index.partition)
-        found = []
-        for session, fold in folds:
-            found.append((yield from self.reclaimable.count_fold(index, session, fold)))
+        counted = yield from self.reclaimable.count_folds(index, folds)
         is_saved = self._save_counts()
-        for (session, fold), segments in zip(folds, found, strict=True):
+        for first in range(0, len(counted), STEP_FOLDS):
             if self._indexes.indexes.get(index.partition) is not index:
                 return
-            if not (is_saved and self._indexes.purge(index.partition, session, fold, segments)):
+            if not (is_saved and self._indexes.purge(index.partition, counted[first : first + STEP_FOLDS])):
                 self._folded_in[index.partition] = upto.upto if upto is not None else 0
                 return
             yield
@@ -232,8 +239,17 @@ class Compactor:
         if ready := self._erasing.intersection(closed):
             return min(ready)
         counts = ((one, gone % HAS_ERASED) for one, gone in self._gone_bytes.items() if one in closed)
-        due = (one for one, gone in counts if gone >= self._gain_bytes(0))
-        return next((one for one in due if self._is_worthwhile(one)), None)
+        due = (one for one, gone in counts if gone >= self._gain_bytes(0) and self._is_worthwhile(one))
+        first = [*islice(due, DEFERRED_SEGMENTS_MAX + 1)]
+        deferred = [*filter(self._is_deferred, first)] if len(first) <= DEFERRED_SEGMENTS_MAX else []
+        return next((one for one in first if one not in deferred), None)
+
+    def _is_deferred(self, segment: int) -> bool:
+        """Apply rule 8."""
+        journal = self._journal
+        since_s, since_bytes = self._due_since.setdefault(segment, (monotonic(), journal.bytes_written))
+        is_recent = monotonic() < since_s + DEFERRED_S_MAX and journal.bytes_written < since_bytes + journal.segment_bytes // 2
+        return is_recent and self.is_busy and not self.is_urgent
 
     def _make_room(self, last_segment: int) -> None:
         """Apply rule 7."""
@@ -263,8 +279,11 @@ class Compactor:
     def _compact(self, segment: int) -> Generator[None]:
         gone_bytes = self._gone_bytes.pop(segment, 0) | (self._postponed.pop(segment, 0) & HAS_ERASED)
         self._hastened.discard(segment)
+        self._due_since.pop(segment, None)
         if gone_bytes & HAS_ERASED:
             self._erasing = self._erasing | {segment}
+        if gone_bytes & HAS_ERASED or segment in self.damaged:
+            self.progress_bytes += self._journal.segment_bytes
         yield from self._rewrite(segment, gone_bytes)
         self._erasing = (self._erasing - {segment}) | self._hastened
 
@@ -317,6 +336,7 @@ class Compactor:
         self.damaged.discard(segment)
         self._sizes.pop(segment, None)
         journal.freed_bytes += compaction.freed_bytes
+        self.progress_bytes += compaction.freed_bytes
         self.segments_compacted += 1
         self._indexes.compacted(segment)
         self.rewrites.took_place(segment)

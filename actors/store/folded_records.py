@@ -57,6 +57,7 @@ class FoldedRecords:
         self.below = newest.upto if newest is not None and index.partition in disk_index.folds.partitions else 0
         """Only the frames below this one may change or merge (rules 1 and 5)."""
         self._fold_below = cache(partial(disk_index.folds.below, index.partition))
+        self._covered_upto: dict[str, int] = {}  # session -> the last frame that its folds cover
 
     def removed_from(self, frame_index: int, frame: bytes) -> bytes:
         """Return the frame without its covered records."""
@@ -78,7 +79,10 @@ class FoldedRecords:
         if kind not in (RUN, KEYED, GONE, SKIP, ALIAS, TRIM, EDIT, REVISED, CLEARED):
             return False
         session = item[SESSION]
-        if (fold := self._flushed(session)) is None or frame_index > fold.upto_frame:
+        if (upto := self._covered_upto.get(session)) is None:
+            fold = self._flushed(session)
+            upto = self._covered_upto[session] = fold.upto_frame if fold is not None else 0
+        if frame_index > upto:
             return False
         if kind in (RUN, KEYED, GONE):
             return item[FIRST_SEQ] > 1 or plain_name(session) is session

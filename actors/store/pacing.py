@@ -2,7 +2,7 @@
 
 Pure: time is passed in. A partition's index is *warm* if the partition's next writer would query this store first. Rules:
 
-1. While a request is waiting for an index, the store does not pause.
+1. While a request is waiting for an index, or a backlog keeps growing (``backlog``), the store does not pause.
 2. While the store is writing, background work gets a quarter of the time, because it competes with appends.
 3. Once the warm indexes have lagged for `BEHIND_S`, background work gets half of the time. If the indexing backlog still grows,
    the store stops pausing until the backlog has shrunk again. A takeover waits for the index, so this keeps its duration
@@ -26,6 +26,8 @@ class Slice(NamedTuple):
     more: bool  # True if any work remains.
     warm_frames: int = 0  # Committed frames not yet indexed, in partitions whose next writer would query this store first.
     other_frames: int = 0  # Committed frames not yet indexed, in the other partitions that this store indexes.
+    reclaims: bool = False  # True if the compactor has work left.
+    merges_lag: bool = False  # True if the index has too many unmerged segments.
 
 
 class Pacing:
@@ -38,7 +40,7 @@ class Pacing:
     def rest_s(self, done: Slice, now_s: float, *, busy: bool, asked: bool) -> float:
         """Return the pause after a slice, in seconds.
 
-        `busy` is True if the store wrote recently. `asked` is True if a request is waiting for an index.
+        `busy` is True if the store wrote recently. `asked` is True if rule 1 applies.
         """
         if not done.warm_frames:
             self._behind_since_s = self._lowest_frames = None

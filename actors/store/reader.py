@@ -13,8 +13,8 @@ The same thread maintains the indexes and compacts the journal. Rules:
 5. An index that lags by more than one journal segment is updated even while the store is writing, because the space of trimmed
    messages cannot be freed until the trims are indexed.
 6. Closed segments are summarised (``journal.summary``) even while indexes lag, because a restart must read every segment that
-   has no summary. Closed segments are compacted in small steps (``compactor``): when there is no other work, and in every
-   `COMPACTS_EVERY_SLICES`-th step while indexes lag. So a store that never catches up still frees its disk.
+   has no summary. Closed segments are compacted in small steps (``compactor``): when there is no other work or the store
+   is pressed (``backlog``), and otherwise in every `COMPACTS_EVERY_SLICES`-th step. So a busy store still frees its disk.
 7. `found_bad` is called in this thread for each unreadable frame, so that the frame is backfilled.
 8. All other reads of the journal also run in this thread, because compaction moves frames in this thread.
 9. At most `records_pages_at_once_max` pages of records are in flight. A client gets no new page until it has read its previous
@@ -55,6 +55,7 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.name_filter import NameFilter
 from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
 from trilogue.actors.runtime.process import aligned_delay_s
+from trilogue.actors.store.backlog import Backlog
 from trilogue.actors.store.compactor import Compactor
 from trilogue.actors.store.contents import StoreContents
 from trilogue.actors.store.frame_positions import FramePositions
@@ -136,6 +137,8 @@ class StoreReader:
         self._summary: Iterator[None] | None = None  # The job that is summarising segment `_summarised`.
         self._summarised = 0  # All segments before this one have a summary.
         self.compactor = Compactor(journal, held, indexes, limits, self._invalidate_summary, found_bad, self._merged)
+        self._backlog = Backlog(journal.segment_bytes)
+        self._reclaims = False  # True if the compactor had work left after its last step.
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pages = asyncio.Semaphore(limits.records_pages_at_once_max)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="trilogue-read")
@@ -275,6 +278,11 @@ class StoreReader:
         else:
             self._warm.discard(partition)
 
+    def report_backlog(self, partition: int) -> list[bool]:
+        """Build the BACKLOG response. This does not need the reader thread."""
+        written_bytes = self._journal.bytes_written
+        return [self._backlog.is_behind(written_bytes, monotonic()), self._backlog.is_sweep_due(partition, written_bytes)]
+
     def drop(self, logs: list[int]) -> None:
         """Forget these logs, and have the compactor remove their frames. Call this in the reader thread."""
         for log in logs:
@@ -313,7 +321,7 @@ class StoreReader:
             quiet_s = clock() - wrote_at
             busy = quiet_s < QUIET_S
             done = await self.answer(partial(self.work_slice, busy=busy, rest=quiet_s >= REST_S))
-            rest_s = pacing.rest_s(done, clock(), busy=busy, asked=bool(self._awaited))
+            rest_s = pacing.rest_s(done, clock(), busy=busy, asked=bool(self._awaited) or self._backlog.is_pressed)
             if done.more or quiet_s < REST_S:
                 await asyncio.sleep(rest_s if done.more else LOOK_AGAIN_S)
                 continue
@@ -330,6 +338,7 @@ class StoreReader:
         """
         began = monotonic()
         lacking: dict[int, int] = {}
+        self.compactor.is_busy = not rest
         try:
             self._free_released()
             for partition in self._indexing_order(busy=busy):
@@ -340,14 +349,18 @@ class StoreReader:
             more = self._indexes.tidy(monotonic() + SLICE_S, rest=rest and not lags)
             if not self._awaited:
                 more = self._summarise(monotonic() + SLICE_S) or more
-            if not more and (not lags or next(self._slices) % COMPACTS_EVERY_SLICES == 0):
-                more = self.compactor.work(monotonic() + SLICE_S)
-            more = more or lags
+            is_pressed = self._backlog.is_pressed and not self._awaited
+            if is_pressed or not (more or lags) or next(self._slices) % COMPACTS_EVERY_SLICES == 0:
+                self._reclaims = self.compactor.work(monotonic() + SLICE_S)
+            more = more or lags or self._reclaims
         except (DiskIndexDamaged, sqlite3.Error) as damage:
             self._discard(damage)
             more = True
         warm_frames = sum(frames for partition, frames in lacking.items() if partition in self._warm)
-        return Slice(monotonic() - began, more, warm_frames, sum(lacking.values()) - warm_frames)
+        other_frames = sum(lacking.values()) - warm_frames
+        done = Slice(monotonic() - began, more, warm_frames, other_frames, self._reclaims, more and self._indexes.merges_lag)
+        self._backlog.worked(done, self._journal.bytes_written - self.compactor.progress_bytes, began)
+        return done
 
     def _indexing_order(self, *, busy: bool) -> list[int]:
         """Return the partitions to index: first those that a request is waiting for, then the least recently indexed."""
@@ -491,7 +504,12 @@ class StoreReader:
             by_time = RetentionSearch(places, partial(self._frame, partition), self._limits.frame_bytes_max)
             keys_upto = cache(partial(by_time.older_than, keys_from_us, upto))
             deadline = monotonic() + FOLDS_SLICE_S
-            return FoldSearch(index, read, keys_upto, is_closed, lambda: monotonic() < deadline).page(start)
+            if not start:
+                self._backlog.sweep_began(partition, self._journal.bytes_written)
+            found = FoldSearch(index, read, keys_upto, is_closed, lambda: monotonic() < deadline)
+            folds, following = found.page(start)
+            self._backlog.swept(partition, found.sessions, found.records, monotonic(), is_last=following is None)
+            return [folds, following]
 
         response: list[Any] = self._ask(partition, upto, search)
         return response

@@ -5,12 +5,13 @@ Counting runs in small steps in the reader thread. ``compactor`` has the rules, 
 
 from __future__ import annotations
 
-from collections.abc import Container, Generator, Iterable, Iterator
-from functools import cache
+from collections.abc import Callable, Container, Generator, Iterable, Iterator
+from functools import cache, lru_cache
 from itertools import islice
 from typing import Any, Final
 
 from trilogue.actors.index.entries import FoldEntry
+from trilogue.actors.index.folds import CountedFold
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.index.recent import TrimOrEdit
@@ -32,6 +33,7 @@ HAS_ERASED: Final = 1 << 60
 """A flag in a segment's reclaimable-byte count: the segment still contains an erased body."""
 ALL_SEGMENTS: Final = range(1 << 32)
 STEP_FRAMES: Final = 256
+CACHED_POSITIONS_MAX: Final = 16_384
 STEP_SESSIONS: Final = 64
 STEP_BYTES: Final = 256 * 1024
 FRAME_COST_BYTES: Final = 4 * 1024
@@ -253,9 +255,21 @@ class Reclaimable:
             if first:
                 yield
 
-    def count_fold(self, index: PartitionIndex, session: str, fold: FoldEntry) -> Generator[None, None, set[int]]:
+    def count_folds(
+        self, index: PartitionIndex, folds: list[tuple[str, FoldEntry]]
+    ) -> Generator[None, None, list[CountedFold]]:
+        """Count what these folds free. No segment may be compacted meanwhile."""
+        at = lru_cache(CACHED_POSITIONS_MAX)(self._places[index.partition].at)  # Busy sessions share their frames.
+        counted = []
+        for session, fold in folds:
+            segments = yield from self._count_fold(index, session, fold, at)
+            counted.append(CountedFold(session, fold, segments))
+        return counted
+
+    def _count_fold(
+        self, index: PartitionIndex, session: str, fold: FoldEntry, at: Callable[[int], Position | None]
+    ) -> Generator[None, None, set[int]]:
         """Count what a fold frees, and return the segments that have its records."""
-        at = self._places[index.partition].at
         previous = index.folds.newest(session, (fold.after_frame, fold.upto_frame))
         if previous is not None and previous.after_frame == fold.after_frame and (position := at(previous.frame_index)):
             self._note(position, previous.size + REMAINS_BYTES)

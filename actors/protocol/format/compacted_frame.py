@@ -168,7 +168,7 @@ def compact_frame(
             first_seq = item[FIRST_SEQ]
             bodies = item[BODIES]
             keys = keys_of(item) if item[STORED_AT_US] >= keys_from_us else []
-            if some := [seq - first_seq for seq in erased(item) if type(bodies[seq - first_seq]) is bytes]:
+            if (seqs := erased(item)) and (some := [seq - first_seq for seq in seqs if type(bodies[seq - first_seq]) is bytes]):
                 left = [*item]
                 erases = True
                 for k in some:
@@ -176,7 +176,7 @@ def compact_frame(
                     if headers_of(item):
                         left[-1][k] = b""
             if is_gone(item):
-                keyed = [[k, key, digest_of(bodies[k])] for k, key in enumerate(keys) if key is not None]
+                keyed = [[k, key, digest_of(bodies[k])] for k, key in enumerate(keys) if key is not None] if keys else []
                 left = [GONE, *item[SESSION:SENT_AT_US], len(bodies), keyed]
         elif item[KIND] == EDIT and type(Edit._make(item).body) is bytes and erased(item):
             left = [*item[:-1], ""]  # The body is an edit's last item.

@@ -49,6 +49,7 @@ FULL_PIECES: Final = 32_768
 FULL_NAME_BYTES: Final = 128 * 1024
 """A fold is full at this many pieces, or once its senders' ids have this size."""
 UNPACKED_BYTES_MAX: Final = 64 * 1024 * 1024
+_new = tuple.__new__
 _ZlibError: Any = zlib_ng.error  # Its stub does not declare an exception.
 
 
@@ -101,13 +102,13 @@ class FoldedNumbers:
 
     def add(self, sender_id: str, first_n: int, size: int) -> None:
         """Add the session's next record."""
-        last_n = first_n + max(size, 1) - 1
+        last_n = first_n + size - 1 if size > 0 else first_n
         if (place := self._places.get(sender_id)) is None:
             place = self._places[sender_id] = len(self.senders)
             self.senders.append(SenderRange(sender_id, first_n, first_n - 1))
             self.name_bytes += len(sender_id)
         known = self.senders[place]
-        self.senders[place] = SenderRange(sender_id, known.first_n, last_n)
+        self.senders[place] = _new(SenderRange, (sender_id, known.first_n, last_n))
         if first_n != known.last_n + 1:
             self._jumps[len(self._sizes)] = first_n
         elif size > 0 and self._sizes and self._who[-1] == place and self._sizes[-1] > 0:
@@ -155,8 +156,9 @@ class _Omission:
 
 def without_covered(frame: bytes, is_covered: Callable[[list[Any]], bool], known_upto: int) -> bytes:
     """Return the frame without the records that `is_covered` selects (rule 5), or the same frame if there are none."""
-    records = [(item, offset, size, is_covered(item)) for item, offset, size in items_of(frame)]
-    if not any(is_dropped for *_, is_dropped in records):
+    records = [*items_of(frame)]
+    dropped = [is_covered(item) for item, _, _ in records]
+    if not any(dropped):
         return frame
     view = memoryview(frame)
     parts: list[bytes | memoryview | _Omission] = []
@@ -165,13 +167,14 @@ def without_covered(frame: bytes, is_covered: Callable[[list[Any]], bool], known
         if not parts or not isinstance(last := parts[-1], _Omission):
             parts.append(last := _Omission())
         last.messages += messages
-        last.known_upto = max(known, last.known_upto)
+        if known > last.known_upto:
+            last.known_upto = known
         last.stored_at_us = stored_at_us or last.stored_at_us
 
     # An inherited frame says before which runs messages have gone to other logs. Those counts become `Omitted` records too.
     elsewhere: dict[int, int] = {}
     runs = 0
-    for item, offset, size, is_dropped in records:
+    for (item, offset, size), is_dropped in zip(records, dropped, strict=True):
         is_counted = item[KIND] in (RUN, KEYED, GONE) and not item[SESSION].startswith(HIDDEN)
         if is_counted:
             if runs in elsewhere:

@@ -263,6 +263,8 @@ class MessageType(IntEnum):
     DISK = 210
     # [id] -> the disk's name, or None: send SPACE_LEFT before the response, and after each change. Since version 10
     SPACE = 211
+    # [id, partition] -> [is_behind, is_sweep_due]: whether background work keeps up (``store.backlog``). Since version 11
+    BACKLOG = 213
 
     # ---------------------------------------------------------------- a store to a SessionActor
 
@@ -445,6 +447,7 @@ SINCE: Final = {
     MessageType.APPS: 10,
     MessageType.GRANTS: 10,
     MessageType.SIGNAL: 10,
+    MessageType.BACKLOG: 11,
     MessageType.USES: 11,
     MessageType.LIMITS: 11,
 }

@@ -10,6 +10,7 @@ import pytest
 from trilogue.actors.journal.control_records import Position
 from trilogue.actors.protocol.format.records import FLOOR
 from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.store import compactor as compactor_module
 from trilogue.actors.store import reader as reader_module
 from trilogue.actors.store.frame_positions import FramePositions
 from trilogue.actors.store.pacing import Pacing, Slice
@@ -79,6 +80,7 @@ def test_trimmed_messages_are_compacted_even_while_the_index_is_behind(tmp_path:
     monkeypatch.setattr(store.indexes, "advance", lambda *_: False)
     reader = StoreReader(store.journal, store.held, store.indexes, store.found_bad, SMALL)
     reader.keep_warm(0, True)
+    monkeypatch.setattr(compactor_module, "DEFERRED_S_MAX", 0)
     before = store.disk_bytes()
     assert all(reader.work_slice(busy=True, rest=False).warm_frames for _ in range(100))
     assert store.disk_bytes() < before / 2

@@ -283,7 +283,7 @@ def test_unexpired_idempotency_keys_outlive_their_messages(tmp_path: Path) -> No
     store = Store(tmp_path / "store")
     for n in range(1, 201):
         store.append((KEYED, "s", ANN, n, n, 5, [1], [BODY * 3], [f"order-{n}"]))
-    known = store.indexes.of(0)._state("s", [], ["order-7", "order-8"], 64)
+    _, _, [known], _ = store.indexes.of(0).states([("s", [], ["order-7", "order-8"])], 64, 1 << 20)
     store.append((FLOOR, 150, 9))
     store.thin()
     assert store.compactor.segments_compacted

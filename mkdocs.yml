@@ -78,25 +78,22 @@ nav:
       - Following a pattern: following.md
       - Atomic batches: batches.md
       - Retention: retention.md
-      - Ray Data: ray-data.md
   - Without Python:
       - HTTP gateway: http.md
       - JavaScript client: javascript.md
       - Build a messenger: messenger.md
-      - Command line: command-line.md
   - Operating:
       - Operations: operations.md
       - Kubernetes: kubernetes.md
       - Backups: backups.md
       - Recovery: recovery.md
       - Upgrading: upgrading.md
-      - Sizing: sizing.md
-      - Exports: exports.md
+      - Exports and Ray Data: exports.md
       - Importing: importing.md
       - Console: console.md
       - Monitoring: watching.md
       - Security: security.md
-      - Benchmarks: benchmarks.md
+      - Benchmarks and sizing: benchmarks.md
   - Reference:
       - Client: reference/client.md
       - SyncClient: reference/sync-client.md
@@ -104,6 +101,7 @@ nav:
       - Calls to actors: reference/calls.md
       - launch, datasets and imports: reference/cluster.md
       - Agent adapters: reference/agents.md
+      - HTTP API: reference/http.md
       - Gateway: reference/gateway.md
       - Testing: reference/testing.md
       - Command line: reference/cli.md

@@ -48,7 +48,7 @@ PROBLEM_TYPE_PREFIX: Final = "urn:trilogue:problem:"
 
 
 class ProblemType(StrEnum):
-    """The last part of an error's `type` (docs/http.md#errors). Programs compare these, so they never change."""
+    """The last part of an error's `type` (docs/reference/http.md#errors). Programs compare these, so they never change."""
 
     INVALID_REQUEST = "invalid-request"
     INVALID_ARGUMENTS = "invalid-arguments"

@@ -1,5 +1,8 @@
 """Test handlers and actors in one process, with a virtual clock and injected crashes. See docs/testing.md.
 
+``system`` runs a store and the SessionActors in one thread, and the workers in another, connected in memory. ``worker`` adds
+probes to the real worker, and ``completion_order`` varies the order of concurrent work.
+
 Pytest loads this package in every run, because it has a plugin. So the public names are imported only on first use.
 """
 

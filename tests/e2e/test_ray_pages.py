@@ -43,7 +43,7 @@ def test_the_durable_actor_keeps_its_state_and_each_gpu_worker_loads_the_model_o
 
 @pytest.mark.long
 def test_the_dataset_is_counted_and_paired(tmp_path_factory: pytest.TempPathFactory) -> None:
-    program, _ = blocks("ray-data.md")
+    program, _ = blocks("exports.md")
     output = run(new_user(tmp_path_factory), program)
     for line in ("ann said 2", "bob said 2", "3 pairs, such as", "'reply': 'no, thanks'", "me, please\\nwith milk?"):
         assert line in output
@@ -51,9 +51,9 @@ def test_the_dataset_is_counted_and_paired(tmp_path_factory: pytest.TempPathFact
 
 @pytest.mark.long
 def test_the_dataset_is_written_once(tmp_path_factory: pytest.TempPathFactory) -> None:
-    _, program = blocks("ray-data.md")
+    _, program = blocks("exports.md")
     printed = [line for line in run(new_user(tmp_path_factory), program).splitlines() if line.startswith(("{", "[b"))]
-    assert printed == blocks("ray-data.md", "text")[0].splitlines()
+    assert printed == blocks("exports.md", "text")[0].splitlines()
 
 
 @pytest.mark.long

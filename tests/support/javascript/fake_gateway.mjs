@@ -1,4 +1,4 @@
-// A gateway behind a replacement of `fetch`, written from docs/http.md. It needs no sockets, so it runs on a fake clock.
+// A gateway behind a replacement of `fetch`, written from the manual. It needs no sockets, so it runs on a fake clock.
 
 const json = (value, status = 200, headers = {}) => Response.json(value, { status, headers })
 export const problem = (status, type) => json({ type: `urn:trilogue:problem:${type}`, detail: type }, status)

@@ -160,7 +160,8 @@ async def test_errors_with_one_status_differ_in_their_type(system):
 
 
 def test_the_manual_lists_every_problem_type():
-    table = (Path(__file__).parents[3] / "docs/http.md").read_text().partition("### Errors")[2].partition("\n### ")[0]
+    page = (Path(__file__).parents[3] / "docs/reference/http.md").read_text()
+    table = page.partition("## Errors")[2].partition("\n#")[0]
     assert {*re.findall(r"^\| `([a-z-]+)` \|", table, re.MULTILINE)} == {*ProblemType}
 
 

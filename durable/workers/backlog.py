@@ -9,7 +9,8 @@ A worker reads its feed much faster than it runs handlers. So it reads ahead, an
    It is *starting* while it is active, except while its call runs in a task.
 3. A party with fewer than `PROMPT_SESSIONS_MAX` active sessions is served at once, and its sessions are *prompt*. Any other
    waits while `STARTING_SESSIONS_MAX` sessions are starting, or while it has its share of `calls_at_once_max`. It also leaves
-   room in the checkpoint, so that alarms keep firing. A party also waits while too many of its sessions do (``waits``).
+   room in the checkpoint, so that alarms keep firing. A party also waits while too many of its sessions do (``waits``),
+   or while `LIMITED_SESSIONS_MAX` of them wait for named limits: more would only take memory and time from the running ones.
 4. A session that begins gets all its queued runs, whoever sent them.
 5. If memory is full, the runs of senders with long queues are refused. They are read from a store later. Runs from a store have
    memory of their own, so they advance however many new runs arrive.
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
 
 PROMPT_SESSIONS_MAX: Final = 8
 STARTING_SESSIONS_MAX: Final = 256
+LIMITED_SESSIONS_MAX: Final = 256
 SHORT_QUEUE_RUNS_MAX: Final = 64
 QUEUED_RUN_OVERHEAD_BYTES: Final = 300
 QUEUE_OVERHEAD_BYTES: Final = 1_200
@@ -80,7 +82,7 @@ class Backlog:
 
     def has_turn(self, party: PartyQueues, busy: int) -> bool:
         """Return whether one more of the party's sessions may begin, while `busy` sessions are busy (rule 3)."""
-        if self.waits.sessions and self.waits.holds_back(party):
+        if len(party.limited) >= LIMITED_SESSIONS_MAX or (self.waits.sessions and self.waits.holds_back(party)):
             return False
         if party.active < PROMPT_SESSIONS_MAX:
             return len(self.starting) < 2 * STARTING_SESSIONS_MAX
@@ -109,8 +111,19 @@ class Backlog:
         handled.party = None
         handled.is_prompt = False
         party.active -= 1
+        if party.limited:
+            party.limited.pop(handled, None)
         self.starting.discard(handled)
         self.release(party)
+
+    def count_limit_waits(self, handled: HandledSession | None, change: int) -> None:
+        """Add to the number of uses of named limits for which the session waits, if it is active."""
+        if (
+            handled is not None
+            and (party := handled.party) is not None
+            and (uses := party.limited.pop(handled, 0) + change) > 0
+        ):
+            party.limited[handled] = uses
 
     # ------------------------------------------------------------------ queues
 

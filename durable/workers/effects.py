@@ -96,7 +96,7 @@ class Claiming(Enum):
 class PartyQueues:
     """One party's active sessions and queues (rule 1 of the ``backlog``)."""
 
-    __slots__ = ("active", "is_awaited", "is_old", "key", "method", "queues")
+    __slots__ = ("active", "is_awaited", "is_old", "key", "limited", "method", "queues")
 
     def __init__(self, key: Hashable, method: Hashable, is_old: bool, is_awaited: bool) -> None:
         self.method = method  # Equal for all parties with the same handler, method and kind of call.
@@ -104,6 +104,7 @@ class PartyQueues:
         self.key = key
         self.is_old = is_old
         self.active = 0
+        self.limited: dict[HandledSession, int] = {}  # Its active sessions that wait for named limits, and for how many uses.
         # By sender, in the order of their turns: (session, size in bytes, `Arrival.above`) for each run.
         self.queues: OrderedDict[str, deque[tuple[str, int, int]]] = OrderedDict()
 

@@ -907,8 +907,13 @@ class _PartitionWorker:
         party = "" if handled is None else str(handled.party_key or handled.handler.pattern)
         uses = self._worker.permits.uses_of(settings)
         run = current_run.get()
-        with self._threads.lent() if run is not None and run.thread_waits else contextlib.nullcontext():
-            return await self._calls.wait_for_limit(handled, partial(uses.acquire, cost, party, session))
+        self._dispatcher.backlog.count_limit_waits(handled, +1)
+        try:
+            with self._threads.lent() if run is not None and run.thread_waits else contextlib.nullcontext():
+                return await self._calls.wait_for_limit(handled, partial(uses.acquire, cost, party, session))
+        finally:
+            if not self._has_ended:
+                self._now().backlog.count_limit_waits(handled, -1)
 
     async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
         warn_if_held("awaits an actor")

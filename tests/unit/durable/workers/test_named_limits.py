@@ -6,6 +6,7 @@ import contextlib
 import random
 from dataclasses import dataclass
 from datetime import timedelta
+from unittest import mock
 
 import pytest
 
@@ -13,6 +14,7 @@ from in_process_system import in_system
 from trilogue import App, Context, RetryPolicy, read_only, retried
 from trilogue.client import InvalidRange, UsageError
 from trilogue.durable.management import group_status
+from trilogue.durable.workers import backlog
 from trilogue.durable.workers.permits import Permits
 
 
@@ -117,6 +119,23 @@ async def test_a_service_gets_its_rate_however_slow_it_is(system, seconds):
         await service.process(system, 100, seconds=seconds)
     assert service.most_within(1) == 5
     assert service.times_s[-1] - service.times_s[-51] < 10 / 0.9
+
+
+@mock.patch.object(backlog, "LIMITED_SESSIONS_MAX", 3)
+@in_system
+async def test_calls_do_not_begin_while_many_of_their_kind_wait_for_a_limit_but_begin_once_those_run(system):
+    service, begun = Service(rate=1), []
+    limit = service.limit
+    service.limit = lambda cost: begun.append(cost) or limit(cost=cost)
+    async with system.working(service.app):
+        calls = []
+        for k in range(30):
+            calls.append(await system.client.actor(service.Document, k).process.start(seconds=50))
+            await asyncio.sleep(0.01)
+        assert len(begun) <= 8
+        await service.has_served(30)
+        assert service.peak == 30
+        await asyncio.gather(*(call.result() for call in calls))
 
 
 @in_system

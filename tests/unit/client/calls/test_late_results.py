@@ -1,0 +1,71 @@
+"""A client that begins to wait for many stored calls gets each one's own outcome, from few reads."""
+
+import asyncio
+from collections import Counter
+from dataclasses import dataclass
+
+import pytest
+
+from in_process_system import in_system
+from trilogue import App
+from trilogue.actors.replication.replicated_log import ReplicatedLog
+from trilogue.client import NoResult
+from trilogue.client.calls.methods import CallHandle
+
+app = App("echoes")
+
+
+@app.actor
+@dataclass
+class Echo:
+    def say(self, text: str, times: int = 1) -> str:
+        return text * times
+
+
+def results_of(client, calls):
+    return asyncio.gather(*(CallHandle(client.actor(Echo, id).say, seq).result() for id, seq in calls), return_exceptions=True)
+
+
+@pytest.mark.parametrize(("count", "times", "reads_max"), [(200, 1, 20), (40, 300_000, 40)], ids=["small", "beyond a page"])
+@in_system
+async def test_many_results_share_their_reads(system, reads, count, times, reads_max):
+    async with system.working(app):
+        said = await asyncio.gather(*(system.client.actor(Echo, k).say(str(k), times) for k in range(count)))
+    reads.clear()
+    async with system.new_client() as late:
+        assert await results_of(late, [(k, 1) for k in range(count)]) == said
+    assert reads.total() <= reads_max
+
+
+@pytest.fixture
+def reads(monkeypatch):
+    counts, ask = Counter(), ReplicatedLog.ask
+    monkeypatch.setattr(ReplicatedLog, "ask", lambda log, kind, *items: counts.update([kind]) or ask(log, kind, *items))
+    return counts
+
+
+@in_system
+async def test_archived_absent_cancelled_and_pending_calls_among_them_get_their_own_outcomes(system):
+    kinds = {"newest": 1, "archived": 1, "one-way": 1, "absent": 2, "cancelled": 2, "pending": 2, "new": 1}
+
+    def say(kind, k):
+        return system.client.actor(Echo, f"{kind} {k}").say
+
+    async with system.working(app):
+        for k in range(4):
+            await say("one-way", k).send("")
+            for kind in kinds.keys() - {"new"}:
+                await say(kind, k)(kind, 1_000 if kind == "archived" else 1)
+            await say("archived", k)("later")
+    for k in range(4):
+        await say("pending", k).start("second")
+        await say("new", k).start("first")
+        assert await (await say("cancelled", k).start("")).cancel()
+    async with system.new_client() as late:
+        found = {kind: results_of(late, [(f"{kind} {k}", seq) for k in range(4)]) for kind, seq in kinds.items()}
+        assert await found["newest"] == ["newest"] * 4
+        assert await found["archived"] == ["archived" * 1_000] * 4
+        assert {*map(type, await found["one-way"] + await found["absent"])} == {NoResult}
+        assert all("cancelled before it began" in str(one) for one in await found["cancelled"])
+        async with system.working(app):
+            assert await found["pending"] + await found["new"] == ["second"] * 4 + ["first"] * 4

@@ -176,11 +176,6 @@ _FIRST_BEHIND: Final = (
     "SELECT first_seq, at, last_seq, entries, crc FROM parts WHERE segment = ?1 AND session = ?2 AND first_seq >= coalesce("
     "(SELECT max(first_seq) FROM parts WHERE segment = ?1 AND session = ?2 AND at <= ?3), 0) ORDER BY first_seq, at"
 )
-_NAMES: Final = (
-    "WITH RECURSIVE names(name) AS (SELECT min(session) FROM parts WHERE segment = ?1 AND session > ?2 UNION ALL"
-    " SELECT (SELECT min(session) FROM parts WHERE segment = ?1 AND session > names.name) FROM names WHERE name IS NOT NULL"
-    " LIMIT ?3) SELECT name FROM names WHERE name IS NOT NULL"
-)
 _NAMES_BETWEEN: Final = "SELECT session FROM parts WHERE segment = ? AND session >= ? AND session < ? ORDER BY session LIMIT ?"
 _REVISED_BETWEEN: Final = _NAMES_BETWEEN.replace("parts", "properties")
 NAME_ROWS_FIRST = 16
@@ -322,11 +317,6 @@ class DiskIndex:
                 found += [SegmentFilter(segment.id, one.words) for one in filters if below < one.upto <= segment.upto]
             below = segment.upto
         return upto, found
-
-    def names(self, partition: int, above: str, count: int) -> list[str]:
-        """Return, from each index segment, the first `count` session names that sort after `above`. Names may repeat."""
-        segments = [segment.id for segment in self.segments if segment.partition == partition]
-        return [name for segment in segments for (name,) in self.database.execute(_NAMES, (segment, above, count))]
 
     def names_between(self, segment: int, low: str, high: str, *, by_properties: bool = False) -> Iterator[str]:
         """Yield the segment's session names from `low` up to, but excluding, `high`, in order and each once.

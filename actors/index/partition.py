@@ -62,7 +62,7 @@ from trilogue.actors.protocol.format.wire_messages import HistoryRange
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Edit
-from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES
+from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES, just_after
 from trilogue.actors.protocol.sequencing.sequencer import RECORD_OVERHEAD_BYTES
 from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
 
@@ -259,7 +259,7 @@ class PartitionIndex:
     def sessions(self, above: str, count: int, may_continue: MayContinue) -> list[Any]:
         """Build the SESSIONS response: up to `count` sessions with names after `above`, and the name at which to continue."""
         found: list[list[Any]] = []
-        for examined, name in enumerate(self._names(above, count + 1)):
+        for examined, (name, _) in enumerate(self.names_between(just_after(above), ABOVE_ALL_NAMES)):
             if examined == count or (examined and not may_continue(examined)):
                 return [found, above]
             above = name
@@ -269,14 +269,7 @@ class PartitionIndex:
 
     def has_internal_sessions(self) -> bool:
         """Return whether the partition has a session with handler data or read positions."""
-        return any(name.startswith(prefix) for prefix in HIDDEN for name in self._names(prefix, 1))
-
-    def _names(self, above: str, count: int) -> list[str]:
-        """Return the first `count` session names that sort after `above`, in order."""
-        names = set(self._disk_index.names(self.partition, above, count))
-        for memory in filter(None, (self.leaving, self.recent)):
-            names.update(nsmallest(count, (name for name in memory.sessions if name > above)))
-        return sorted(names)[:count]
+        return any(any(self.names_between(prefix, prefix + ABOVE_ALL_NAMES)) for prefix in HIDDEN)
 
     def names_between(self, low: str, high: str) -> Iterator[tuple[str, list[int]]]:
         """Yield the session names from `low` up to, but excluding, `high`, in order.

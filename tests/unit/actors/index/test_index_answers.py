@@ -13,7 +13,7 @@ from indexed_log import FOR_EVER, SENDERS, SESSIONS, SMALL, Log
 from trilogue.actors.index import partition
 from trilogue.actors.index.disk_index import DiskIndexDamaged
 from trilogue.actors.index.partition import PartitionIndex
-from trilogue.actors.protocol.format.records import FLOOR, TRIM, LowWatermark, Run, TrimRecord, messages_of
+from trilogue.actors.protocol.format.records import FLOOR, RUN, TRIM, LowWatermark, Run, TrimRecord, messages_of
 from trilogue.actors.protocol.format.wire_messages import HistoryRange
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.messages import Message
@@ -260,3 +260,17 @@ def test_gap_in_the_seqs_of_a_session_breaks_an_invariant() -> None:
     keeper = log.keeper()
     with pytest.raises(InvariantBroken, match="gap at seq 2"):
         keeper.of(0).catch_up(1, lambda _: log.frames[1])
+
+
+def test_a_page_of_sessions_that_ends_early_has_read_only_a_few_names() -> None:
+    names = [f"room-{k:04}" for k in range(4_000)]
+    log = Log([])
+    log.append([Run(RUN, name, SENDERS[0], 1, 1, 5, [7], [b""]) for name in names])
+    keeper = log.keeper()
+    index = log.index(keeper)
+    keeper.tidy(FOR_EVER, rest=True)
+    steps = []
+    keeper.disk_index.database.set_progress_handler(lambda: steps.append(1), 1)
+    page = index.sessions(names[99], 4_096, lambda examined: examined < 3)
+    assert page == [[[name, 1, 1] for name in names[100:103]], names[102]]
+    assert 0 < len(steps) < 1_000

@@ -12,14 +12,14 @@ from trilogue.durable.replay.loop_hooks import Scope
 
 
 class AttemptTimeout:
-    """Calls `expire` after `timeout_s`, not counting its pauses."""
+    """Calls `expire` after `timeout_s`, not counting its pauses. Most pauses are brief, so they leave its timer running."""
 
     def __init__(self, timeout_s: float, expire: Callable[[], object]) -> None:
         self._loop = asyncio.get_running_loop()
-        self._left_s = timeout_s
+        self._left_s = timeout_s  # When it was last resumed or paused.
         self._expire = expire
         self._handle: asyncio.TimerHandle | None = None
-        self._resumed_s = 0.0
+        self._resumed_s: float | None = None  # None during a pause.
         self._waits = self._holds = 0
         self._is_over = False
         self.count(0, 0)
@@ -27,7 +27,9 @@ class AttemptTimeout:
     def cancel(self) -> None:
         """Keep the timeout from expiring."""
         self._is_over = True
-        self.count(0, 0)
+        if self._handle is not None:
+            self._handle.cancel()
+            self._handle = None
 
     def apply(self) -> Token[tuple[AttemptTimeout, ...]]:
         """Let the running code, and its tasks and threads, pause the timeout."""
@@ -37,18 +39,28 @@ class AttemptTimeout:
         """Add to the numbers of waits and of held uses. A hung use must time out, even if others wait for it."""
         self._waits += waits
         self._holds += holds
-        runs = not (self._is_over or self._loop.is_closed()) and (self._holds or not self._waits)
-        if runs and self._handle is None:
+        if self._is_over or self._loop.is_closed():
+            return
+        if self._waits and not self._holds:
+            self._pause()
+        elif self._resumed_s is None:
             self._resumed_s = self._loop.time()
-            self._handle = self._loop.call_later(self._left_s, self._fire, context=Context())
-        elif not runs and self._handle is not None:
-            self._handle.cancel()
-            self._handle = None
-            self._left_s -= self._loop.time() - self._resumed_s
+            if self._handle is None:
+                self._handle = self._loop.call_later(self._left_s, self._fire, self._resumed_s, context=Context())
 
-    def _fire(self) -> None:
-        self.cancel()
-        self._expire()
+    def _pause(self) -> None:
+        if self._resumed_s is not None:
+            self._left_s -= self._loop.time() - self._resumed_s
+            self._resumed_s = None
+
+    def _fire(self, set_s: float) -> None:
+        self._handle = None
+        if self._resumed_s == set_s:
+            self.cancel()
+            self._expire()
+        else:
+            self._pause()
+            self.count(0, 0)
 
 
 _enclosing: Final = ContextVar[tuple[AttemptTimeout, ...]]("attempt_timeouts", default=())

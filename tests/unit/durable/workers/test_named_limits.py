@@ -134,7 +134,7 @@ async def test_calls_do_not_begin_while_many_of_their_kind_wait_for_a_limit_but_
             await asyncio.sleep(0.01)
         assert len(begun) <= 8
         await service.has_served(30)
-        assert service.peak == 30
+        assert service.peak == 25  # A slow use counts for two periods, so one begins every 2 s.
         await asyncio.gather(*(call.result() for call in calls))
 
 
@@ -168,6 +168,28 @@ async def test_the_timeouts_of_retry_policies_count_the_work_but_not_the_wait(sy
         with pytest.raises(TimeoutError):
             await system.client.actor(service.Document, "slow").hurried(1.5)
     assert len(service.names) == 4
+
+
+@in_system
+async def test_a_timeout_counts_the_work_between_several_waits(system):
+    service, loop = Service(rate=1, per=2), asyncio.get_running_loop()
+
+    async def requests():
+        for k in range(5):
+            await service.request(str(k), seconds=1)
+
+    @service.app.actor
+    @dataclass
+    class Reader:
+        async def read(self, ctx: Context) -> float:
+            with contextlib.suppress(TimeoutError):
+                await ctx.once("requests", requests, retry=RetryPolicy(attempts=1, timeout_s=3.5))
+            return loop.time()
+
+    async with system.working(service.app):
+        ended_s = await system.client.actor(Reader, "ann").read()
+    assert service.names == ["0", "1", "2", "3"]
+    assert ended_s - service.times_s[-1] == pytest.approx(0.5, abs=0.01)
 
 
 @pytest.mark.parametrize("is_table_lost", [False, True])

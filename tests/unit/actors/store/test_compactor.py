@@ -51,6 +51,28 @@ def lies_bad(store: Store, index: int) -> None:
     store.found_bad(0, index, "a test changed it")
 
 
+@pytest.mark.parametrize("reason", ["time", "writes", "rest", "full"])
+def test_a_busy_store_defers_a_compaction_but_not_for_long(tmp_path, monkeypatch, reason):
+    store = filled(tmp_path, frames=60)
+    store.compactor.is_busy = True
+    store.append((FLOOR, 60, 6))
+    store.thin()
+    assert store.compactor.segments_compacted == 0
+    match reason:
+        case "time":
+            monkeypatch.setattr(module, "monotonic", lambda now_s=module.monotonic: now_s() + 20)
+        case "writes":
+            for k in range(20):
+                store.append(run("u", 4 * k + 1))
+        case "rest":
+            store.compactor.is_busy = False
+        case "full":
+            store.compactor.is_urgent = True
+    store.thin()
+    assert store.compactor.segments_compacted > 0
+    store.close()
+
+
 def test_trimming_a_session_frees_its_disk_space_without_affecting_other_sessions(store: Store) -> None:
     before, other = store.disk_bytes(), store.runs("t", 0)
     store.append((TRIM, "s", 301, 9))
@@ -290,7 +312,7 @@ def test_unexpired_idempotency_keys_outlive_their_messages(tmp_path: Path) -> No
     store.indexes.discard("as a test wants it")
     store.catch_up()
     assert known[3] == {}  # The index was still empty when `known` was read.
-    found = store.indexes.of(0)._state("s", [], ["order-7", "order-190"], 64)[3]
+    _, _, [(_, _, _, found, *_)], _ = store.indexes.of(0).states([("s", [], ["order-7", "order-190"])], 64, 1 << 20)
     assert {key: one[0] for key, one in found.items()} == {"order-7": 7, "order-190": 190}
     store.journal.close()
 

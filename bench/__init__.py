@@ -7,6 +7,7 @@ A command (``cli``) calls the function of the same name in ``scenarios``. That f
 load in a subprocess (``load``, ``scenarios.loads``). It measures the baseline before and after the load. It then checks the
 messages that are read back, and returns what to print and plot (``output``).
 
-``scenarios.chat`` and ``peers`` run the same workloads on any log system (``load.endpoint``). ``harness.trial`` directs the
-client processes (``load.callers``), which compare what they read back with what they sent (``load.receipts``).
+Every load returns a `Report` (``load.driver``), and one checker (``load.checker``) compares the messages that are read back
+with those that were sent. A load that has several client processes or workloads runs as a `Trial` (``harness.trial``). The
+loads of ``load.callers`` work on any log system (``load.endpoint``).
 """

@@ -20,6 +20,7 @@ class ClientProcess(Protocol):
     """A `BenchSubprocess` on this machine or on another one."""
 
     result: Any
+    ended: bool
 
     def send(self, request: object) -> None:
         """Send an object to the process."""

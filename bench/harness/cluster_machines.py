@@ -174,6 +174,7 @@ class RemoteProcess:
 
     def __init__(self, machines: ClusterMachines, host: str, number: int, started: Any) -> None:
         self.result: Any = None
+        self.ended = False
         self.host = host
         self._machines = machines
         self._number = number
@@ -189,7 +190,7 @@ class RemoteProcess:
         while time.monotonic() - since <= (math.inf if wait_s is None else wait_s):
             polled: Polled = self._machines.call(self.host, "poll", self._number)
             if polled.ended:
-                self.result = polled.result
+                self.ended, self.result = True, polled.result
                 return
             for report in polled.reports:
                 yield report

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
@@ -16,9 +17,8 @@ from trilogue.bench import limits
 from trilogue.bench.harness.baseline import HardwareBaseline, measure_baseline
 from trilogue.bench.harness.clients import ClientProcess
 from trilogue.bench.harness.system import MeasuredSystem, SystemOptions, running_system
-from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import Report, ReportType
-from trilogue.bench.load.machine import add_cpu_s, commit, machine_facts, us_each
+from trilogue.bench.load.machine import commit, machine_facts, us_each
 from trilogue.bench.load.subprocesses import BenchSubprocess, ProgressUpdate
 from trilogue.bench.load.workload import Ints
 from trilogue.bench.output.report import CPU_ROLES, BaselineFigures, BenchOutcome, BenchResult, CpuUs, Latency, Progress
@@ -116,22 +116,8 @@ class Bench:
 
 def merged_runs(runs: Sequence[MeasuredRun[Report]], settings: Mapping[str, Any]) -> MeasuredRun[Report]:
     """Return the totals of runs on several systems. `settings` override those of the run with the most nodes."""
-    verdict = Anomalies()
-    floor = runs[0].floor
-    cpu_s = dict[str, float | None]()
-    for run in runs:
-        verdict.add(run.report.verdict)
-        floor = floor.merged_with(run.floor) if run is not runs[0] else floor
-        add_cpu_s(cpu_s, run.report.cpu_s)
-    waits_ns = np.concatenate([run.report.waits_ns for run in runs])
-    report = Report(
-        messages=sum(run.report.messages for run in runs),
-        seconds=sum(run.report.seconds for run in runs),
-        cpu_s=cpu_s,
-        verdict=verdict,
-        submitted_ns=np.zeros_like(waits_ns),
-        acked_ns=waits_ns,
-    )
+    report = Report.total([run.report for run in runs])
+    floor = functools.reduce(HardwareBaseline.merged_with, (run.floor for run in runs))
     widest = max(runs, key=lambda run: run.settings["nodes"])
     return MeasuredRun(report, floor, runs[0].machine, {**widest.settings, **settings})
 
@@ -143,14 +129,33 @@ def warm_up_count(messages: int) -> int:
 
 def show_progress(worker: ClientProcess, progress: Progress) -> None:
     """Show the worker's progress until it finishes. Raises `Unavailable` after `STUCK_S` without progress."""
-    seen, since = None, time.monotonic()
-    for report in worker.reports():
-        assert isinstance(report, ProgressUpdate)
-        progress.phase(report.phase, report.done, report.total)
-        if report != seen:
-            seen, since = report, time.monotonic()
-        elif time.monotonic() - since > limits.STUCK_S:
-            raise Unavailable(
-                f"{report.phase}: no progress for {limits.STUCK_S:.0f} s after {report.done}: "
-                "run `trilogue status` to see what the system is waiting for"
-            )
+    next_reports([worker], progress)
+    assert worker.ended
+
+
+def next_reports(workers: Sequence[ClientProcess], progress: Progress, silence_s: float | None = None) -> list[Any]:
+    """Show the workers' progress until each has reported something else or finished, and return those reports or results.
+
+    Raises `Unavailable` if a worker is silent for `silence_s`, or if all report the same progress for `STUCK_S`.
+    """
+    found, latest, silent = dict[int, Any](), dict[int, ProgressUpdate](), object()
+    since = time.monotonic()
+    # The workers are read in turns, because a worker whose reports are not read would eventually block.
+    while waiting := [k for k in range(len(workers)) if k not in found]:
+        for k in waiting:
+            report = next(workers[k].reports(silence_s), silent)
+            if report is silent and not workers[k].ended:
+                raise Unavailable(f"{progress.now}: a client did not finish within {silence_s:.0f} s")
+            if not isinstance(report, ProgressUpdate):
+                found[k], since = workers[k].result if report is silent else report, time.monotonic()
+                continue
+            if report != latest.get(k):
+                latest[k], since = report, time.monotonic()
+            elif time.monotonic() - since > limits.STUCK_S:
+                raise Unavailable(
+                    f"{report.phase}: no progress for {limits.STUCK_S:.0f} s after {report.done}: "
+                    "run `trilogue status` to see what the system is waiting for"
+                )
+            alike = [one for one in latest.values() if one.phase == report.phase]
+            progress.phase(report.phase, sum(one.done for one in alike), sum(one.total for one in alike))
+    return [found[k] for k in range(len(workers))]

@@ -1,30 +1,24 @@
-"""Runs workloads on one running log system through client processes, and combines their samples into measurements."""
+"""The parent side of the benchmarks' driver: runs jobs on several client processes at once, and adds up their reports."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-import numpy as np
 from rich.table import Table
 
-from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
 from trilogue.bench.harness.baseline import HardwareBaseline
-from trilogue.bench.harness.clients import Clients
-from trilogue.bench.harness.measure import MeasuredRun, show_progress
-from trilogue.bench.load import callers, counters
-from trilogue.bench.load.callers import CallerJob, CallerSample, Shape
+from trilogue.bench.harness.clients import Clients, ClientWork
+from trilogue.bench.harness.measure import MeasuredRun, next_reports
 from trilogue.bench.load.checker import Anomalies
-from trilogue.bench.load.counters import CounterEndpoint
-from trilogue.bench.load.driver import Report
-from trilogue.bench.load.endpoint import Endpoint
+from trilogue.bench.load.driver import CallerJob, Report, Shape
 from trilogue.bench.load.machine import machine_facts, us_each
-from trilogue.bench.load.workload import Ints
-from trilogue.bench.output.report import CPU_ROLES, Latency, Progress, figure, table_of, verdict_cell
+from trilogue.bench.output.report import Latency, Progress, figure, table_of, verdict_cell
 
 WARM_UP: Final = Shape("warm-up", "warming up", "send", 8, 8)
 LONE: Final = Shape("lone", "send, 1 caller", "send", 1, 1)
@@ -34,33 +28,26 @@ HISTORY: Final = Shape("history", "send and read the last 20, 64 callers", "hist
 CLOSED_LOOPS: Final = (LONE, CALLERS, NEW_SESSIONS, HISTORY)
 
 
-@dataclass(frozen=True, slots=True)
-class Measurement:
-    """The results of one workload on one log system. `Trial.verify` sets `verdict`. `cpu_s` is by role, and None if unknown."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Measurement(Report):
+    """The report of one workload, whose `messages` are its operations. `Trial.verify` fills in `verdict`."""
 
     shape: Shape
-    operations: int
-    seconds: float
-    latencies_ns: Ints
-    delays_ns: Ints
-    cpu_s: Mapping[str, float | None]
-    stall_ms: float
-    verdict: Anomalies = field(default_factory=Anomalies)
 
     @property
     def per_s(self) -> float:
         """Operations per second, measured from the moment when all clients start until the last response."""
-        return self.operations / self.seconds
+        return self.messages / self.seconds
 
     @property
     def latency_ms(self) -> Latency:
         """The latency percentiles over all operations."""
-        return Latency.of(self.latencies_ns)
+        return Latency.of(self.waits_ns)
 
     @property
     def cpu_us(self) -> dict[str, float | None]:
         """Processor time per operation, by role."""
-        return {role: us_each(used, self.operations, 2) for role, used in self.cpu_s.items()}
+        return {role: us_each(used, self.messages, 2) for role, used in self.cpu_s.items()}
 
     def as_json(self) -> dict[str, Any]:
         """Return the measurement as `--json` writes it."""
@@ -69,7 +56,7 @@ class Measurement:
             "workload": shape.name,
             "callers": shape.callers,
             "sessions": shape.sessions,
-            "operations": self.operations,
+            "operations": self.messages,
             "seconds": round(self.seconds, 4),
             "operations_per_s": round(self.per_s, 1),
             "latency_ms": self.latency_ms,
@@ -80,89 +67,62 @@ class Measurement:
         }
 
 
+def shares_of(serve: ClientWork, processes: int, **options: object) -> list[ClientWork]:
+    """Return the loads of `processes` clients that divide the callers of each workload among them."""
+    return [partial(serve, process=k, processes=processes, **options) for k in range(processes)]
+
+
 class Trial:
-    """Client processes that stay connected to one system for several workloads. They are stopped when `stack` closes."""
+    """Client processes that stay connected for several workloads. They are stopped when `stack` closes.
+
+    Each runs one of the `loads`, which takes its jobs from `jobs_of`, and returns each job's anomalies by its prefix.
+    """
 
     def __init__(
-        self,
-        stack: ExitStack,
-        endpoint: Endpoint | CounterEndpoint,
-        clients: Clients,
-        progress: Progress,
-        *,
-        seed: int,
-        processes: int = 1,
-        prefix: str = "",
+        self, stack: ExitStack, loads: Sequence[ClientWork], clients: Clients, progress: Progress, prefix: str = ""
     ) -> None:
-        """`prefix` is prepended to every session name."""
+        """`prefix` is prepended to every job's prefix."""
         self._clients = clients
         self._progress = progress
         self._prefix = prefix
         self._measurements: dict[str, Measurement] = {}
         progress.phase("connecting")
-        serve, own = (callers.serve, (seed,)) if isinstance(endpoint, Endpoint) else (counters.serve, ())
-        self._workers = [clients.start(stack, serve, endpoint, k, processes, *own) for k in range(processes)]
-        self._responses(limits.STUCK_S)
+        self._workers = [clients.start(stack, load) for load in loads]
+        next_reports(self._workers, progress, limits.STUCK_S)
 
     def run(self, shape: Shape, seconds: float, victims: Sequence[int] = ()) -> Measurement:
         """Run a workload on new sessions. Raises `Unavailable` if a request fails or a client stops responding."""
         self._progress.phase(shape.title)
         prefix = f"{self._prefix}w{len(self._measurements)}-"
         stop_meter = self._clients.start_meter()
-        starts_ns = self._clients.common_start_ns()
-        for worker, start_ns in zip(self._workers, starts_ns, strict=True):
+        for worker, start_ns in zip(self._workers, self._clients.common_start_ns(), strict=True):
             worker.send(CallerJob(shape, prefix, start_ns, seconds, victims))
-        samples: list[CallerSample] = self._responses(seconds + limits.STUCK_S)
-        cpu_s = stop_meter() | {"client": sum(sample.cpu_s for sample in samples)}
-        self._responses(limits.STUCK_S)  # each client reports that it is ready for the next job
-        self._measurements[prefix] = Measurement(
-            shape=shape,
-            operations=sum(sample.operations for sample in samples),
-            seconds=max(sample.ended_ns - start_ns for sample, start_ns in zip(samples, starts_ns, strict=True)) / 1e9,
-            latencies_ns=np.concatenate([np.array(sample.latencies_ns, np.int64) for sample in samples]),
-            delays_ns=np.concatenate([np.array(sample.delays_ns, np.int64) for sample in samples]),
-            cpu_s=cpu_s,
-            stall_ms=round(max(sample.stall_ns for sample in samples) / 1e6, 1),
-        )
+        reports: list[Report] = next_reports(self._workers, self._progress, seconds + limits.STUCK_S)
+        cpu_s = stop_meter() | {"client": sum(report.cpu_s["client"] or 0.0 for report in reports)}
+        self._proceed(limits.STUCK_S)
+        longest_s = max(report.seconds for report in reports)
+        self._measurements[prefix] = Measurement.total(reports, shape=shape, seconds=longest_s, cpu_s=cpu_s)
         return self._measurements[prefix]
 
     def verify(self) -> Anomalies:
         """Read back everything that was sent, warm-ups included, and return the anomalies. No workload may run afterwards."""
-        total = Anomalies()
+        for verdicts in self._proceed():
+            for prefix, verdict in verdicts.items():
+                self._measurements[prefix].verdict.add(verdict)
+        return Anomalies.total(one.verdict for one in self._measurements.values())
+
+    def _proceed(self, silence_s: float | None = None) -> list[Any]:
+        """Let the clients take their next step: to get ready after a job, or to verify if they are ready."""
         for worker in self._workers:
             worker.send(None)
-        for worker in self._workers:
-            show_progress(worker, self._progress)
-            for prefix, verdict in worker.result.items():
-                self._measurements[prefix].verdict.add(verdict)
-                total.add(verdict)
-        return total
-
-    def _responses(self, timeout_s: float) -> list[Any]:
-        try:
-            return [next(worker.reports(timeout_s)) for worker in self._workers]
-        except StopIteration:
-            raise Unavailable(f"{self._progress.now}: a client did not finish within {timeout_s:.0f} s") from None
+        return next_reports(self._workers, self._progress, silence_s)
 
 
 def combined(
-    measurements: Sequence[Measurement], verdict: Anomalies, floor: HardwareBaseline, scratch: Path, settings: Mapping[str, Any]
+    measurements: Sequence[Report], verdict: Anomalies, floor: HardwareBaseline, scratch: Path, settings: Mapping[str, Any]
 ) -> MeasuredRun[Report]:
     """Combine all measurements into one result, which supplies the `--json` fields that every benchmark reports."""
-    latencies_ns = np.concatenate([one.latencies_ns for one in measurements])
-    cpu_s: dict[str, float | None] = {}
-    for role in CPU_ROLES:
-        known = [used for one in measurements if (used := one.cpu_s.get(role)) is not None]
-        cpu_s[role] = sum(known) if len(known) == len(measurements) else None
-    report = Report(
-        messages=sum(one.operations for one in measurements),
-        seconds=sum(one.seconds for one in measurements),
-        cpu_s=cpu_s,
-        verdict=verdict,
-        submitted_ns=np.zeros_like(latencies_ns),
-        acked_ns=latencies_ns,
-    )
-    return MeasuredRun(report, floor, machine_facts(scratch), settings)
+    return MeasuredRun(Report.total(measurements, verdict=verdict), floor, machine_facts(scratch), settings)
 
 
 def measurement_table(measurements: Sequence[Measurement]) -> Table:

@@ -12,65 +12,62 @@ import time
 from abc import ABC, abstractmethod
 from array import array
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Sequence
+from collections.abc import Awaitable, Sequence
 from contextlib import closing
-from dataclasses import dataclass, field
-from typing import Final, Literal
+from typing import Final
+
+import numpy as np
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
 from trilogue.bench.load import open_loop
-from trilogue.bench.load.checker import Anomalies
+from trilogue.bench.load.checker import Anomalies, LogChecker
+from trilogue.bench.load.driver import CallerJob, Report, jobs_of
 from trilogue.bench.load.endpoint import Endpoint, LogConnection
-from trilogue.bench.load.receipts import Receipts
 from trilogue.bench.load.subprocesses import Parent
-from trilogue.bench.load.workload import Noise
+from trilogue.bench.load.workload import Noise, Workload
 
 RECENT_MESSAGES: Final = 20
 
 
-@dataclass(frozen=True, slots=True)
-class Shape:
-    """A workload. Each session is new and belongs to one caller. With n callers, caller c takes turns among the sessions c, c +
-    n, c + 2n, and so on."""
+class Receipts:
+    """The messages of one job, which are made as the callers need them, and their acked positions."""
 
-    name: str
-    title: str
-    kind: Literal["send", "history", "pipelined", "open", "failover", "call", "read-only"]
-    callers: int
-    sessions: int
-    per_s: float = 0.0  # requests per second that an open-loop workload schedules
-    reuses_actors: bool = False  # whether calls go to the actors of the preceding workload instead of new ones
+    def __init__(self, noise: Noise) -> None:
+        self.sessions: list[str] = []  # each message's session, by message number
+        self.positions = array("q")  # each message's acked position, by message number; the sender fills it in
+        self.verdict = Anomalies()  # what the callers' own reads have found
+        self._noise = noise
 
+    def issue(self, session: str) -> tuple[int, bytes]:
+        """Return the number and the body of the next message."""
+        number = len(self.sessions)
+        self.sessions.append(session)
+        self.positions.append(0)
+        return number, self._noise((number,))[0]
 
-@dataclass(frozen=True, slots=True)
-class CallerJob:
-    """A request to each client process to run its share of `shape`. A failover job kills the PIDs `victims` after `seconds`."""
+    def issue_many(self, sessions: Sequence[str]) -> list[tuple[str, int, bytes]]:
+        """Create one message for each item of `sessions`, and return their (session, number, body) tuples."""
+        numbers = range(len(self.sessions), len(self.sessions) + len(sessions))
+        self.sessions += sessions
+        self.positions.extend([0] * len(sessions))
+        return list(zip(sessions, numbers, self._noise(numbers), strict=True))
 
-    shape: Shape
-    prefix: str
-    start_ns: int
-    seconds: float
-    victims: Sequence[int] = ()
-
-
-@dataclass(slots=True)
-class CallerSample:
-    """What one process measured in one job."""
-
-    operations: int = 0
-    ended_ns: int = 0
-    cpu_s: float = 0.0
-    latencies_ns: array[int] = field(default_factory=lambda: array("q"))
-    delays_ns: array[int] = field(default_factory=lambda: array("q"))  # how long after its scheduled time each send began
-    stall_ns: int = 0
+    def checker(self, *, counts_from_one: bool) -> LogChecker:
+        """Return a checker that expects these messages. Call this only after the last ack."""
+        indexes = {session: k for k, session in enumerate(dict.fromkeys(self.sessions))}
+        order = np.fromiter(map(indexes.__getitem__, self.sessions), np.int64)
+        workload = Workload(np.array([*indexes], object), order, self._noise)
+        return LogChecker(workload, self.positions, counts_from_one=counts_from_one)
 
 
 class TimedShare(ABC):
     """The share of a `CallerJob` that one client process runs."""
 
     def __init__(self, job: CallerJob, process: int, processes: int) -> None:
-        self.sample = CallerSample()
+        self._waits_ns = array("q")
+        self._delays_ns = array("q")
+        self._stall_ns = 0
         self._job, shape = job, job.shape
         self._sessions_by_caller = [
             [f"{job.prefix}{k}" for k in range(caller, shape.sessions, shape.callers)]
@@ -78,14 +75,20 @@ class TimedShare(ABC):
         ]
         self._end_ns = job.start_ns + int(job.seconds * 1e9)
 
-    async def run(self) -> CallerSample:
-        """Wait for the start time that all client processes share, then run until every request has its response."""
-        await asyncio.sleep(max(0.0, (self._job.start_ns - time.monotonic_ns()) / 1e9))
+    async def run(self) -> Report:
+        """Run from the job's start time until every request has its response. The verification follows later."""
+        await self._job.until_start()
         before_s = time.process_time()
-        if self._sessions_by_caller:
-            self.sample.operations = await self._work()
-        self.sample.ended_ns, self.sample.cpu_s = time.monotonic_ns(), time.process_time() - before_s
-        return self.sample
+        operations = await self._work() if self._sessions_by_caller else 0
+        return Report.of_waits(
+            self._waits_ns,
+            messages=operations,
+            seconds=(time.monotonic_ns() - self._job.start_ns) / 1e9,
+            cpu_s={"client": time.process_time() - before_s},
+            verdict=Anomalies(),
+            delays_ns=np.array(self._delays_ns),
+            stall_ms=round(self._stall_ns / 1e6, 1),
+        )
 
     @abstractmethod
     async def _work(self) -> int:
@@ -117,7 +120,7 @@ class Share(TimedShare):
 
     async def _call(self, sessions: Sequence[str]) -> None:
         connection, receipts = self._connection, self._receipts
-        clock, record = time.monotonic_ns, self.sample.latencies_ns.append
+        clock, record = time.monotonic_ns, self._waits_ns.append
         reads = self._job.shape.kind == "history"
         acked = {session: deque[bytes](maxlen=RECENT_MESSAGES) for session in sessions} if reads else {}
         for session in itertools.cycle(sessions):
@@ -129,7 +132,8 @@ class Share(TimedShare):
             record(ended_ns - began_ns)
             if returned is not None:
                 acked[session].append(body)
-                receipts.check_recent(session, list(acked[session]), returned)
+                if returned != list(acked[session]):
+                    receipts.verdict.found("lost", f"{session}: a read of the last messages returned something else")
             if ended_ns >= self._end_ns or number >= limits.MESSAGES_MAX:
                 return
 
@@ -143,7 +147,7 @@ class Share(TimedShare):
 
         async def collect(first: int, began_ns: int, acks: Awaitable[Sequence[int]]) -> None:
             positions = array("q", await acks)
-            self.sample.latencies_ns.append(time.monotonic_ns() - began_ns)
+            self._waits_ns.append(time.monotonic_ns() - began_ns)
             receipts.positions[first : first + len(positions)] = positions
 
         gc.disable()  # The collector would keep scanning the pending futures. `bench throughput` disables it too.
@@ -168,8 +172,8 @@ class Share(TimedShare):
         due_ns = [start_ns + offset_ns for offset_ns in offsets_ns]
         with closing(open_loop.KernelTimer()) as timer:
             latencies_ns, delays_ns = await open_loop.generate(due_ns, lambda k: self._send(sessions[k % len(sessions)]), timer)
-        self.sample.latencies_ns.extend(latencies_ns)
-        self.sample.delays_ns.extend(delays_ns)
+        self._waits_ns.extend(latencies_ns)
+        self._delays_ns.extend(delays_ns)
 
     async def _fail_over(self) -> None:
         """Measure the failover stall: the time from the kill until every caller has an ack for a message sent afterwards."""
@@ -187,23 +191,11 @@ class Share(TimedShare):
             os.kill(pid, signal.SIGKILL)
         killed.set()
         await calls
-        self.sample.stall_ns = time.monotonic_ns() - killed_ns
+        self._stall_ns = time.monotonic_ns() - killed_ns
 
 
-async def jobs_of(parent: Parent) -> AsyncIterator[CallerJob]:
-    """Yield the parent's jobs until it sends None. Before each job, report that this process is ready."""
-    while True:
-        # Keep garbage collection on, as in a real application, but exclude the objects that earlier jobs have left.
-        gc.collect()
-        gc.freeze()
-        parent.send(None)
-        if (job := await parent.receive()) is None:
-            return
-        yield job
-
-
-async def serve(parent: Parent, endpoint: Endpoint, process: int, processes: int, seed: int) -> dict[str, Anomalies]:
-    """Run the parent's jobs until it sends None. Then verify with a new client, and return a `Anomalies` per session prefix.
+async def serve(parent: Parent, *, endpoint: Endpoint, seed: int, process: int, processes: int) -> dict[str, Anomalies]:
+    """Run the parent's jobs. Then verify them with a new client, and return each job's `Anomalies`, by its prefix.
 
     Raises `Unavailable` if a request fails.
     """
@@ -212,17 +204,18 @@ async def serve(parent: Parent, endpoint: Endpoint, process: int, processes: int
         async with endpoint.connect() as connection:
             async for job in jobs_of(parent):
                 connection.tune(job.shape.callers)
-                receipts = by_prefix[job.prefix] = Receipts(noise, counts_from_one=endpoint.counts_from_one)
+                receipts = by_prefix[job.prefix] = Receipts(noise)
                 parent.send(await Share(connection, receipts, job, process, processes, seed).run())
-        owners = {session: receipts for receipts in by_prefix.values() for session in set(receipts.sessions)}
         parent.enter("reading back", sum(len(receipts.sessions) for receipts in by_prefix.values()))
+        checkers = {prefix: one.checker(counts_from_one=endpoint.counts_from_one) for prefix, one in by_prefix.items()}
+        owners = {session: checkers[prefix] for prefix, one in by_prefix.items() for session in set(one.sessions)}
 
         def visit(session: str, position: int, body: bytes) -> None:
             parent.done += 1
-            owners[session].check_stored(session, position, body)
+            owners[session].take(session, position, body)
 
         async with endpoint.connect() as connection:
             await connection.read(owners, visit)
     except Exception as error:  # each client library has its own errors
         raise Unavailable(f"a request failed: {type(error).__name__}: {error}") from error
-    return {prefix: receipts.verdict() for prefix, receipts in by_prefix.items()}
+    return {prefix: Anomalies.total((one.verdict, checkers[prefix].end())) for prefix, one in by_prefix.items()}

@@ -1,8 +1,8 @@
 """The checker, which detects acked messages that were lost, duplicated or reordered.
 
 It shares no code with the system under test. It compares the submitted messages and their acks with the messages that are read
-back. Those may come from a history, a subscription, a table or a file. No other client may send to the sessions, so that every
-message read back corresponds to exactly one submission.
+back. Those may come from a history, a subscription, a table, a file or another log system. No other client may send to the
+sessions, so that every message read back corresponds to exactly one submission.
 
     lost         acked but not read back at its seq with the same body, sender and number; or acked with another
                  session, another sender or too few copies (G1, G2)
@@ -13,14 +13,15 @@ message read back corresponds to exactly one submission.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
 import numpy as np
 
 from trilogue.bench import limits
-from trilogue.bench.load.workload import Ints, Workload
+from trilogue.bench.load.workload import SENDER, Ints, Workload
 from trilogue.client import Ack, Message
 
 EXAMPLES_MAX: Final = 10
@@ -49,6 +50,14 @@ class Anomalies:
         self.reordered += other.reordered
         self.examples += other.examples[: EXAMPLES_MAX - len(self.examples)]
 
+    @classmethod
+    def total(cls, verdicts: Iterable[Anomalies]) -> Anomalies:
+        """Return the sum of `verdicts`."""
+        total = cls()
+        for verdict in verdicts:
+            total.add(verdict)
+        return total
+
 
 class Acks:
     """The contents of a workload's acks, indexed by message number."""
@@ -73,8 +82,19 @@ class Acks:
         self.ns.extend([ack.n for ack in acks])
         self.epochs.extend([ack.epoch for ack in acks])
 
-    def check_order(self) -> Anomalies:
-        """Check the order of all acked seqs and sender numbers, and return the anomalies found."""
+    def add_positions(self, positions: Sequence[int]) -> None:
+        """Record acks that consist of a position, which is negated if it has too few copies. Each `n` is taken to be 1."""
+        seqs = np.array(positions, np.int64)
+        if too_few := int(np.count_nonzero(seqs < 0)):
+            self.verdict.found("lost", "a message was acked with too few copies", too_few)
+        self.seqs.extend(np.abs(seqs).tolist())
+        self.ns.extend([1] * len(seqs))
+
+    def check_order(self, *, counts_from_one: bool = True) -> Anomalies:
+        """Check the order of all acked seqs and sender numbers, and return the anomalies found.
+
+        `counts_from_one` is whether the log promises that each session's seqs are 1, 2, 3, …
+        """
         workload, verdict = self._workload, self.verdict
         seqs, ns = np.array(self.seqs, np.int64), np.array(self.ns, np.int64)
         sessions = np.resize(workload.order, len(seqs))
@@ -95,7 +115,8 @@ class Acks:
         stored = np.lexsort((seqs, sessions))
         steps = seqs[stored] - _before(seqs[stored], sessions[stored])
         found("duplicated", stored[steps == 0], "was acked for two messages")
-        found("reordered", stored[steps > 1], "comes after a gap in the seqs")
+        if counts_from_one:
+            found("reordered", stored[steps > 1], "comes after a gap in the seqs")
         return verdict
 
 
@@ -149,7 +170,7 @@ class Ledger:
 
 
 class Expected:
-    """The expected rows of one session, which several `ReadChecker` objects may share."""
+    """The expected rows of one session."""
 
     def __init__(self, workload: Workload, index: int, numbers: Ints, seqs: Ints, ns: Ints) -> None:
         self.name: str = workload.names[index]
@@ -157,7 +178,12 @@ class Expected:
         self._workload = workload
         self._numbers = numbers
         self._ns = ns
-        self._ready = self._make(0, len(seqs)) if len(seqs) <= limits.ROWS_READY_MAX else None
+        self._ready: MessageColumns | None = None
+
+    def precompute(self) -> None:
+        """Make the rows of a short session now, so that the `ReadChecker` objects of many readers can share them."""
+        if len(self.seqs) <= limits.ROWS_READY_MAX:
+            self._ready = self._make(0, len(self.seqs))
 
     def rows(self, first: int, last: int) -> MessageColumns:
         """Return the rows from offset `first` up to but excluding `last`."""
@@ -216,3 +242,37 @@ class ReadChecker:
             self._verdict.found("reordered", f"{name} seq {seq} comes after a higher one")
         else:
             self._verdict.found("duplicated", f"{name} seq {seq} is repeated or was never submitted")
+
+
+class LogChecker:
+    """Checks any log system's messages, which are read one at a time, with the sessions interleaved in any way."""
+
+    def __init__(self, workload: Workload, positions: Sequence[int], *, counts_from_one: bool) -> None:
+        """`positions` are the acks of all the workload's messages, as `Acks.add_positions` takes them."""
+        acks = Acks(workload, copies=0)
+        acks.add_positions(positions)
+        self._verdict = acks.check_order(counts_from_one=counts_from_one)
+        ledger = Ledger(workload, workload.messages, acks)
+        self._readings = {name: ReadChecker(ledger.session(k), self._verdict) for k, name in enumerate(workload.names)}
+        self._unchecked = defaultdict[str, list[tuple[int, bytes]]](list)
+        self._taken = 0
+
+    def take(self, session: str, position: int, body: bytes) -> None:
+        """Take the session's next stored message. The messages are checked in batches, which is much faster."""
+        self._unchecked[session].append((position, body))
+        self._taken += 1
+        if self._taken % limits.ROWS_READY_MAX == 0:
+            self._check()
+
+    def end(self) -> Anomalies:
+        """Return all anomalies. Every message that has not been taken counts as lost."""
+        self._check()
+        for reading in self._readings.values():
+            reading.end()
+        return self._verdict
+
+    def _check(self) -> None:
+        for session, rows in self._unchecked.items():
+            positions, bodies = zip(*rows, strict=True)
+            self._readings[session].take(MessageColumns([*positions], [SENDER] * len(rows), [1] * len(rows), [*bodies]))
+        self._unchecked.clear()

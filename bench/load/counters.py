@@ -14,9 +14,9 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.bench.load.callers import CallerJob, TimedShare, jobs_of
+from trilogue.bench.load.callers import TimedShare
 from trilogue.bench.load.checker import Anomalies, Kind
-from trilogue.bench.load.driver import read_each
+from trilogue.bench.load.driver import CallerJob, jobs_of, read_each
 from trilogue.bench.load.subprocesses import Parent
 
 
@@ -59,12 +59,12 @@ class CounterShare(TimedShare):
 
     async def _work(self) -> int:
         await asyncio.gather(*map(self._call, self._sessions_by_caller))
-        return len(self.sample.latencies_ns)
+        return len(self._waits_ns)
 
     async def _call(self, names: Sequence[str]) -> None:
         call, added = (self._counters.value, 0) if self._job.shape.kind == "read-only" else (self._counters.add, 1)
         clock = time.monotonic_ns
-        record = self.sample.latencies_ns.append
+        record = self._waits_ns.append
         check = self._tally.check
         for name in itertools.cycle(names):
             began_ns = clock()
@@ -76,7 +76,7 @@ class CounterShare(TimedShare):
                 return
 
 
-async def serve(parent: Parent, connect: CounterEndpoint, process: int, processes: int) -> dict[str, Anomalies]:
+async def serve(parent: Parent, *, connect: CounterEndpoint, process: int, processes: int) -> dict[str, Anomalies]:
     """Run the workloads (jobs) that the parent process sends, then check every counter's value with a new client.
 
     Return each job's `Anomalies`, by the name prefix of its counters. A read-only job uses the counters of the job before it,

@@ -1,8 +1,8 @@
-"""One client's load on a system: submits messages, times their acks, reads the messages back and checks them.
+"""The client side of the benchmarks' driver: the jobs that a client process receives, its report, and a load of messages.
 
-These functions run in a subprocess (``subprocesses``) that does not import Ray and sees the system as any client does. During a
-measurement, garbage collection is off and the process only submits messages and times some acks. CPU time is counted over the
-same interval.
+These functions run in a subprocess (``subprocesses``) that does not import Ray and sees the system as any client does. While a
+`ClientLoad` is measured, garbage collection is off and the process only submits messages and times some acks. CPU time is
+counted over the same interval. ``callers`` and ``counters`` have the loads that run for a given time.
 """
 
 from __future__ import annotations
@@ -16,9 +16,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Literal, Self, TypeVar
 
 import numpy as np
+import numpy.typing as npt
 
 from trilogue.actors.protocol.errors import Overloaded, Unavailable
 from trilogue.bench import limits
@@ -26,7 +27,7 @@ from trilogue.bench.load.checker import Acks, Anomalies, Ledger, MessageColumns,
 from trilogue.bench.load.machine import CpuMeter, add_cpu_s
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import SENDER, Ints, Workload
-from trilogue.client import Ack, Client
+from trilogue.client import Ack, Client, Message
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +43,35 @@ class LoadTarget:
     def client(self, outbox: str | None = None, sender: str = SENDER) -> Client:
         """Return a new client of the system."""
         return Client(sender=sender, outbox=outbox, address=self.address, token=self.token, tls=self.tls)
+
+
+@dataclass(frozen=True, slots=True)
+class Shape:
+    """A workload. Each session is new and belongs to one caller. With n callers, caller c takes turns among the sessions c, c +
+    n, c + 2n, and so on."""
+
+    name: str
+    title: str
+    kind: Literal["send", "history", "pipelined", "open", "failover", "call", "read-only"]
+    callers: int
+    sessions: int
+    per_s: float = 0.0  # requests per second that an open-loop workload schedules
+    reuses_actors: bool = False  # whether calls go to the actors of the preceding workload instead of new ones
+
+
+@dataclass(frozen=True, slots=True)
+class CallerJob:
+    """A request to each client process to run its share of `shape`. A failover job kills the PIDs `victims` after `seconds`."""
+
+    shape: Shape
+    prefix: str
+    start_ns: int
+    seconds: float
+    victims: Sequence[int] = ()
+
+    async def until_start(self) -> None:
+        """Wait for the start time that all client processes share."""
+        await asyncio.sleep(max(0.0, (self.start_ns - time.monotonic_ns()) / 1e9))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,6 +91,30 @@ class Report:
     timed_every: int = 1
     submitted_ns: Ints = field(default_factory=lambda: np.zeros(0, np.int64))
     acked_ns: Ints = field(default_factory=lambda: np.zeros(0, np.int64))
+    delays_ns: Ints = field(default_factory=lambda: np.zeros(0, np.int64))  # how late each send of an open loop began
+    stall_ms: float = 0.0  # from the kill of a failover job until every caller had a new ack
+
+    @classmethod
+    def of_waits(cls, waits_ns: npt.ArrayLike, **fields: Any) -> Self:
+        """Return a report that has the latencies `waits_ns`, but not the times at which they occurred."""
+        acked_ns = np.array(waits_ns, np.int64)
+        return cls(submitted_ns=np.zeros_like(acked_ns), acked_ns=acked_ns, **fields)
+
+    @classmethod
+    def total(cls, reports: Sequence[Report], **fields: Any) -> Self:
+        """Return the totals of loads that ran one after another. `fields` adds or overrides fields."""
+        cpu_s = dict[str, float | None]()
+        for report in reports:
+            add_cpu_s(cpu_s, {role: report.cpu_s.get(role) for role in reports[0].cpu_s})
+        totals = {
+            "messages": sum(report.messages for report in reports),
+            "seconds": sum(report.seconds for report in reports),
+            "cpu_s": cpu_s,
+            "verdict": Anomalies.total(report.verdict for report in reports),
+            "delays_ns": np.concatenate([report.delays_ns for report in reports]),
+            "stall_ms": max(report.stall_ms for report in reports),
+        }
+        return cls.of_waits(np.concatenate([report.waits_ns for report in reports]), **totals | fields)
 
     @property
     def waits_ns(self) -> Ints:
@@ -311,20 +365,27 @@ async def read_back(
     verdict: Anomalies,
     rows: Callable[[Sequence[Any]], MessageColumns] = rows_of,
 ) -> None:
-    """Read these sessions in full, without assuming a page size, and check them against their expected contents."""
+    """Read these sessions in full, and check them against their expected contents."""
 
     async def read(session: int) -> None:
-        expected, after = ledger.session(session), 0
+        expected = ledger.session(session)
         reading = ReadChecker(expected, verdict)
-        while page := await client.history(expected.name, after, limits.PAGE_MESSAGES):
+        async for page in pages_of(client, expected.name):
             reading.take(rows(page))
             parent.done += len(page)
-            if page[-1].seq <= after:
-                break  # The seqs did not advance, so continuing would loop forever. The checker reports the anomaly.
-            after = page[-1].seq
         reading.end()
 
     await read_each(sessions, read)
+
+
+async def pages_of(client: Client, session: str) -> AsyncIterator[Sequence[Message]]:
+    """Yield the session's whole history, without assuming a page size."""
+    after = 0
+    while page := await client.history(session, after, limits.PAGE_MESSAGES):
+        yield page
+        if page[-1].seq <= after:
+            return  # The seqs did not advance, so continuing would loop forever. The checker reports the anomaly.
+        after = page[-1].seq
 
 
 async def read_each(sessions: Iterable[Session], read: Callable[[Session], Awaitable[None]]) -> None:
@@ -336,6 +397,20 @@ async def read_each(sessions: Iterable[Session], read: Callable[[Session], Await
             await read(session)
 
     await asyncio.gather(*(read_some() for _ in range(limits.READ_AT_ONCE_SESSIONS)))
+
+
+async def jobs_of(parent: Parent) -> AsyncIterator[CallerJob]:
+    """Yield the jobs of the parent's `Trial` until it sends None. The caller sends one `Report` for each."""
+    while True:
+        # Exclude the objects that earlier jobs have left from garbage collection, which most loads keep on.
+        gc.collect()
+        gc.freeze()
+        parent.enter("")
+        parent.send(None)
+        if (job := await parent.receive()) is None:
+            return
+        yield job
+        await parent.receive()  # A collection would slow down the clients that are still measuring.
 
 
 # ------------------------------------------------------------------ entry points of a load subprocess
@@ -369,28 +444,23 @@ async def send_all(
         return load.report(Report)
 
 
-async def send_share(parent: Parent, target: LoadTarget, workload: Workload, warm_up: int, burst_messages: int) -> Report:
-    """Like `send_all`, for one of several clients that are measured together.
-
-    After the warm-up, it reports None and receives the start time. After its last ack, it reports None again, and waits for
-    permission to read back, which would slow down the clients that are still sending.
-    """
+async def send_share(
+    parent: Parent, target: LoadTarget, workload: Workload, warm_up: int, burst_messages: int
+) -> dict[str, Anomalies]:
+    """Like `send_all`, for one of the clients of a `Trial`. It takes one job, which lasts until the whole workload is acked."""
     async with ClientLoad(parent, target, workload, burst_messages=burst_messages) as load:
         parent.enter("warming up", warm_up)
         await load.submit_all(warm_up)
         load.collect_acks()
         disable_gc()
-        parent.enter("")
-        parent.send(None)
-        start_ns = await parent.receive()
-        await asyncio.sleep(max(0.0, (start_ns - time.monotonic_ns()) / 1e9))
-        async with load.clock("sending", workload.messages - warm_up):
-            await load.submit_all(workload.messages)
-        parent.enter("")
-        parent.send(None)
-        await parent.receive()
+        async for job in jobs_of(parent):
+            await job.until_start()
+            async with load.clock("sending", workload.messages - warm_up):
+                await load.submit_all(workload.messages)
+            parent.enter("")
+            parent.send(load.report(Report, seconds=(load.began_ns - job.start_ns) / 1e9 + load.seconds))
         await load.verify()
-        return load.report(Report)
+        return {job.prefix: load.verdict}
 
 
 async def send_steadily(parent: Parent, target: LoadTarget, workload: Workload, per_s: int, in_flight_max: int) -> SteadyReport:

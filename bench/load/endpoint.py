@@ -1,7 +1,7 @@
 """The interface through which `bench chat` and `bench peers` use a log system, and its implementation for trilogue.
 
 A position identifies a message in that system's own terms: a seq, a stream sequence or an offset. It is positive and increases
-within a session.
+within a session. A send returns it negated if the ack reports too few copies.
 """
 
 from __future__ import annotations
@@ -12,15 +12,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequ
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
 
 from trilogue.actors.protocol.errors import Overloaded, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.bench import limits
-from trilogue.bench.load.driver import LoadTarget, read_each
+from trilogue.bench.load.driver import LoadTarget, pages_of, read_each
 from trilogue.client import Ack, Client
-
-TOO_FEW_COPIES: Final = 0  # the position recorded for an ack with fewer copies than requested
 
 Outgoing = tuple[str, int, bytes]  # the session, a number that is unique within it, and the body
 Visitor = Callable[[str, int, bytes], None]  # receives the session, position and body of a stored message
@@ -81,7 +78,7 @@ class _TrilogueConnection(LogConnection):
 
     async def send(self, session: str, number: int, body: bytes) -> int:
         ack = await self._client.send(session, body)
-        return ack.seq if ack.copies >= self._copies else TOO_FEW_COPIES
+        return ack.seq if ack.copies >= self._copies else -ack.seq
 
     async def submit(self, burst: Sequence[Outgoing]) -> Awaitable[Sequence[int]]:
         post, futures = self._client.post, []
@@ -96,20 +93,15 @@ class _TrilogueConnection(LogConnection):
 
     async def _positions(self, futures: Sequence[asyncio.Future[Ack]]) -> list[int]:
         acks = [await future for future in futures]
-        return [ack.seq if ack.copies >= self._copies else TOO_FEW_COPIES for ack in acks]
+        return [ack.seq if ack.copies >= self._copies else -ack.seq for ack in acks]
 
     async def recent(self, session: str, count: int) -> list[bytes]:
         return [message.body for message in await self._client.history(session, last=count)]
 
     async def read(self, sessions: Collection[str], visit: Visitor) -> None:
         async def read_session(session: str) -> None:
-            after = 0
-            while True:
-                page = await self._client.history(session, after, limits.PAGE_MESSAGES)
+            async for page in pages_of(self._client, session):
                 for message in page:
                     visit(session, message.seq, message.body)
-                if len(page) < limits.PAGE_MESSAGES or page[-1].seq <= after:
-                    return
-                after = page[-1].seq
 
         await read_each(sessions, read_session)

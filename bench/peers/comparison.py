@@ -11,10 +11,11 @@ from trilogue.actors.protocol.errors import LaunchError, Unavailable
 from trilogue.bench.harness.clients import LocalClients
 from trilogue.bench.harness.measure import Bench
 from trilogue.bench.harness.system import scratch_directory
-from trilogue.bench.harness.trial import CLOSED_LOOPS, WARM_UP, Trial, combined
+from trilogue.bench.harness.trial import CLOSED_LOOPS, WARM_UP, Trial, combined, shares_of
 from trilogue.bench.limits import BODY_BYTES
-from trilogue.bench.load.callers import Shape
+from trilogue.bench.load import callers
 from trilogue.bench.load.checker import Anomalies
+from trilogue.bench.load.driver import Shape
 from trilogue.bench.output.report import BenchOutcome
 from trilogue.bench.peers import output
 from trilogue.bench.peers.on_kafka import KAFKA
@@ -62,9 +63,7 @@ def peers(
         if not measurements:
             reasons = [f"{name}: {why}" for name, why in failures.items()] or ["these systems cannot run these workloads"]
             raise Unavailable(f"nothing was measured: {'; '.join(reasons)}")
-        verdict = Anomalies()
-        for result in results:
-            verdict.add(result.verdict)
+        verdict = Anomalies.total(result.verdict for result in results)
         settings = {"seconds_each": seconds, "body_bytes": BODY_BYTES, "partitions": PARTITIONS, "seed": bench.seed}
         run = combined(measurements, verdict, floor.merged_with(bench.baseline(scratch)), scratch, settings)
     return output.outcome(run, shapes, results, missing, failures)
@@ -79,7 +78,8 @@ def _measure(
     with ExitStack() as stack:
         directory = stack.enter_context(scratch_directory(bench.options))
         deployment = stack.enter_context(peer.deploy(directory, configuration, bench.progress))
-        trial = Trial(stack, deployment.endpoint, LocalClients(deployment.pids), bench.progress, seed=bench.seed)
+        loads = shares_of(callers.serve, 1, endpoint=deployment.endpoint, seed=bench.seed)
+        trial = Trial(stack, loads, LocalClients(deployment.pids), bench.progress)
         trial.run(WARM_UP, warm_up_s)
         for shape in shapes:
             if shape.name in peer.unsupported:

@@ -14,7 +14,7 @@ import redis.asyncio
 from trilogue.bench import limits
 from trilogue.bench.harness.redis_process import HOST, find_server, replicated_servers
 from trilogue.bench.load.driver import read_each
-from trilogue.bench.load.endpoint import TOO_FEW_COPIES, Endpoint, LogConnection, Outgoing, Visitor
+from trilogue.bench.load.endpoint import Endpoint, LogConnection, Outgoing, Visitor
 from trilogue.bench.output.report import Progress
 from trilogue.bench.peers.peer import Peer, PeerDeployment, is_program, wait_until
 
@@ -46,7 +46,7 @@ class _RedisConnection(LogConnection):
         for session, _, body in burst:
             pipeline.execute_command("XADD", session, "*", "b", body)
         *entry_ids, replicas = await pipeline.execute_command("WAIT", REPLICAS, int(limits.STUCK_S * 500)).execute()
-        return [_position(entry_id) if replicas >= REPLICAS else TOO_FEW_COPIES for entry_id in entry_ids]
+        return [_position(entry_id) if replicas >= REPLICAS else -_position(entry_id) for entry_id in entry_ids]
 
     async def recent(self, session: str, count: int) -> list[bytes]:
         return [fields[b"b"] for _, fields in reversed(await self._client.xrevrange(session, count=count))]

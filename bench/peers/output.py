@@ -12,9 +12,8 @@ from rich.text import Text
 
 from trilogue.bench.harness.measure import MeasuredRun
 from trilogue.bench.harness.trial import LONE, Measurement
-from trilogue.bench.load.callers import Shape
 from trilogue.bench.load.checker import Anomalies
-from trilogue.bench.load.driver import Report
+from trilogue.bench.load.driver import Report, Shape
 from trilogue.bench.output import plots
 from trilogue.bench.output.report import BenchOutcome, figure, table_of, verdict_cell
 from trilogue.bench.peers.peer import Peer

@@ -17,11 +17,11 @@ from trilogue.actors.release import RELEASE
 from trilogue.bench.harness.clients import LocalClients, start_workers
 from trilogue.bench.harness.measure import Bench
 from trilogue.bench.harness.system import MeasuredSystem, scratch_directory
-from trilogue.bench.harness.trial import Measurement, Trial, combined, measurement_table
-from trilogue.bench.load import chats
-from trilogue.bench.load.callers import Shape
+from trilogue.bench.harness.trial import Measurement, Trial, combined, measurement_table, shares_of
+from trilogue.bench.load import chats, counters
 from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.counters import CounterEndpoint
+from trilogue.bench.load.driver import Report, Shape
 from trilogue.bench.output import plots
 from trilogue.bench.output.report import BenchOutcome, figure, table_of
 from trilogue.bench.peers import on_ray_actor, on_restate
@@ -104,11 +104,9 @@ class _Plan:
     ) -> tuple[dict[Shape, Measurement], Anomalies]:
         if not self.shapes:
             return {}, Anomalies()
-        bench = self.bench
+        loads = shares_of(counters.serve, self.processes, connect=endpoint)
         with ExitStack() as stack:
-            trial = Trial(
-                stack, endpoint, LocalClients(pids, launcher), bench.progress, seed=bench.seed, processes=self.processes
-            )
+            trial = Trial(stack, loads, LocalClients(pids, launcher), self.bench.progress)
             trial.run(WARM_UP, self.seconds / 3)
             return {shape: trial.run(shape, self.seconds) for shape in self.shapes}, trial.verify()
 
@@ -131,7 +129,7 @@ def calls(
             floor = floor.merged_with(bench.baseline(system.scratch))
             settings = {"seconds_each": seconds, "processes": processes, "workers": 1, **system.settings}
             verdict = Anomalies()
-            timed = [ours.chat.as_measurement()] if ours.chat and not shapes else [*ours.measurements.values()]
+            timed: list[Report] = [ours.chat.as_report()] if ours.chat and not shapes else [*ours.measurements.values()]
             run = combined(timed, verdict, floor, system.scratch, settings)
         theirs = None if peer is None else plan.on_restate(peer)
     systems = [one for one in (ours, theirs, plain) if one is not None]
@@ -149,7 +147,7 @@ def calls(
         ray_actor=None if plain is None else plain.as_json() | {"ratios": _by_name(ratios[plain.system])},
         growing_chat=[{"system": name, **chat.as_json()} for name, chat in grown.items()],
     )
-    checked = sum(each.operations for one in systems for each in one.measurements.values())
+    checked = sum(each.messages for one in systems for each in one.measurements.values())
     checked += sum(chat.sample.checked for chat in grown.values())
     tables = [part for one in systems if shapes for part in (_heading(one), measurement_table([*one.measurements.values()]))]
     tables += [_ratio_table(name, one) for name, one in ratios.items() if one]

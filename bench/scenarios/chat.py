@@ -10,9 +10,20 @@ from typing import Any, Final
 from rich.table import Table
 
 from trilogue.bench.harness.measure import Bench
-from trilogue.bench.harness.trial import CALLERS, CLOSED_LOOPS, LONE, WARM_UP, Measurement, Trial, combined, measurement_table
+from trilogue.bench.harness.trial import (
+    CALLERS,
+    CLOSED_LOOPS,
+    LONE,
+    WARM_UP,
+    Measurement,
+    Trial,
+    combined,
+    measurement_table,
+    shares_of,
+)
 from trilogue.bench.limits import BODY_BYTES, CALLER_PROCESSES_MAX
-from trilogue.bench.load.callers import Shape
+from trilogue.bench.load import callers
+from trilogue.bench.load.driver import Shape
 from trilogue.bench.load.endpoint import trilogue_endpoint
 from trilogue.bench.output import plots
 from trilogue.bench.output.report import BenchOutcome, Latency, figure, table_of
@@ -49,7 +60,8 @@ def _callers(bench: Bench, workloads: Collection[str], seconds: int, processes: 
         floor = bench.baseline(system.scratch)
         endpoint, clients = trilogue_endpoint(system.target), system.clients()
         processes = processes or min(clients.machines, CALLER_PROCESSES_MAX)
-        trial = Trial(stack, endpoint, clients, bench.progress, seed=bench.seed, processes=processes, prefix=system.prefix)
+        loads = shares_of(callers.serve, processes, endpoint=endpoint, seed=bench.seed)
+        trial = Trial(stack, loads, clients, bench.progress, system.prefix)
         trial.run(WARM_UP, seconds / 3)
         closed = {shape: trial.run(shape, seconds) for shape in shapes}
         opened = {percent: trial.run(_open_loop(percent, closed[CALLERS]), seconds) for percent in LOAD_PERCENTS if is_open}
@@ -96,5 +108,5 @@ def _panels(closed: Sequence[Measurement], opened: Mapping[int, Measurement]) ->
     medians = plots.ranking("Closed loop: p50 in ms", {label: one.latency_ms.p50 for label, one in labels.items()})
     if not opened:
         return [rates, medians]
-    curves = {f"{percent} %": one.latencies_ns for percent, one in opened.items()}
+    curves = {f"{percent} %": one.waits_ns for percent, one in opened.items()}
     return [[rates, medians], plots.percentiles(curves, title="Open loop")]

@@ -18,14 +18,7 @@ def floor(bench: Bench) -> BenchOutcome:
     with scratch_directory(bench.options) as directory:
         measured, machine = bench.baseline(directory, limits.FLOOR_ALONE_S), machine_facts(directory)
     small_ns = np.array(measured.small_frames_ns)
-    report = Report(
-        messages=measured.messages,
-        seconds=measured.seconds,
-        cpu_s={},
-        verdict=Anomalies(),
-        submitted_ns=np.zeros_like(small_ns),
-        acked_ns=small_ns,
-    )
+    report = Report.of_waits(small_ns, messages=measured.messages, seconds=measured.seconds, cpu_s={}, verdict=Anomalies())
     settings = {
         "copies": limits.COPIES,
         "latency_frame_bytes": MESSAGE_BYTES,

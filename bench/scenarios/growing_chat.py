@@ -9,9 +9,8 @@ from typing import Any, Final
 import numpy as np
 from rich.table import Table
 
-from trilogue.bench.harness.trial import Measurement
-from trilogue.bench.load.callers import Shape
 from trilogue.bench.load.chats import ChatSample
+from trilogue.bench.load.driver import Report, Shape
 from trilogue.bench.output import plots
 from trilogue.bench.output.report import Latency, figure, spread, table_of, verdict_cell
 
@@ -55,11 +54,11 @@ class ChatResults:
         """The headline."""
         return f"at {self.turns:,} turns, a call takes {self.p50_ratio:.2f} × as long as on an empty chat"
 
-    def as_measurement(self) -> Measurement:
+    def as_report(self) -> Report:
         """Return the timed calls to both chats as one closed loop."""
-        latencies_ns = np.array(self.sample.empty_ns + self.sample.grown_ns)
-        return Measurement(
-            GROWING_CHAT, len(latencies_ns), int(latencies_ns.sum()) / 1e9, latencies_ns, latencies_ns[:0], {}, 0
+        waits_ns = self.sample.empty_ns + self.sample.grown_ns
+        return Report.of_waits(
+            waits_ns, messages=len(waits_ns), seconds=sum(waits_ns) / 1e9, cpu_s={}, verdict=self.sample.verdict
         )
 
     def as_json(self) -> dict[str, Any]:

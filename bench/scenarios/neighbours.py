@@ -137,13 +137,10 @@ def _next_report(process: BenchSubprocess, who: str, expected_s: float = 0) -> A
 
 
 def _total(rows: Sequence[Beside]) -> Report:
-    verdict = Anomalies()
-    for row in rows:
-        verdict.add(row.verdict)
-    waits_ns = np.array([1e9 * one.latency_s for row in rows for all_ in row.timings.values() for one in all_], np.int64)
-    seconds = sum(row.seconds for row in rows)
-    return Report(
-        messages=len(waits_ns), seconds=seconds, cpu_s={}, verdict=verdict, submitted_ns=waits_ns * 0, acked_ns=waits_ns
+    waits_ns = [1e9 * one.latency_s for row in rows for all_ in row.timings.values() for one in all_]
+    verdict = Anomalies.total(row.verdict for row in rows)
+    return Report.of_waits(
+        waits_ns, messages=len(waits_ns), seconds=sum(row.seconds for row in rows), cpu_s={}, verdict=verdict
     )
 
 

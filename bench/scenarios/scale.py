@@ -1,25 +1,28 @@
 """`trilogue bench scale`: CPU time per message by partition count. ``scale_out`` compares numbers of machines instead."""
 
 from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.bench.harness.clients import Clients, ClientWork
 from trilogue.bench.harness.measure import Bench, MeasuredRun, merged_runs, warm_up_count
 from trilogue.bench.harness.system import MeasuredSystem, ray_nodes, running_system
-from trilogue.bench.harness.together import divided, send_together
+from trilogue.bench.harness.trial import Trial
 from trilogue.bench.limits import BODY_BYTES
-from trilogue.bench.load.driver import Report, send_all
+from trilogue.bench.load.driver import LoadTarget, Report, Shape, send_all, send_share
 from trilogue.bench.load.workload import at_random
 from trilogue.bench.output import plots
-from trilogue.bench.output.report import BenchOutcome
+from trilogue.bench.output.report import BenchOutcome, Progress
 from trilogue.bench.scenarios.scale_out import scale_out
 
 # Fill the outbox before yielding to the event loop, so that the batch size does not depend on the partition count. With small
 # bursts, more partitions would mean smaller batches, and the results would reflect the batch size instead.
 BURST_MESSAGES: Final = DEFAULT_LIMITS.outbox_messages_max
+SENDING: Final = Shape("pipelined", "sending", "pipelined", 1, 1)
 
 
 def scale(
@@ -64,6 +67,24 @@ def _measure(bench: Bench, system: MeasuredSystem, messages: int, sessions: int,
         warm_up = warm_up_count(messages)
         workload = at_random(warm_up + messages, sessions, BODY_BYTES, bench.seed)
         return bench.measure(system, settings, send_all, workload, warm_up=warm_up, burst_messages=BURST_MESSAGES)
-    shares = divided(messages, sessions, processes, bench.seed)
-    load = partial(send_together, clients, system.target, shares, BURST_MESSAGES, bench.progress)
-    return bench.between_baselines(system, settings, load)
+    loads = divided(system.target, messages, sessions, processes, bench.seed)
+    return bench.between_baselines(system, settings, partial(_send_together, loads, clients, bench.progress))
+
+
+def divided(target: LoadTarget, messages: int, sessions: int, processes: int, seed: int) -> list[ClientWork]:
+    """Divide the measured messages and the sessions evenly. No two clients share a session, as the checker requires."""
+    loads = list[ClientWork]()
+    for k in range(processes):
+        own_messages, own_sessions = (len(range(k, total, processes)) for total in (messages, sessions))
+        warm_up = warm_up_count(own_messages)
+        workload = at_random(warm_up + own_messages, own_sessions, BODY_BYTES, seed + k, f"client-{k}/")
+        loads.append(partial(send_share, target=target, workload=workload, warm_up=warm_up, burst_messages=BURST_MESSAGES))
+    return loads
+
+
+def _send_together(loads: Sequence[ClientWork], clients: Clients, progress: Progress) -> Report:
+    with ExitStack() as stack:
+        trial = Trial(stack, loads, clients, progress)
+        measurement = trial.run(SENDING, seconds=0)
+        trial.verify()
+        return measurement

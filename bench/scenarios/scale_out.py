@@ -22,10 +22,10 @@ from trilogue.bench.harness.cluster_machines import machine_count
 from trilogue.bench.harness.fleet import Fleet, real_fleet, simulated_fleet
 from trilogue.bench.harness.measure import Bench, MeasuredRun, merged_runs
 from trilogue.bench.harness.system import MeasuredSystem, pids_of, running_system
-from trilogue.bench.harness.trial import Measurement, Trial, combined
-from trilogue.bench.load.callers import Shape
+from trilogue.bench.harness.trial import Measurement, Trial, combined, shares_of
+from trilogue.bench.load import callers, counters
 from trilogue.bench.load.checker import Anomalies
-from trilogue.bench.load.driver import Report
+from trilogue.bench.load.driver import Report, Shape
 from trilogue.bench.load.endpoint import trilogue_endpoint
 from trilogue.bench.output import plots
 from trilogue.bench.output.report import BenchOutcome, figure, table_of, verdict_cell
@@ -101,9 +101,7 @@ class _Plan:
             floor = bench.baseline(system.scratch)
             points = [self._measure(system, shape, count) for shape in self.shapes]
             floor = floor.merged_with(bench.baseline(system.scratch))
-            verdict = Anomalies()
-            for point in points:
-                verdict.add(point.verdict)
+            verdict = Anomalies.total(point.verdict for point in points)
             settings = {
                 "seconds_each": self.seconds,
                 "repeats": self.repeats,
@@ -123,8 +121,11 @@ class _Plan:
             progress.phase("connecting")
             workers = start_workers(stack, system.clients(), count if calls else 0, counter.run_worker, system.target)
             clients = system.clients(workers)
-            endpoint = partial(counter.connect, system.target) if calls else trilogue_endpoint(system.target)
-            trial = Trial(stack, endpoint, clients, progress, seed=self.bench.seed, processes=count, prefix=f"{shape.name}-")
+            if calls:
+                loads = shares_of(counters.serve, count, connect=partial(counter.connect, system.target))
+            else:
+                loads = shares_of(callers.serve, count, endpoint=trilogue_endpoint(system.target), seed=self.bench.seed)
+            trial = Trial(stack, loads, clients, progress, f"{shape.name}-")
             status = system.status()
             # Spare SessionActors are capped too, so that a failover adds no processor time.
             writers = {one["actor"] for one in status["partitions"]}
@@ -156,7 +157,7 @@ def scale_out(
     settings = {**runs[-1].settings, "partitions": ",".join(map(str, fleet.counts)), "messages_each": mean_messages}
     total = merged_runs(runs, settings)
     scaling = {shape.name: [point.as_json(curve[0]) for point in curve] for shape, curve in curves.items()}
-    checked = sum(run.operations for curve in curves.values() for point in curve for run in point.runs)
+    checked = sum(run.messages for curve in curves.values() for point in curve for run in point.runs)
     axis = fleet.kind + (f", {fleet.cores:g} cores each" if fleet.cores else "")
     return total.outcome(
         replace(total.result("scale", **fleet.as_json(), scaling=scaling), rows=rows),

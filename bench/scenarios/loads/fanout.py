@@ -70,6 +70,7 @@ async def read_live(parent: Parent, target: LoadTarget, workload: Workload, mess
     """Run `readers` subscriptions to the session until each has all messages or the parent requests a stop."""
     verdict = Anomalies()
     expected = Ledger(workload, messages).session(0)
+    expected.precompute()
     readings = [ReadChecker(expected, verdict) for _ in range(readers)]
     taken = array("q")
     taken_ns = array("q")

@@ -201,13 +201,12 @@ async def send_by_recipe(
             reading.take(rows_in(await recipes[0].read_all(name)))
             reading.end()
             parent.done += 1
-    return RecipeReport(
+    return RecipeReport.of_waits(
+        batches_ns,
         messages=last - warm_up,
         seconds=seconds,
         cpu_s=cpu_s | {"session": 0.0},
         verdict=verdict,
-        submitted_ns=np.zeros_like(batches_ns),
-        acked_ns=batches_ns,
         single_ns=np.concatenate(alone[singles // 10 :]),  # the first 10 % are warm-up
     )
 

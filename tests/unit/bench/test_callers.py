@@ -10,21 +10,23 @@ import pytest
 
 from trilogue.bench import limits
 from trilogue.bench.load import open_loop
-from trilogue.bench.load.callers import CallerJob, Shape, Share
-from trilogue.bench.load.receipts import Receipts
+from trilogue.bench.load.callers import Receipts, Share
+from trilogue.bench.load.checker import Anomalies
+from trilogue.bench.load.driver import CallerJob, Shape
 from trilogue.bench.load.workload import Noise
 
 MS = 1_000_000
 
 
-def new_receipts(counts_from_one=True):
-    return Receipts(Noise(256, 1), counts_from_one=counts_from_one)
+def new_receipts():
+    return Receipts(Noise(256, 1))
 
 
-def findings(receipts, stored):
+def findings(receipts, stored, counts_from_one=True):
+    checker = receipts.checker(counts_from_one=counts_from_one)
     for row in stored:
-        receipts.check_stored(*row)
-    verdict = receipts.verdict()
+        checker.take(*row)
+    verdict = Anomalies.total((receipts.verdict, checker.end()))
     return verdict.lost, verdict.duplicated, verdict.reordered
 
 
@@ -43,28 +45,39 @@ def acked(receipts, sessions, positions):
         pytest.param(lambda a1, a2, a3, b1: [a1, b1, a2, a3], (0, 0, 0), id="intact"),
         pytest.param(lambda a1, a2, a3, b1: [], (4, 0, 0), id="nothing stored"),
         pytest.param(lambda a1, a2, a3, b1: [a1, a2, b1], (1, 0, 0), id="last one lost"),
-        pytest.param(lambda a1, a2, a3, b1: [a1, a3, b1], (1, 0, 1), id="hole"),
+        pytest.param(lambda a1, a2, a3, b1: [a1, a3, b1], (1, 0, 0), id="hole"),
         pytest.param(lambda a1, a2, a3, b1: [a1, a2, a3, ("a", 4, a3[2]), b1], (0, 1, 0), id="stored twice"),
-        pytest.param(lambda a1, a2, a3, b1: [a1, a2, a3, ("b", 1, b1[2][:-1])], (1, 1, 0), id="body cut"),
+        pytest.param(lambda a1, a2, a3, b1: [a1, a2, a3, ("b", 1, b1[2][:-1])], (1, 0, 0), id="body cut"),
         pytest.param(lambda a1, a2, a3, b1: [a1, a2, b1, ("b", 2, a3[2])], (1, 1, 0), id="wrong session"),
-        pytest.param(lambda a1, a2, a3, b1: [a1, ("a", 2, a3[2]), ("a", 3, a2[2]), b1], (2, 0, 1), id="swapped"),
+        pytest.param(lambda a1, a2, a3, b1: [a1, ("a", 2, a3[2]), ("a", 3, a2[2]), b1], (2, 0, 0), id="swapped"),
+        pytest.param(lambda a1, a2, a3, b1: [a1, a3, a2, b1], (0, 0, 1), id="read out of order"),
         pytest.param(lambda a1, a2, a3, b1: [a1, a2, a3, b1, ("b", 2, b"\xff" * 256)], (0, 1, 0), id="never sent"),
     ],
 )
-def test_checker_counts_lost_duplicated_and_reordered_messages(damage, expected):
+def test_checker_counts_lost_duplicated_and_reordered_messages(damage, expected, monkeypatch):
+    monkeypatch.setattr(limits, "ROWS_READY_MAX", 3)
     receipts = new_receipts()
     assert findings(receipts, damage(*acked(receipts, "aaab", [1, 2, 3, 1]))) == expected
 
 
 @pytest.mark.parametrize(("counts_from_one", "expected"), [(True, (0, 0, 2)), (False, (0, 0, 0))])
 def test_gaps_between_positions_are_anomalies_only_if_the_measured_log_promises_consecutive_ones(counts_from_one, expected):
-    receipts = new_receipts(counts_from_one)
-    assert findings(receipts, acked(receipts, "aa", [5, 9])) == expected
+    receipts = new_receipts()
+    assert findings(receipts, acked(receipts, "aa", [5, 9]), counts_from_one) == expected
+
+
+def test_acks_against_the_order_of_sending_count_as_reordered():
+    receipts = new_receipts()
+    assert findings(receipts, sorted(acked(receipts, "aa", [2, 1]))) == (0, 0, 1)
+
+
+def test_a_process_without_callers_has_no_anomalies():
+    assert findings(new_receipts(), []) == (0, 0, 0)
 
 
 def test_ack_with_too_few_copies_counts_as_lost():
     receipts = new_receipts()
-    _, body = receipts.issue("a")
+    [(_, _, body)] = acked(receipts, "a", [-1])
     assert findings(receipts, [("a", 1, body)]) == (1, 0, 0)
 
 
@@ -108,7 +121,7 @@ def few_messages(monkeypatch):
 def test_workload_counts_exactly_what_the_log_stored(kind, few_messages):
     log = MemoryLog()
     sample, receipts = run_share(log, Shape(kind, kind, kind, callers=2, sessions=4))
-    assert sample.operations == len(log.rows()) >= 200
+    assert sample.messages == len(log.rows()) >= 200
     assert sorted(log.sessions) == ["s0", "s1", "s2", "s3"]
     assert findings(receipts, log.rows()) == (0, 0, 0)
 
@@ -116,7 +129,7 @@ def test_workload_counts_exactly_what_the_log_stored(kind, few_messages):
 def test_read_that_misses_an_acked_message_is_detected(few_messages):
     log = MemoryLog(lag=1)
     sample, receipts = run_share(log, Shape("history", "", "history", callers=2, sessions=2))
-    assert findings(receipts, log.rows()) == (sample.operations, 0, 0)
+    assert findings(receipts, log.rows()) == (sample.messages, 0, 0)
 
 
 def test_processes_divide_the_sessions_between_them(few_messages):

@@ -8,8 +8,8 @@ import pytest
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench.harness.private_network import private_network
-from trilogue.bench.load.callers import CallerJob, Shape
 from trilogue.bench.load.counters import Counters, CounterShare, ExpectedCounts
+from trilogue.bench.load.driver import CallerJob, Shape
 from virtual_time import monotonic_ns
 
 
@@ -25,7 +25,7 @@ def test_a_wrong_counter_value_is_reported_as_one_loss_or_one_duplicate(second_a
     tally, job = ExpectedCounts(), CallerJob(Shape("", "", "call", 4, 8), "c", monotonic_ns(), 0.02)
     sample = asyncio.run(CounterShare(Counters(add, add), tally, job, 0, 1).run())
     assert (tally.verdict.lost, tally.verdict.duplicated) == expected
-    assert sample.operations == counts.total() + 1 - second_adds
+    assert sample.messages == counts.total() + 1 - second_adds
 
 
 @pytest.mark.parametrize(

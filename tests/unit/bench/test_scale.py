@@ -4,7 +4,6 @@ import os
 import subprocess
 from pathlib import Path
 
-import numpy as np
 import pytest
 from matplotlib.figure import Figure
 
@@ -123,7 +122,10 @@ def test_a_cluster_refuses_what_it_cannot_provide(counts, cores, cause):
 
 def test_the_speedup_compares_medians():
     def point(machines, *operations):
-        runs = [Measurement(CALLERS, count, 2.0, np.array([1]), np.array([]), {"client": 1.0}, 0) for count in operations]
+        runs = [
+            Measurement(shape=CALLERS, messages=count, seconds=2.0, cpu_s={"client": 1.0}, verdict=Anomalies())
+            for count in operations
+        ]
         return ScalePoint(machines, runs, Anomalies(), 0)
 
     found = point(12, 9000, 400, 500).as_json(point(3, 200, 20, 220))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 from contextlib import ExitStack
 from pathlib import Path
@@ -11,14 +12,12 @@ import pytest
 from trilogue.actors.protocol.errors import DirectoryUnusable, Unavailable
 from trilogue.bench import limits
 from trilogue.bench.harness import scratch, system
-from trilogue.bench.harness.together import divided, send_together
 from trilogue.bench.harness.trial import CALLERS, Trial
-from trilogue.bench.load.callers import CallerSample
 from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import Report
-from trilogue.bench.load.endpoint import Endpoint
 from trilogue.bench.load.subprocesses import ProgressUpdate
 from trilogue.bench.output.report import Progress
+from trilogue.bench.scenarios.scale import divided
 from trilogue.cli.main import run
 
 SECOND = 1_000_000_000
@@ -26,10 +25,11 @@ STARTS_NS = [500 * SECOND, 90_000 * SECOND, 7 * SECOND]  # the same moment on th
 
 
 class Scripted:
-    """A client process that gives these reports, and then this result."""
+    """A client process that gives these reports, and then this result, if there is one."""
 
     def __init__(self, reports, result=None):
         self.result = result
+        self.ended = result is not None
         self.received = []
         self._reports = iter(reports)
 
@@ -56,42 +56,38 @@ class ScriptedClients:
         return lambda: {"session": 4.0, "store": 5.0}
 
 
-def test_the_callers_time_counts_from_each_clients_own_start():
-    samples = [CallerSample(100, start_ns + seconds * SECOND) for start_ns, seconds in zip(STARTS_NS, (2, 1, 3), strict=True)]
-    processes = [Scripted([None, sample, None]) for sample in samples]
-    trial = Trial(ExitStack(), Endpoint(None), ScriptedClients(processes), Progress(), seed=1, processes=3)
-    measured = trial.run(CALLERS, 1)
+def trial_of(processes):
+    return Trial(ExitStack(), [None] * len(processes), ScriptedClients(processes), Progress())
+
+
+def test_a_job_lasts_until_the_last_ack_and_counts_every_clients_anomalies():
+    def client(seconds, verdict):
+        report = Report(messages=10, seconds=seconds, cpu_s={"client": 1.0}, verdict=Anomalies())
+        return Scripted([None, ProgressUpdate("sending", 1, 10, 0), report, None], {"w0-": verdict})
+
+    processes = [*map(client, (3, 4, 2), (Anomalies(), Anomalies(lost=1), Anomalies(reordered=2)))]
+    trial = trial_of(processes)
+    total = trial.run(CALLERS, 1)
     assert [one.received[0].start_ns for one in processes] == STARTS_NS
-    assert (measured.seconds, measured.per_s) == (3, 100)
-
-
-def test_a_divided_load_lasts_until_the_last_ack_and_counts_every_clients_anomalies():
-    def client(start_ns, late_s, seconds, verdict):
-        report = Report(
-            messages=10, seconds=seconds, cpu_s={"client": 1.0}, verdict=verdict, began_ns=start_ns + late_s * SECOND
-        )
-        return Scripted([None, ProgressUpdate("sending", 1, 10, 0), None], report)
-
-    verdicts = (Anomalies(), Anomalies(lost=1), Anomalies(reordered=2))
-    processes = [*map(client, STARTS_NS, (0, 0, 2), (3, 1, 2), verdicts)]
-    total = send_together(ScriptedClients(processes), None, divided(30, 3, 3, 1), 1, Progress())
-    assert [one.received for one in processes] == [[start_ns, None] for start_ns in STARTS_NS]
     assert (total.messages, total.seconds, total.cpu_s) == (30, 4, {"client": 3.0, "session": 4.0, "store": 5.0})
-    assert (total.verdict.lost, total.verdict.reordered) == (1, 2)
+    assert trial.verify() == total.verdict == Anomalies(lost=1, reordered=2)
 
 
-def test_a_divided_load_fails_if_no_client_makes_progress(monkeypatch):
+@pytest.mark.parametrize(
+    ("reports", "cause"),
+    [(itertools.repeat(ProgressUpdate("warming up", 1, 10, 0)), "warming up: no progress"), ([], "a client did not finish")],
+)
+def test_a_trial_fails_if_a_client_is_stuck_or_silent(reports, cause, monkeypatch):
     monkeypatch.setattr(limits, "STUCK_S", -1.0)
-    stuck = Scripted(iter(lambda: ProgressUpdate("warming up", 1, 10, 0), None))
-    with pytest.raises(Unavailable, match="warming up: no client has made progress"):
-        send_together(ScriptedClients([Scripted([None]), stuck]), None, divided(20, 2, 2, 1), 1, Progress())
+    with pytest.raises(Unavailable, match=cause):
+        trial_of([Scripted([None]), Scripted(reports)])
 
 
 @pytest.mark.parametrize(("messages", "sessions", "processes"), [(1000, 256, 3), (7, 7, 7), (5, 100, 2)])
 def test_shares_add_up_to_the_load_and_have_no_session_in_common(messages, sessions, processes):
-    shares = divided(messages, sessions, processes, seed=1)
-    assert sum(share.workload.messages - share.warm_up for share in shares) == messages
-    names = [name for share in shares for name in share.workload.names]
+    shares = [load.keywords for load in divided(None, messages, sessions, processes, seed=1)]
+    assert sum(share["workload"].messages - share["warm_up"] for share in shares) == messages
+    names = [name for share in shares for name in share["workload"].names]
     assert len(names) == len({*names}) == sessions
 
 

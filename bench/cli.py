@@ -271,16 +271,24 @@ def scale(
     processes: Annotated[
         int | None, _count("Client processes that share the load (default: one per machine).", limits.CALLER_PROCESSES_MAX)
     ] = None,
+    control: Annotated[
+        bool, typer.Option("--control", help="Also run separate small systems at once, and report the efficiency beside them.")
+    ] = False,
 ) -> Overrides:
     """Measure what more machines gain for waiting sends, actor calls and pipelined sends. This takes about five minutes.
 
     Each machine has a partition, a store, a worker and a client. If RAY_ADDRESS is set, as in a Ray job, the machines are those
     of that Ray cluster. On one host they are simulated: control groups cap the processor time of the benchmark's processes.
 
+    Simulated machines slow each other down. With --control, separate systems of the smallest size then run at the same time, on
+    as many machines as the largest system. The efficiency is the largest system's rate, divided by their total.
+
     With --partitions, --nodes, --messages, --sessions or --processes, it measures CPU time per message by partition count
     instead, with the same pipelined load on a fresh system for each count.
     """
-    by_machines = _first_given(machines=machines, cores=cores, workloads=workloads, seconds=seconds, repeats=repeats)
+    by_machines = _first_given(
+        machines=machines, cores=cores, workloads=workloads, seconds=seconds, repeats=repeats, control=control or None
+    )
     by_partitions = _first_given(partitions=partitions, nodes=nodes, messages=messages, sessions=sessions, processes=processes)
     if by_machines and by_partitions:
         raise UsageError(

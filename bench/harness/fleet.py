@@ -45,11 +45,24 @@ class Fleet:
         """Return the description as `--json` writes it."""
         return {"simulated": self.is_simulated, "cores_each": self.cores or None, "why_uncapped": self.why_uncapped}
 
-    def capped(self, count: int, roles: Sequence[Sequence[int]]) -> contextlib.AbstractContextManager[None]:
-        """Deal each role's PIDs to `count` machines in turn, and cap those during the `with` block, if this fleet has caps."""
+    def capped(self, count: int, *systems: Sequence[Sequence[int]]) -> contextlib.AbstractContextManager[None]:
+        """Give each system `count` machines, and cap those during the `with` block, if this fleet has caps.
+
+        A system is a list of PIDs for each role, which are dealt to its machines in turn.
+        """
         if self.controller is None:
             return contextlib.nullcontext()
-        return self.controller.capped([[pid for pids in roles for pid in pids[k::count]] for k in range(count)], self.cores)
+        machines = [[pid for pids in roles for pid in pids[k::count]] for roles in systems for k in range(count)]
+        return self.controller.capped(machines, self.cores)
+
+    def control_systems(self) -> int:
+        """Return how many of the smallest systems have as many machines as the largest. Raises `UsageError`."""
+        if not self.is_simulated:
+            raise UsageError("--control applies only to simulated machines: leave it out, or unset RAY_ADDRESS")
+        systems, rest = divmod(self.counts[-1], self.counts[0])
+        if systems == 1 or rest:
+            raise UsageError("--control needs --machines whose largest number is a multiple of the smallest, like 3,12")
+        return systems
 
 
 def real_fleet(available: int, counts: Sequence[int] | None, cores: float | None) -> Fleet:

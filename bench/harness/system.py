@@ -75,6 +75,7 @@ class SystemOptions:
     stores: Sequence[str] = ()
     ray_address: str | None = None
     machines: int | None = None
+    name: str | None = None  # lets several new systems share a Ray of their own
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,7 +202,7 @@ def running_system(options: SystemOptions, progress: Progress) -> Iterator[Measu
             "copies": limits.COPIES,
             "stores": _store_urls(options.stores, data) or _store_count(options.machines),
             "data": data,
-            "name": None if machines is None else machines.system_name,
+            "name": options.name if machines is None else machines.system_name,
             "listen": f"{ANY_HOST[0]}:0" if is_spread else None,
         }
         if machines is not None and machines.unused_hosts:

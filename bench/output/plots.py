@@ -245,8 +245,11 @@ def ranking(title: str, values: Mapping[str, float | None], colours: Sequence[st
     return draw
 
 
-def rate_by_machines(title: str, axis: str, rates: Mapping[int, Sequence[float]]) -> Panel:
-    """Plot the median and the range of the rates on each number of machines, and the line of proportional growth."""
+def rate_by_machines(title: str, axis: str, rates: Mapping[int, Sequence[float]], control: float | None = None) -> Panel:
+    """Plot the median and the range of the rates on each number of machines, and the line of proportional growth.
+
+    `control` is the total rate of separate small systems, on the largest number of machines.
+    """
     counts = [*rates]
     low, middle, high = np.array([np.percentile(runs, (0, 50, 100)) for runs in rates.values()]).T
     ideal = middle[0] * counts[-1] / counts[0]
@@ -256,12 +259,14 @@ def rate_by_machines(title: str, axis: str, rates: Mapping[int, Sequence[float]]
         repeats = len(rates[counts[0]])
         label = f"median and range of {repeats} runs" if repeats > 1 else "one run"
         axes.errorbar(counts, middle, (middle - low, high - middle), color=BLUE, marker="o", ms=4, capsize=4, label=label)
+        if control is not None:
+            axes.plot(counts[-1], control, "D", color=AMBER, ms=6, label=f"{counts[-1] // counts[0]} separate systems")
         axes.fill_between(counts, low, high, color=BLUE, alpha=0.12, linewidth=0)
         halo = [withStroke(linewidth=3, foreground="white")]
         for count, rate in zip(counts, middle, strict=True):
             axes.annotate(format_figure(rate), (count, rate), (7, -11), textcoords="offset points", size=8.5, path_effects=halo)
         axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,.0f}"))
-        axes.set(xticks=counts, xlabel=axis, xlim=(0, 1.25 * counts[-1]), ylim=(0, 1.25 * max(ideal, *high)))
+        axes.set(xticks=counts, xlabel=axis, xlim=(0, 1.25 * counts[-1]), ylim=(0, 1.25 * max(ideal, control or 0, *high)))
         axes.set_title(f"{title.capitalize()} per second")
         axes.legend(loc="upper left", fontsize=8.5)
 

@@ -61,6 +61,15 @@ def test_the_scale_benchmark_runs_every_workload_on_simulated_machines():
     assert [(row["partitions"], row["messages"]) for row in result["rows"]] == [(3, pipelined)]
 
 
+def test_the_scale_benchmark_reports_the_efficiency_beside_separate_systems():
+    result = bench("scale --machines 1,2 --workloads calls --repeats 1 --control")
+    large, control = result["scaling"]["calls"][-1], result["control"]["calls"]
+    assert (control["systems"], control["machines"], large["machines"]) == (2, 2, 2)
+    assert all(control["cpu_us_per_operation"].values())
+    ratio = large["operations_per_s"]["median"] / control["operations_per_s"]["median"]
+    assert control["efficiency"] == pytest.approx(ratio, abs=0.01)
+
+
 def test_the_calls_benchmark_runs_every_workload():
     """If Restate is installed, the benchmark also compares trilogue with it."""
     restate = shutil.which("restate-server")

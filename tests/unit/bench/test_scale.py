@@ -69,6 +69,21 @@ def test_v2_machines_share_three_quarters_of_the_quota_and_are_removed(unified):
     assert (unified / "cgroup.subtree_control").read_text() == "-cpu"
 
 
+def test_separate_systems_share_no_machine(unified):
+    with fleet.simulated_fleet(None, None).capped(2, [[11, 12]], [[21, 22]]):
+        assert [(group / "cgroup.procs").read_text() for group in sorted(unified.glob("trilogue-*"))] == [
+            "11",
+            "12",
+            "21",
+            "22",
+        ]
+
+
+def test_real_machines_have_no_control():
+    with pytest.raises(UsageError, match="only to simulated"):
+        fleet.real_fleet(12, None, None).control_systems()
+
+
 def test_only_the_groups_of_dead_benchmarks_are_cleared_away(unified):
     dead, *others = (unified / name for name in ("trilogue-bench-99999999-0", "trilogue-bench-1-0", "another"))
     for group in (dead, *others):

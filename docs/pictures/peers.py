@@ -1,4 +1,4 @@
-"""Draws peers.png from the JSON of two benchmarks: `python docs/pictures/peers.py PEERS.json CALLS.json`."""
+"""Draws peers.png for `make figures`: `python docs/pictures/peers.py PEERS.json CALLS.json PICTURE.png`."""
 
 import json
 import sys
@@ -47,16 +47,19 @@ def draw_row(row, systems, workloads, unit):
 
 
 def main():
-    sends, calls = (json.loads(Path(name).read_text())["systems"] for name in sys.argv[1:])
+    *inputs, picture = sys.argv[1:]
+    results = [json.loads(Path(name).read_text()) for name in inputs]
+    sends, calls = (result["systems"] for result in results)
+    cores = results[0]["machine"]["cores"]
     with mpl.rc_context(STYLE):
         figure = Figure(figsize=(11, 6.6))
         spacing = {"left": 0.28, "right": 0.99, "top": 0.91, "bottom": 0.06, "hspace": 0.35, "wspace": 0.06}
         rows = figure.subplots(2, 3, height_ratios=(len(sends), len(calls)), gridspec_kw=spacing)
         draw_row(rows[0], sends, SENDS, "messages")
         draw_row(rows[1], calls, CALLS, "actor calls")
-        note = "× is trilogue's rate divided by the other's; red is where trilogue loses. All processes share two cores."
+        note = f"× is trilogue's rate divided by the other's; red is where trilogue loses. All processes share {cores} cores."
         figure.text(0.99, 0.015, note, ha="right", fontsize=8.5, color=QUIET)
-        figure.savefig(Path(__file__).with_suffix(".png"), dpi=130)
+        figure.savefig(picture, dpi=130)
 
 
 if __name__ == "__main__":

@@ -22,6 +22,7 @@ from pathlib import Path
 
 import httpx
 
+from figures import report_figures
 from trilogue.client import Client, DurableList
 from trilogue.cluster import App, TerminalError
 
@@ -112,7 +113,7 @@ def main() -> None:
     parser.add_argument("--count", type=int, default=100_000, help="a multiple of 2,000")
     parser.add_argument("--rounds", type=int, default=15)
     options = parser.parse_args()
-    counts, ratios = (options.count // 10, options.count), []
+    counts, views_ms = (options.count // 10, options.count), {}
     with system_with(counts[0]) as small, system_with(counts[1]) as large:
         for http in (small, large):  # This starts the gateway's child process, and the first look at the workers.
             while http.get("api/system").json()["groups"] is None or not http.get("api/classes").is_success:
@@ -121,9 +122,10 @@ def main() -> None:
         for view in ("system", "actors", "search by id", "an actor", "its older calls", "sessions", "a session"):
             rounds = [[*map(seconds_of, (view, view), (small, large), counts)] for _ in range(options.rounds)]
             small_s, large_s = map(statistics.median, zip(*rounds, strict=True))
-            ratios.append(large_s / small_s)
-            print(f"{view:18}{1000 * small_s:>10.1f}{1000 * large_s:>10.1f}{ratios[-1]:>8.2f}", flush=True)
-    sys.exit(max(ratios) > 2)
+            views_ms[view] = 1000 * small_s, 1000 * large_s
+            print(f"{view:18}{1000 * small_s:>10.1f}{1000 * large_s:>10.1f}{large_s / small_s:>8.2f}", flush=True)
+    report_figures(counts=counts, views_ms=views_ms)
+    sys.exit(any(large_ms > 2 * small_ms for small_ms, large_ms in views_ms.values()))
 
 
 if __name__ == "__main__":

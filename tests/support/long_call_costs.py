@@ -1,6 +1,6 @@
 """Measures what long calls and many schedules cost, at full size and at a tenth of it, and checks their results.
 
-    python tests/support/long_call_costs.py [WORKLOAD …]
+    python tests/support/long_call_costs.py [--count 10000] [WORKLOAD …]
 
 Each measurement has a new in-process system, so the process's processor time and written bytes include the
 client, the worker, the SessionActors and the store. It needs Linux. The exit status is 1 if a ratio exceeds 15.
@@ -8,6 +8,7 @@ client, the worker, the SessionActors and the store. It needs Linux. The exit st
 
 from __future__ import annotations
 
+import argparse
 import sys
 import tempfile
 import time
@@ -15,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 
+from figures import report_figures
 from trilogue.client import SyncClient
 from trilogue.cluster import App, Context, launch
 
@@ -92,13 +94,13 @@ def firing_schedules(job, count):
 
 
 WORKLOADS = {
-    steps: 10_000,
-    large_steps: 1_000,
-    awaited_calls: 10_000,
-    one_schedule_per_call: 10_000,
-    schedules_in_one_call: 10_000,
-    schedules_from_a_client: 10_000,
-    firing_schedules: 10_000,
+    steps: "One call of {:,} steps",
+    large_steps: "One call of {:,} steps with 20 KB results",
+    awaited_calls: "One call that awaits {:,} calls",
+    one_schedule_per_call: "{:,} schedules, one per call",
+    schedules_in_one_call: "{:,} schedules in one call",
+    schedules_from_a_client: "{:,} schedules from a client",
+    firing_schedules: "{:,} schedules that all fire",
 }
 
 
@@ -121,22 +123,32 @@ def measure(workload, count):
         return written_bytes() - before_bytes, time.process_time() - before_s
 
 
-def main(names):
+def main():
     by_name = {workload.__name__: workload for workload in WORKLOADS}
-    if unknown := {*names} - by_name.keys():
-        sys.exit(f"unknown workloads {sorted(unknown)}: choose among {[*by_name]}")
-    ratios = []
-    for name in names or by_name:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("names", nargs="*", metavar="WORKLOAD", help=", ".join(by_name))
+    parser.add_argument("--count", type=int, default=10_000, help="a multiple of 100; large_steps takes a tenth of it")
+    options = parser.parse_args()
+    if unknown := {*options.names} - by_name.keys():
+        parser.error(f"unknown workloads {sorted(unknown)}: choose among {[*by_name]}")
+    rows = []
+    for name in options.names or by_name:
         workload = by_name[name]
-        count = WORKLOADS[workload]
+        count = options.count // 10 if workload is large_steps else options.count
         (small_bytes, small_s), (size_bytes, seconds) = measure(workload, count // 10), measure(workload, count)
-        ratios += size_bytes / small_bytes, seconds / small_s
+        row = {
+            "mb": size_bytes / 1e6,
+            "mb_ratio": size_bytes / small_bytes,
+            "seconds": seconds,
+            "seconds_ratio": seconds / small_s,
+        }
+        rows.append({"title": WORKLOADS[workload].format(count), **row})
         print(
-            f"{name}, {count:,}: {size_bytes / 1e6:.1f} MB ({ratios[-2]:.1f} x), {seconds:.2f} s ({ratios[-1]:.1f} x)",
-            flush=True,
+            "{title}: {mb:.1f} MB ({mb_ratio:.1f} x), {seconds:.2f} s ({seconds_ratio:.1f} x)".format_map(rows[-1]), flush=True
         )
-    return int(max(ratios) > RATIO_MAX)
+    report_figures(workloads=rows)
+    return int(any(max(row["mb_ratio"], row["seconds_ratio"]) > RATIO_MAX for row in rows))
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    sys.exit(main())

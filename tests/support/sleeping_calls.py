@@ -2,7 +2,7 @@
 
     python tests/support/sleeping_calls.py [--calls 100000] [--sleep-s 420]
 
-The system runs in this process, with one partition, and the worker in another. The first fifth of the calls fills the worker's
+The system runs in this process, with one partition, and the worker in another. The first 20,000 calls fill the worker's
 caches, so the memory per call is the growth during the rest. The last measurement is in the ten minutes in which all calls are
 due, when the worker also holds their alarms. The exit status is 1 if a call takes over 1 KiB, or the idle worker gets busier.
 """
@@ -22,12 +22,14 @@ from pathlib import Path
 
 import psutil
 
+from figures import report_figures
 from trilogue.client import Client
 from trilogue.cluster import App, Context, launch, read_only
 
 IDLE_S = 20
 SPAN_S = 600
 CALLERS = 256
+CACHED_CALLS = 20_000
 IDLE_GROWTH_MAX = 0.005  # Of a core. Smaller differences are noise.
 app = App("sleepers")
 begun = Counter()
@@ -87,10 +89,10 @@ async def check_waking(client, calls, until_s):
 async def run(worker, calls, sleep_s):
     until_s = time.time() + sleep_s
     until_s += max(0, 2 * IDLE_S - until_s % SPAN_S)
-    few = calls // 5
+    few = min(CACHED_CALLS, calls // 2)
     async with Client() as client:
         await client.actor(Sleeper, "count").naps()
-        await measure(worker, 0)
+        empty = await measure(worker, 0)
         await start_calls(client, range(few), until_s)
         few_bytes, few_share = await measure(worker, few)
         await start_calls(client, range(few, calls), until_s)
@@ -100,6 +102,9 @@ async def run(worker, calls, sleep_s):
         print(f"{(each_bytes := (size_bytes - few_bytes) / (calls - few)):.0f} bytes for each further call", flush=True)
         await check_waking(client, calls, until_s)
         print(f"the worker then had {worker.memory_info().rss / 2**20:.0f} MiB")
+    steps = {0: empty, few: (few_bytes, few_share), calls: (size_bytes, share)}
+    rows = [{"calls": count, "mib": used_bytes / 2**20, "share": busy} for count, (used_bytes, busy) in steps.items()]
+    report_figures(steps=rows, bytes_each=each_bytes)
     return int(each_bytes > 1024 or share > few_share + IDLE_GROWTH_MAX)
 
 

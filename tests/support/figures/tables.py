@@ -1,0 +1,413 @@
+"""Turns the results into Markdown. Each function in `BLOCKS` yields the paragraphs between the markers of its name."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+from figures.runs import Results
+from trilogue.actors.release import RELEASE
+
+Paragraphs = Iterator[str]
+Json = Mapping[str, Any]
+BLOCKS: dict[str, Callable[[Results], Paragraphs]] = {}
+NAMES = {"nats": "NATS", "kafka": "Kafka", "redis": "Redis"}
+SCALED = {"sends": "Waiting sends", "calls": "Actor calls", "pipelined": "Pipelined sends"}
+ROLES = {"client": "Client", "worker": "Worker", "session": "SessionActor", "store": "Store"}
+CPU = "Processor µs"
+
+
+def block(function: Callable[[Results], Paragraphs]) -> Callable[[Results], Paragraphs]:
+    BLOCKS[function.__name__.replace("_", "-")] = function
+    return function
+
+
+def number(value: float | None, unit: str = "") -> str:
+    """Format a measurement with three significant digits. None is shown as a dash."""
+    return "–" if value is None else f"{float(f'{value:.3g}'):,.12g} {unit}".strip()
+
+
+def listed(words: Iterable[str]) -> str:
+    *others, last = words
+    return f"{', '.join(others)} and {last}"
+
+
+def numbers(values: Iterable[float]) -> str:
+    return listed(map(number, values))
+
+
+def ratio(dividend: float, divisor: float) -> str:
+    return f"{float(f'{dividend / divisor:.2g}'):g}" if divisor else "–"
+
+
+def table(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
+    head, *body = (f"| {' | '.join(map(str, row))} |" for row in (headings, *rows))
+    return "\n".join([head, "|---" * len(headings) + "|", *body])
+
+
+def measures(*rows: tuple[str, str]) -> str:
+    return table(("Measure", "Result"), rows)
+
+
+def commands(results: Results, *names: str, more: str = "") -> str:
+    return ", ".join(f"`{results.runs[name].command}`" for name in names) + f"{more}:"
+
+
+def options(results: Results, name: str) -> str:
+    return f"`{results.runs[name].command.removeprefix('trilogue bench ')}`"
+
+
+def cpu(by_role: Json) -> str:
+    return ", ".join(number(by_role[role]) for role in ROLES if role in by_role)
+
+
+def percentiles(latency_ms: Json) -> str:
+    return f"{number(latency_ms['p50'])} / {number(latency_ms['p99'], 'ms')}"
+
+
+def workloads(system: Json) -> dict[str, Json]:
+    return {one["workload"]: one for one in system["workloads"]}
+
+
+def beside(systems: Sequence[Json]) -> str:
+    versions = {NAMES.get(one["system"], one["system"]): one["version"] for one in systems[1:]}
+    named = [version if version[0].isalpha() else f"{name} {version}" for name, version in versions.items()]
+    return f", with {', '.join(named)}" if named else ""
+
+
+@block
+def setup(results: Results) -> Paragraphs:
+    machine = "{cpu}, {cores} cores, {memory_gib} GiB, {filesystem} and Python {python}".format_map(results.machine)
+    yield f"All figures are of trilogue {RELEASE}, on one machine: {machine}."
+
+
+@block
+def peers(results: Results) -> Paragraphs:
+    def row(system: Json) -> list[str]:
+        found = workloads(system)
+        name = f"{NAMES[system['system']]}, {system['configuration']}" if system["system"] in NAMES else system["system"]
+        rates = (found.get(one, {}).get("operations_per_s") for one in ("callers", "new-sessions", "history", "pipelined"))
+        return [name, number(found["lone"]["latency_ms"]["p50"], "ms"), *map(number, rates), number(system["stall_ms"], "ms")]
+
+    systems = results["peers"]["systems"]
+    yield commands(results, "peers", more=beside(systems))
+    yield table(
+        ("System", "`lone`, p50", "`callers`", "`new-sessions`", "`history`", "`pipelined`", "Stall"), map(row, systems)
+    )
+
+
+@block
+def calls(results: Results) -> Paragraphs:
+    def row(name: str) -> list[str]:
+        values = [one[name]["latency_ms"]["p50"] if name == "lone" else one[name]["operations_per_s"] for one in found]
+        label, unit = ("`lone`, p50", "ms") if name == "lone" else (f"`{name}`", "")
+        return [label, *(number(value, unit) for value in values), cpu(found[0][name]["cpu_us_per_operation"])]
+
+    systems = results["calls"]["systems"]
+    found = [*map(workloads, systems)]
+    yield commands(results, "calls", more=beside(systems))
+    yield table(("Workload", *(one["system"] for one in systems), CPU), map(row, found[0]))
+    chats = results["growing-chat"]["growing_chat"]
+    rows = [
+        ("A call to an empty chat", *(percentiles(one["empty_latency_ms"]) for one in chats)),
+        (f"A call at {chats[0]['turns']:,} turns", *(percentiles(one["grown_latency_ms"]) for one in chats)),
+        ("Loading those after a kill, p50", *(number((one["load_ms"] or {}).get("p50"), "ms") for one in chats)),
+    ]
+    yield commands(results, "growing-chat")
+    yield table(("Measure", *(one["system"] for one in chats)), rows)
+
+
+@block
+def long_calls(results: Results) -> Paragraphs:
+    rows = [
+        (
+            one["title"],
+            f"{number(one['mb'])} ({one['mb_ratio']:.1f}×)",
+            f"{number(one['seconds'])} ({one['seconds_ratio']:.1f}×)",
+        )
+        for one in results["long-calls"]["workloads"]
+    ]
+    yield commands(results, "long-calls")
+    yield table(("Workload", "Written MB", "Processor seconds"), rows)
+
+
+@block
+def sleeping_calls(results: Results) -> Paragraphs:
+    result = results["sleeping-calls"]
+    steps = result["steps"]
+    counts, busiest = listed(f"{one['calls']:,}" for one in steps), max(one["share"] for one in steps)
+    yield (
+        f"{commands(results, 'sleeping-calls')} with {counts} calls,\n"
+        f"the worker takes {numbers(one['mib'] for one in steps)} MiB, and at most {100 * busiest:.2f} % of a core. "
+        f"Each further call adds {result['bytes_each']:.0f} bytes."
+    )
+
+
+@block
+def chat(results: Results) -> Paragraphs:
+    def row(one: Json) -> list[str]:
+        name = f"`{one['workload']}`" + (f", {one['percent']} %" if "percent" in one else "")
+        return [name, number(one["operations_per_s"]), percentiles(one["latency_ms"]), cpu(one["cpu_us_per_operation"])]
+
+    result = results["chat"]
+    yield commands(results, "chat")
+    yield table(("Workload", "Rate", "Latency", CPU), map(row, result["workloads"] + result["open_loop"]))
+
+
+@block
+def pipelining(results: Results) -> Paragraphs:
+    def row(name: str) -> tuple[str, ...]:
+        one = results[name]
+        p50 = number(one["latency_ms"]["p50"], "ms")
+        return options(results, name), number(one["messages_per_s"]), cpu(one["cpu_us_per_message"]), p50
+
+    yield table(("`trilogue bench …`", "Rate", CPU, "p50"), map(row, ("throughput", "throughput-wide")))
+
+
+@block
+def failover(results: Results) -> Paragraphs:
+    stalls = {options(results, name): results[name]["stall_ms"] for name in ("failover", "failover-store")}
+    rows = [(name, number(one["p50"], "ms"), number(one["max"], "ms")) for name, one in stalls.items()]
+    yield table(("`trilogue bench …`", "p50", "Longest"), rows)
+
+
+@block
+def neighbours(results: Results) -> Paragraphs:
+    def row(one: Json) -> list[str]:
+        latencies = (f"{number(one[name]['p50_ms'])} / {number(one[name]['p99_ms'])}" for name in ("send", "read", "call"))
+        return [f"`{one['load']}`", *latencies, number(one["heavy_per_s"])]
+
+    yield commands(results, "neighbours")
+    yield table(("Beside", "Send, ms", "Read, ms", "Call, ms", "Heavy rate"), map(row, results["neighbours"]["neighbours"]))
+
+
+@block
+def scale(results: Results) -> Paragraphs:
+    def cell(point: Json) -> str:
+        return f"{number(point['operations_per_s']['median'])} ({cpu(point['cpu_us_per_operation'])})"
+
+    result = results["scale"]
+    sizes = [*zip(*(result["scaling"][name] for name in SCALED), strict=True)]
+    control = [result["control"][name] for name in SCALED]
+    rows = [(points[0]["machines"], *map(cell, points)) for points in sizes]
+    rows.append((f"{control[0]['systems']} systems of {rows[0][0]}", *map(cell, control)))
+    rows.append(("Efficiency", *(f"{one['efficiency']:.2f}" for one in control)))
+    failovers = [point["failovers"] for points in (*sizes, control) for point in points]
+    cap = f"{result['cores_each']:g} cores for each machine" if result["cores_each"] else "machines that are **not capped**"
+    yield commands(results, "scale", more=f", with {cap}, and {'unknown' if None in failovers else sum(failovers)} failovers")
+    yield table(("Machines", *SCALED.values()), rows)
+
+
+@block
+def efficiency(results: Results) -> Paragraphs:
+    scaling, control = (results["scale"][key] for key in ("scaling", "control"))
+    few, many, systems = scaling["sends"][0]["machines"], scaling["sends"][-1]["machines"], control["sends"]["systems"]
+    rows = [
+        (f"Gain over {few} machines", *(f"{scaling[name][-1]['speedup']:.1f} ×" for name in SCALED)),
+        (f"Efficiency beside {systems} separate systems of {few}", *(f"{control[name]['efficiency']:.2f}" for name in SCALED)),
+    ]
+    yield table((f"{many} machines", *SCALED.values()), rows)
+
+
+@block
+def ceilings(results: Results) -> Paragraphs:
+    costs_us = [results["scale"]["scaling"][name][-1]["cpu_us_per_operation"] for name in SCALED]
+    rows = [(title, *(number(1e6 / one[role] if one[role] else None) for one in costs_us)) for role, title in ROLES.items()]
+    yield table(("One process", *SCALED.values()), rows)
+
+
+@block
+def partitions(results: Results) -> Paragraphs:
+    first, *_, last = results["partitions"]["rows"]
+    rates = numbers(one["messages_per_s"] for one in (first, last))
+    costs_us = numbers(sum(one["cpu_us_per_message"].values()) for one in (first, last))
+    counts = f"{first['partitions']} and {last['partitions']} partitions"
+    yield f"{commands(results, 'partitions')} with {counts}, the rate is {rates}, at {costs_us} processor µs."
+
+
+@block
+def divide(results: Results) -> Paragraphs:
+    def row(name: str) -> tuple[str, ...]:
+        one = results[name]
+        acks = numbers(one["acks_ms"][when]["p50"] for when in ("before", "during"))
+        memory = "{session:.0f} and {store:.0f} MiB".format_map(one["memory_mib"])
+        return options(results, name), number(one["pause_ms"], "ms"), number(one["division_s"], "s"), f"{acks} ms", memory
+
+    headings = ("`trilogue bench …`", "Pause", "Duration", "Acks before and during, p50", "Largest SessionActor and store")
+    yield table(headings, map(row, ("divide", "divide-large")))
+
+
+@block
+def starting(results: Results) -> Paragraphs:
+    one = results["starting"]
+    yield f"{commands(results, 'starting')} the medians are {one['seconds']:.1f} s and {one['mib']:.0f} MiB."
+
+
+@block
+def sessions(results: Results) -> Paragraphs:
+    def memory(key: str) -> str:
+        largest = (max(one[key] for one in result["memory"] if one["role"] == role) for role in ("session", "store"))
+        return f"{numbers(largest)} MiB"
+
+    result, idle = results["sessions"], results["idle"]
+    cold_ms = numbers(result[key]["p50"] for key in ("cold_send_ms", "cold_history_ms"))
+    idle_percent = idle["actors_percent"] - idle["empty_percent"]
+    rows = [
+        ("Private memory of the SessionActor, and of a store", memory("empty_mib"), memory("full_mib")),
+        ("From `up` after killing everything to the first ack", *(number(one, "s") for one in result["restart_s"].values())),
+        ("A session's first send and read, p50", "–", f"{cold_ms} ms"),
+        (f"{idle['actors']} idle actors, beyond empty ones", f"{idle_percent:.1f} % of a core", "–"),
+    ]
+    yield commands(results, "sessions", "idle")
+    yield table(("Measure", "Empty", f"{result['sessions']:,} idle sessions"), rows)
+    rate = number(result["messages_per_s"], "messages/s")
+    yield f"Filling them stored {rate}, with acks after {percentiles(result['latency_ms'])}."
+
+
+@block
+def handlers(results: Results) -> Paragraphs:
+    one = results["handlers"]
+    rate, idle = one["messages_per_s"], one["idle_percent"]
+    handled_ms, plain_ms = (one["one_ms"][name]["p50"] for name in ("handled", "plain"))
+    latency = f"{number(handled_ms, 'ms')}, {ratio(handled_ms, plain_ms)} × a plain send"
+    peaks = ", ".join(number(max(one["memory_mib"][role])) for role in ("worker", "session", "store"))
+    yield commands(results, "handlers")
+    yield measures(
+        ("Messages handled per second", f"{number(rate)}, {ratio(rate, one['plain_per_s'])} × plain sends"),
+        ("From a send until a reader has its commit, p50", latency),
+        ("Until a killed worker's sessions continue, p50", number(one["stall_ms"]["p50"], "ms")),
+        ("From the group's restart to its first commit", number(one["restart_s"], "s")),
+        ("Peak memory of a worker, a SessionActor and a store", f"{peaks} MiB"),
+        ("Two idle workers, and two empty Ray actors", f"{idle['workers']:.1f} and {idle['empty']:.1f} % of a core"),
+    )
+
+
+@block
+def readers(results: Results) -> Paragraphs:
+    fanout, catchup, export, follow, finding = (results[name] for name in ("fanout", "catchup", "export", "follow", "finding"))
+    p99s = f"{number(catchup['writer_alone_ms']['p99'])} to {number(catchup['latency_ms']['p99'], 'ms')}"
+    lag, ack = (number(one["p50"], "ms") for one in (follow["follower"]["lag_ms"], follow["latency_ms"]))
+    page, time = (f"{number(finding[f'{key}_ms']['p50'], 'ms')} ({finding[f'{key}_growth']:.1f}×)" for key in ("page", "time"))
+    found = {
+        "fanout": f"{number(fanout['deliveries_per_s'])} deliveries/s to {fanout['readers']:,} readers of one session",
+        "catchup": f"{number(catchup['deliveries_per_s'])} messages/s; the sender's p99 goes from {p99s}",
+        "table": number(results["table"]["messages_per_s"], "messages/s"),
+        "export": f"{number(export['messages_per_s'])} messages/s, in {number(export['grew_mib'])} MiB of additional memory",
+        "follow": f"{number(follow['messages_per_s'])} messages/s; at p50, {ack} to the ack and {lag} to a pattern's reader",
+        "finding": f"At p50, {page} to list 100 sessions by prefix, and {time} to find a time",
+    }
+    yield table(("`trilogue bench …`", "Result"), ((options(results, name), text) for name, text in found.items()))
+
+
+@block
+def gateway(results: Results) -> Paragraphs:
+    one, result = results["gateway"], results["messenger"]
+    sizes, messenger, members = one["settings"], result["messenger"], result["settings"]["members"]
+    few_us, all_us = messenger["cpu_us_per_message_with_a_tenth"], messenger["cpu_us_per_message"]
+    kib = numbers(sum(messenger["kib_per_member"][key].values()) for key in ("connected", "stored"))
+    yield commands(results, "gateway", "messenger")
+    yield measures(
+        ("A POST and a plain `send`, alternating", f"{percentiles(one['latency_ms'])} and {percentiles(one['send_ms'])}"),
+        (
+            f"{sizes['idle']:,} idle streams",
+            f"{number(one['idle_kib_each'])} KiB each, {one['idle_percent']:.1f} % of a core in total",
+        ),
+        (f"From a POST to each of {sizes['readers']:,} readers", percentiles(one["crowd_ms"])),
+        (f"`GET /v1/unread` of {sizes['sessions']:,} cached sessions, p50", number(one["unread_ms"]["p50"], "ms")),
+        (
+            f"Processor time per message, with {members // 10:,} and {members:,} members",
+            f"{number(few_us)} and {number(all_us, 'µs')}",
+        ),
+        ("Memory per connected member, and for her rooms and grants", f"{kib} KiB"),
+        (
+            f"Processor time per delivery in a room of {result['settings']['crowd']:,}",
+            number(messenger["cpu_us_per_delivery_in_crowd"], "µs"),
+        ),
+        ("Until all members have reconnected at once, under load", number(messenger["reconnection"]["seconds"], "s")),
+    )
+
+
+@block
+def disk_use(results: Results) -> Paragraphs:
+    backups, folding = results["backups"], results["folding"]
+    rows = [(one["step"], number(one["written_mb"], "MB"), number(one["peak_mb"], "MB")) for one in backups["backups"]]
+    yield commands(results, "backups")
+    yield table(("Backup", "Written", "Peak memory"), rows)
+    yield f"With `--keep-for`, 24 states that grow by 1 % each take {backups['states_ratio']:.2f} × the space of the newest."
+    yield (
+        f"{commands(results, 'folding')} under retention, ten times the calls to 100 actors\n"
+        f"take {folding['disk']:.1f} × the disk space, and {folding['start_up']:.1f} × the start-up time. "
+        f"Without reserves and write-ahead logs, the space is {folding['growing']:.1f} ×."
+    )
+
+
+@block
+def console(results: Results) -> Paragraphs:
+    result = results["console"]
+    views_ms, counts = result["views_ms"], listed(f"{count:,}" for count in result["counts"])
+    system_ms = views_ms.pop("system")
+    slowest_ms = map(max, zip(*views_ms.values(), strict=True))
+    yield (
+        f"{commands(results, 'console')} with {counts} actors,\n"
+        f"the system's view takes {numbers(system_ms)} ms, and the slowest other view {numbers(slowest_ms)} ms."
+    )
+
+
+@block
+def unfinished_calls(results: Results) -> Paragraphs:
+    result = results["unfinished-calls"]
+    times = (f"{number(ms, 'ms')} among {count:,}" for count, ms in zip(result["counts"], result["ms"], strict=True))
+    command = commands(results, "unfinished-calls")
+    yield f"{command} listing 100 waiting calls takes {' and '.join(times)} actors with schedules."
+
+
+@block
+def batch_job(results: Results) -> Paragraphs:
+    rows = [
+        (f"{one['documents']:,}", number(one["rate"]), number(one["per_s"]), number(one["processor_s"]))
+        for one in results["batch-job"]["jobs"]
+    ]
+    yield commands(results, "batch-job")
+    yield table(("Documents", "Limit per second", "Documents per second", "Processor seconds"), rows)
+
+
+@block
+def recipe(results: Results) -> Paragraphs:
+    if "recipe" not in results.runs:
+        yield "The recipe was not measured, because no Redis server was available."
+        return
+    one = results["recipe"]
+    crash = one["crash"]
+    yield (
+        f"{commands(results, 'recipe')} the recipe stores {number(one['messages_per_s'])} messages/s on one copy, "
+        f"and trilogue {number(one['trilogue']['messages_per_s'])} on three.\n"
+        f"With {crash['kills']} kills of its sender, it loses {crash['lost_for_good']} of {crash['messages']:,} messages."
+    )
+
+
+def advantage(ours: Json, theirs: Json, workload: str) -> str:
+    """Return how many times as fast trilogue is, in bold if it loses. For one caller, compare the median latencies."""
+    own, other = (workloads(system).get(workload) for system in (ours, theirs))
+    if own is None or other is None:
+        return "–"
+    if workload == "lone":
+        text = ratio(other["latency_ms"]["p50"], own["latency_ms"]["p50"])
+    else:
+        text = ratio(own["operations_per_s"], other["operations_per_s"])
+    return f"**{text}**" if float(text) < 1 else text
+
+
+@block
+def ratios(results: Results) -> Paragraphs:
+    ours, *others = results["peers"]["systems"]
+    groups = {
+        f"{title}: default / syncing": (ours, [one for one in others if one["system"] == name]) for name, title in NAMES.items()
+    }
+    own_calls, *restate = results["calls"]["systems"]
+    groups["Restate: calls to actors"] = (own_calls, restate)
+    rows = [
+        (label, *(" / ".join(advantage(own, one, name) for one in theirs) for name in ("lone", "callers", "pipelined")))
+        for label, (own, theirs) in groups.items()
+        if theirs
+    ]
+    yield table(("Beside", "1 caller", "64 callers", "One pipelining client"), rows)

@@ -79,11 +79,11 @@ RUNS = {
     "messenger": _bench("gateway --messenger --members 1000", "--members 100"),
     "recipe": _bench("redis-recipe --compare", "--messages 2000 --crashes 2"),
     "starting": _script("figures/starting.py"),
-    "long-calls": _script("long_call_costs.py --count 2000", "--count 100"),
+    "long-calls": _script("long_call_costs.py", "--count 100"),
     "sleeping-calls": _script("sleeping_calls.py --calls 50000 --sleep-s 240", "--calls 500 --sleep-s 85"),
     "unfinished-calls": _script("calls_scaling.py --count 20000", "--count 1000 --rounds 3"),
     "console": _script("console_scaling.py --count 20000 --rounds 9", "--count 2000 --rounds 1"),
-    "folding": _script("folding_scaling.py --calls 4000 --journal-kib 256", "--calls 400"),
+    "folding": _script("folding_scaling.py --calls 10000 --journal-kib 512", "--calls 400"),
     "backups": Run("pytest -s tests/fault/test_backup_size.py"),
     "batch-job": _script("figures/batch.py --documents 10000", "--documents 400"),
 }

@@ -58,7 +58,7 @@ def options(results: Results, name: str) -> str:
 
 
 def cpu(by_role: Json) -> str:
-    return ", ".join(number(by_role[role]) for role in ROLES if role in by_role)
+    return ", ".join(number(by_role[role]) for role in ROLES if role != "worker" or by_role.get(role))
 
 
 def percentiles(latency_ms: Json) -> str:

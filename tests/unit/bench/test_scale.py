@@ -4,7 +4,6 @@ import os
 import subprocess
 from pathlib import Path
 
-import numpy as np
 import pytest
 from matplotlib.figure import Figure
 
@@ -70,6 +69,21 @@ def test_v2_machines_share_three_quarters_of_the_quota_and_are_removed(unified):
     assert (unified / "cgroup.subtree_control").read_text() == "-cpu"
 
 
+def test_separate_systems_share_no_machine(unified):
+    with fleet.simulated_fleet(None, None).capped(2, [[11, 12]], [[21, 22]]):
+        assert [(group / "cgroup.procs").read_text() for group in sorted(unified.glob("trilogue-*"))] == [
+            "11",
+            "12",
+            "21",
+            "22",
+        ]
+
+
+def test_real_machines_have_no_control():
+    with pytest.raises(UsageError, match="only to simulated"):
+        fleet.real_fleet(12, None, None).control_systems()
+
+
 def test_only_the_groups_of_dead_benchmarks_are_cleared_away(unified):
     dead, *others = (unified / name for name in ("trilogue-bench-99999999-0", "trilogue-bench-1-0", "another"))
     for group in (dead, *others):
@@ -123,7 +137,10 @@ def test_a_cluster_refuses_what_it_cannot_provide(counts, cores, cause):
 
 def test_the_speedup_compares_medians():
     def point(machines, *operations):
-        runs = [Measurement(CALLERS, count, 2.0, np.array([1]), np.array([]), {"client": 1.0}, 0) for count in operations]
+        runs = [
+            Measurement(shape=CALLERS, messages=count, seconds=2.0, cpu_s={"client": 1.0}, verdict=Anomalies())
+            for count in operations
+        ]
         return ScalePoint(machines, runs, Anomalies(), 0)
 
     found = point(12, 9000, 400, 500).as_json(point(3, 200, 20, 220))

@@ -51,7 +51,7 @@ class _Sweep:
     active_until_s: float = 0.0
 
 
-class Backlog:
+class StoreBacklog:
     """The backlog of one store. The reader thread reports the work, and any thread may ask."""
 
     def __init__(self, segment_bytes: int) -> None:

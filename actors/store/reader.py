@@ -55,7 +55,7 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.name_filter import NameFilter
 from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
 from trilogue.actors.runtime.process import aligned_delay_s
-from trilogue.actors.store.backlog import Backlog
+from trilogue.actors.store.backlog import StoreBacklog
 from trilogue.actors.store.compactor import Compactor
 from trilogue.actors.store.contents import StoreContents
 from trilogue.actors.store.frame_positions import FramePositions
@@ -137,7 +137,7 @@ class StoreReader:
         self._summary: Iterator[None] | None = None  # The job that is summarising segment `_summarised`.
         self._summarised = 0  # All segments before this one have a summary.
         self.compactor = Compactor(journal, held, indexes, limits, self._invalidate_summary, found_bad, self._merged)
-        self._backlog = Backlog(journal.segment_bytes)
+        self._backlog = StoreBacklog(journal.segment_bytes)
         self._reclaims = False  # True if the compactor had work left after its last step.
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pages = asyncio.Semaphore(limits.records_pages_at_once_max)

@@ -224,7 +224,9 @@ class ReplayOrder:
                 _wake(waiter)
             elif isinstance(waiter, BranchTimer) and waiter.is_due:
                 waiter.fire()
-        self.on_stall = self._on_fire = lambda *_: None  # Without these cycles, the attempt is freed at once.
+        # Without these reference cycles, the attempt is freed at once.
+        self.on_stall = lambda: None
+        self._on_fire = lambda *_: None
 
     def _start_ticking(self) -> None:
         if not self._is_ticking and not self._is_closed:

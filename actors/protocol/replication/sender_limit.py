@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Hashable
-from math import inf
 from typing import Final
 
 from trilogue.actors.protocol.limits import KIB
@@ -28,7 +27,7 @@ class SenderLimit:
     """The limit of one partition. Until its first review, it only measures."""
 
     def __init__(self, now_s: float) -> None:
-        self._bytes_per_s = inf
+        self._bytes_per_s = float("inf")
         self._reviewed_s = now_s
         self._sent_bytes: Counter[Hashable] = Counter()  # Since the last review.
         self._used_until_s: dict[Hashable, float] = {}  # The time up to which each connection has used its share.

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from in_process_system import in_system
-from trilogue.actors.store.backlog import Backlog
+from trilogue.actors.store.backlog import StoreBacklog
 from trilogue.actors.store.pacing import Slice
 
 MIB = 1024 * 1024
@@ -18,7 +18,7 @@ def state_of(backlog, written_bytes=0, now_s=0):
 
 def states_after(slices):
     """Return the state after each second. A slice comes with the MiB that were written and not freed."""
-    backlog, states = Backlog(SEGMENT_BYTES), []
+    backlog, states = StoreBacklog(SEGMENT_BYTES), []
     for second, (done, unfreed_mib) in enumerate(slices):
         backlog.worked(done, unfreed_mib * MIB, second)
         states.append(state_of(backlog))
@@ -48,7 +48,7 @@ def test_index_segments_that_pile_up_slow_senders():
 
 
 def test_a_sweep_is_behind_if_more_is_written_than_its_progress_allows_unless_it_has_ended_or_is_abandoned():
-    backlog = Backlog(SEGMENT_BYTES)
+    backlog = StoreBacklog(SEGMENT_BYTES)
     backlog.sweep_began(0, 100 * MIB)
     backlog.swept(0, 1_024, 0, 10, is_last=False)
     assert [state_of(backlog, mib * MIB, 11) for mib in (139, 140)] == ["calm", "behind"]
@@ -59,7 +59,7 @@ def test_a_sweep_is_behind_if_more_is_written_than_its_progress_allows_unless_it
 
 @pytest.mark.parametrize(("sessions", "due_mib"), [(10, 32), (12_800, 100)])
 def test_the_next_sweep_is_due_later_if_the_log_has_more_sessions(sessions, due_mib):
-    backlog = Backlog(SEGMENT_BYTES)
+    backlog = StoreBacklog(SEGMENT_BYTES)
     backlog.sweep_began(0, 0)
     backlog.swept(0, sessions, 0, 1, is_last=True)
     assert [backlog.is_sweep_due(0, due_mib * MIB + more) for more in (-1, 0)] == [False, True]
@@ -78,7 +78,7 @@ async def test_a_writer_slows_only_the_heavy_client_and_only_while_its_store_is_
     loop = asyncio.get_running_loop()
     async with system.new_client() as heavy:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(Backlog, "is_behind", lambda *_: True)
+            patch.setattr(StoreBacklog, "is_behind", lambda *_: True)
             large, small = await asyncio.gather(sends_in(5, heavy, bytes(50_000)), sends_in(5, system.client, b"hello"))
         assert 5 <= large <= 15
         assert small >= 45

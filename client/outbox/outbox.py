@@ -95,6 +95,9 @@ class Outbox:
         except TypeError:  # An unhashable session name; `_queue_named` reports it.
             queue = None
         if queue is None:
+            if self.messages >= self._messages_max and self.refusal is None:  # A refused message must not cost a queue.
+                self.writer(session, sender)
+                self.check_room(0, 0, len(body if type(body) is HeadedBody else as_bytes(body)), 0)
             queue = self._queue_named(session, sender)
         if type(body) is not bytes:
             if type(body) is HeadedBody:

@@ -11,7 +11,8 @@ Pure: events are method calls that receive `now`, and `PartitionFlow.take` retur
 3. An unacked queue is resubmitted after 1, 3, 5, 5 … seconds, and any outcome resets this backoff. The delay restarts with each
    ack of a submission that was sent before the queue's own. Acks of later submissions do not restart it. Such acks can arrive
    first, because the SessionActor handles cached sessions ahead of sessions that it must look up. While acks are slow, the
-   first delays are longer (``protocol.timing.response_time``).
+   first delays are longer (``protocol.timing.response_time``). A SessionActor that has not responded is usually busy, so such
+   resubmissions are limited to `RESUBMITTED_RUNS_PER_S` and `RESUBMITTED_BYTES_PER_S`. Those after a refusal or OPEN are not.
 4. A submission has at most one run per queue, and queues are served round-robin, so each queue is submitted in order. A flow
    with a `Pacer` lets new messages accumulate while its last submission has no response (``submit_pacing``).
    While the client yields to light users, a window that all flows share takes the pacer's place (``bulk_window``). A flow that
@@ -65,6 +66,9 @@ KEYS_AT = 5
 """The index of the optional keys in a submitted run: [session, sender_id, first_n, times, bodies, keys, headers]."""
 
 STALLED_S = 0.25
+RESUBMITTED_RUNS_PER_S = 64
+RESUBMITTED_BYTES_PER_S = 1024 * 1024
+RESUBMITTED_BURST_S = 1.0  # This much of both rates may be used at once.
 
 _new = tuple.__new__  # Builds an `Ack` without the Python-level call of its constructor.
 
@@ -115,6 +119,7 @@ class PartitionFlow:
         self.pacer = outbox.new_pacer()
         self.response_time = ResponseTime()  # Of the writes since the last OPEN.
         self._unanswered_at = inf  # The first submission of what has been resubmitted since the last ack.
+        self._resubmits_at = -inf  # When the rates of rule 3 allow the next resubmission.
         self._acks: deque[tuple[float, float]] = deque(maxlen=ANSWERS_KEPT_MAX)  # (submitted at, acked at), both ascending.
         self._watched: list[SenderQueue] = []
 
@@ -161,6 +166,7 @@ class PartitionFlow:
         self.is_open = False
         self.response_time = ResponseTime()
         self._unanswered_at = inf
+        self._resubmits_at = -inf
         self.pacer.release()
         watched, self._watched = self._watched, []
         for queue in watched:
@@ -343,9 +349,13 @@ class PartitionFlow:
             if not queue.held and (earlier := bisect_right(acks, (queue.tried_at, inf))):
                 _, acked_at = acks[earlier - 1]
                 due = max(due, acked_at + wait_s)
-            if due <= now:
+            if due <= now and not queue.held and self._resubmits_at > now:
+                due = self._resubmits_at + RESUBMITTED_BURST_S
+            elif due <= now:
                 if not queue.held:
                     self._unanswered_at = min(self._unanswered_at, queue.tried_at)
+                    cost_s = max(1 / RESUBMITTED_RUNS_PER_S, queue.sent_bytes / RESUBMITTED_BYTES_PER_S)
+                    self._resubmits_at = max(self._resubmits_at, now - RESUBMITTED_BURST_S) + cost_s
                 queue.tries += 1
                 queue.tried_at = now
                 queue.held = False

@@ -37,7 +37,7 @@ from trilogue.actors.net.handshake import Handshake
 from trilogue.actors.net.pending_requests import PendingRequests
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import Forbidden, NotAuthorized, ProtocolError, TrilogueError, Unavailable
-from trilogue.actors.protocol.format.wire_messages import GOODBYE, REPLY, SINCE, Code, MessageType
+from trilogue.actors.protocol.format.wire_messages import GOODBYE, REPLY, SINCE, WITHDRAW_SINCE, Code, MessageType
 from trilogue.actors.protocol.limits import KIB, Limits
 from trilogue.actors.protocol.rights import Budget, Rights
 from trilogue.actors.runtime.counters import Counts
@@ -213,18 +213,22 @@ class Connection(asyncio.Protocol):
         """Send a request and return its response. An `urgent` request is written at once, without batching.
 
         Raises `Refused` or `Forbidden` if the peer refuses the request. Raises `Unavailable` if no response arrives; the
-        request may then have been executed.
+        request may then have been executed. A QUERY that is cancelled is withdrawn, because it could keep a worker busy.
         """
         request_id, future = self._start_request(message_type, items, timeout_ms, urgent)
         try:
             return await future
+        except asyncio.CancelledError:
+            if message_type == MessageType.QUERY and self.version >= WITHDRAW_SINCE:
+                self.send([MessageType.WITHDRAW, request_id])
+            raise
         finally:
             self._requests.waiting.pop(request_id, None)
             del future  # break the cycle through the exception's traceback, which would keep `items` alive
 
-    def start_request(self, message_type: MessageType, *items: Any) -> asyncio.Future[Any]:
+    def start_request(self, message_type: MessageType, *items: Any, timeout_ms: int | None = None) -> asyncio.Future[Any]:
         """Like `request`, but return a future for the response or the error, so that the caller needs no task."""
-        _, future = self._start_request(message_type, items, None, False)
+        _, future = self._start_request(message_type, items, timeout_ms, False)
         return future
 
     def _start_request(

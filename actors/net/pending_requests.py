@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 from typing import Any
 
 from trilogue.actors.protocol.errors import Unavailable
@@ -11,6 +12,8 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.runtime.tasks import Timer
 
 TIMER_RESOLUTION_S = 0.001  # of uvloop's timers
+SCAN_GAP_S_EACH = 20e-6
+"""Scans for timeouts are at least this far apart for each waiting request, so that they take a small share of the time."""
 
 
 class PendingRequests:
@@ -57,9 +60,12 @@ class PendingRequests:
 
     def _fail_late(self) -> None:
         now_s = self._loop.time() + TIMER_RESOLUTION_S
+        next_s = math.inf
         for request_id, (_, message_type, due_s, peer) in [*self.waiting.items()]:
             if due_s > now_s:
-                self._late.at(due_s)
+                next_s = min(next_s, due_s)
             elif (future := self.take(request_id)) is not None:
                 text = f"{peer} did not answer {message_type.name} in time: is it overloaded? try again"
                 future.set_exception(Unavailable(text))
+        if self.waiting:
+            self._late.at(max(next_s, now_s + SCAN_GAP_S_EACH * len(self.waiting)))

@@ -75,7 +75,7 @@ class Rights:
                     MessageType.SUBMIT | MessageType.GIVE_UP | MessageType.CREDIT | MessageType.UNSUBSCRIBE | MessageType.PING,
                     *_,
                 ]
-                | [MessageType.WHERE | MessageType.BULK, _]
+                | [MessageType.WHERE | MessageType.BULK | MessageType.WITHDRAW, _]
                 | [MessageType.LISTEN, dict()]
             ):
                 return ""

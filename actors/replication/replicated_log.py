@@ -12,6 +12,8 @@ has its own `PartitionWriter`. Rules:
 4. The attempt gets a `WriterTickEvent` every `tick_ms`. While the log is idle, ticks are rarer: one comes with each heartbeat,
    and one just before any other event. Ticks count only the time that this process ran, so a writer that was suspended or busy
    does not blame the delay on its stores (``protocol.timing.failure_detector``).
+5. At most `READS_AT_ONCE_MAX` reads are in flight, so that a store's queue stays short. A long queue would make every read
+   overdue, and repeat it on every store. A store whose read was overtaken is asked last for the next `request_timeout_ms`.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ import time
 import uuid
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from trilogue.actors.config import AddressBook, SessionConfig, preferred_stores
 from trilogue.actors.net.connection import Connection, Refused
@@ -71,6 +73,8 @@ from trilogue.actors.runtime.process import aligned_delay_s, end_process, guarde
 
 logger = logging.getLogger(__name__)
 
+READS_AT_ONCE_MAX: Final = 32
+
 
 class StoresBehind(Unavailable):
     """The stores respond, but cannot serve a read yet, usually because their indexes lag."""
@@ -114,6 +118,8 @@ class ReplicatedLog:
         self._zones: dict[str, str] = {}  # by store name
         self._backfilling: set[str] = set()  # stores whose corrupt frames are being backfilled
         self._resting: asyncio.Future[None] | None = None  # completing this future ends the sleep in `_rest`
+        self._reads = asyncio.Semaphore(READS_AT_ONCE_MAX)
+        self._slow_until_s: dict[str, float] = {}  # by store key (rule 5)
         self._heartbeats = HeartbeatTargets()
         self._awake = AwakeTime(_now_ms(), config.limits.writer_ping_ms)
         self._began_ms = self._awake.ms
@@ -344,19 +350,35 @@ class ReplicatedLog:
 
         Raises `Unavailable` if no store responds, or `StoresBehind` if the last one asks for a retry.
         """
-        links = self._links.by_key
-        connected = [links[key] for key in (self._log.whole if self._log is not None else ()) if key in links]
+        async with self._reads:
+            links = self._links.by_key
+            now_s = time.monotonic()
+            keys = [key for key in (self._log.whole if self._log is not None else ()) if key in links]
+            keys.sort(key=lambda key: self._slow_until_s.get(key, 0.0) > now_s)
+            asked: list[str] = []
+            reads = [partial(self._read, key, links[key], asked, message_type, items) for key in keys]
+            try:
+                return await first_response(reads, self._limits.hedge_ms / 1000)
+            except (Unavailable, Refused) as error:
+                error.__traceback__ = None  # a reference cycle would keep `items` in memory until garbage collection
+                why = error if keys else self.why_waiting()
+                is_behind = isinstance(error, Refused) and error.code == Code.UNAVAILABLE
+                raise (StoresBehind if is_behind else Unavailable)(
+                    f"no store of partition {self.partition} answers: {why}"
+                ) from None
+
+    async def _read(
+        self, key: str, store: Connection, asked: list[str], message_type: MessageType, items: tuple[Any, ...]
+    ) -> Any:
+        """Send a read to one store. `asked` lists the stores that have this read and have not responded, oldest first."""
+        asked.append(key)
         try:
-            return await first_response(
-                (partial(one.request, message_type, *items) for one in connected), self._limits.hedge_ms / 1000
-            )
-        except (Unavailable, Refused) as error:
-            error.__traceback__ = None  # a reference cycle would keep `items` in memory until garbage collection
-            why = error if connected else self.why_waiting()
-            is_behind = isinstance(error, Refused) and error.code == Code.UNAVAILABLE
-            raise (StoresBehind if is_behind else Unavailable)(
-                f"no store of partition {self.partition} answers: {why}"
-            ) from None
+            response = await store.request(message_type, *items)
+            for slow in asked[: asked.index(key)]:
+                self._slow_until_s[slow] = time.monotonic() + self._limits.request_timeout_ms / 1000
+            return response
+        finally:
+            asked.remove(key)
 
     async def confirm_epoch(self) -> None:
         """Ask the stores to confirm that this writer is still current, and raise `Unavailable` if they do not. Success means

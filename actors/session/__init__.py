@@ -11,8 +11,9 @@ builds the ``services``. They share one ``open_partition``, and each serves a fe
     followers           FOLLOW
     worker_feed         FEED, DISMISS, BLOCKED
     call_results        AWAIT
-    read_only_calls     QUERY, ANSWER
+    read_only_calls     QUERY, ANSWER, WITHDRAW
 
-``frame_cutter`` decides when to write a frame, ``lookups`` loads uncached session state from stores, ``retention`` deletes old
-messages, ``class_names`` knows which sessions are durable actors, and ``log_time`` is the clock.
+``frame_cutter`` decides when to write a frame, ``lookups`` loads uncached session state from stores, ``recalls`` reads the
+originals of retries, ``retention`` deletes old messages, ``class_names`` knows which sessions are durable actors, and
+``log_time`` is the clock.
 """

@@ -471,7 +471,9 @@ class SessionActor:
                 raise ProtocolError(f"partition {self._log.partition} is not open: wait for OPEN")
             case [MessageType.AWAIT, list()] if not is_open:
                 pass  # The client repeats it after OPEN.
-            case [MessageType.CREDIT | MessageType.UNSUBSCRIBE | MessageType.ANSWER, int(), *_] if not is_open:
+            case [MessageType.CREDIT | MessageType.UNSUBSCRIBE | MessageType.ANSWER | MessageType.WITHDRAW, int(), *_] if (
+                not is_open
+            ):
                 pass  # No subscription and no relayed call exists yet.
             case [_, int(request), *_] if not is_open:
                 connection.refuse(request, Code.UNAVAILABLE, f"the partition is not open: {self._waiting_text}")

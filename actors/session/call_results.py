@@ -30,6 +30,7 @@ from trilogue.actors.protocol.format.handler_sessions import (
 from trilogue.actors.protocol.format.records import Run, run_of, unpack_runs
 from trilogue.actors.protocol.format.wire_messages import AWAIT_AGAIN_SINCE, RETURNED, HistoryRange, MessageType
 from trilogue.actors.protocol.ids import check_session
+from trilogue.actors.replication.replicated_log import StoresBehind
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.actors.session.router import UnknownShape
@@ -117,6 +118,11 @@ class CallResults:
         try:
             heads = await self._partition.load(sessions, lambda heads: dict(zip(sessions, heads, strict=True)))
             commits = await self._bodies({name: heads[name] for name in names if heads[name]})
+        except StoresBehind:  # Separate reads would only add to the stores' load.
+            for lookup in lookups:
+                self.waiters.found(lookup, lookup.seqs)
+            _ask_to_repeat(connection)
+            return []
         except (Unavailable, Refused):
             return lookups
         others, found = list[ResultLookup](), list[tuple[str, int, bytes | None]]()

@@ -168,11 +168,10 @@ class MutationRequests:
 
     async def _compare(self, asker: _Asker, mutation: Mutation, duplicate: MutationResult) -> None:
         self._partition.counts.retries += 1
-        records = await self._partition.originals(
-            asker.connection, mutation.session, mutation.sender_id, mutation.n, mutation.last_n
-        )
-        require(records != [], f"number {mutation.n} of {mutation.sender_id!r} was assigned but is not in the log")
-        answer = resolve_duplicate(mutation, duplicate, records) if records else MutationResult(MutationOutcome.UNAVAILABLE)
+        wanted = mutation.session, mutation.sender_id, mutation.n, mutation.last_n
+        found = await self._partition.originals(asker.connection, [wanted])
+        require(found != [[]], f"number {mutation.n} of {mutation.sender_id!r} was assigned but is not in the log")
+        answer = resolve_duplicate(mutation, duplicate, found[0]) if found else MutationResult(MutationOutcome.UNAVAILABLE)
         self._respond(asker, mutation, answer)
 
     def _respond(self, asker: _Asker, mutation: Mutation, answer: MutationResult) -> None:

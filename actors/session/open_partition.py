@@ -21,7 +21,7 @@ from trilogue.actors.protocol.delivery.feeds import Feeds
 from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.actors.protocol.format.headers import HEADERS_SINCE
 from trilogue.actors.protocol.format.records import ClockJumps, Numbered, Run, Unnumbered, unpack_record
-from trilogue.actors.protocol.format.wire_messages import LARGE_BODIES_SINCE, Code, MessageType
+from trilogue.actors.protocol.format.wire_messages import LARGE_BODIES_SINCE, SINCE, Code, MessageType
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.protocol.sequencing.message_cache import LEASE_WAIT_S, Tails
@@ -210,17 +210,17 @@ class OpenPartition:
         )
         return page
 
-    async def originals(
-        self, asker: Connection, session: str, sender_id: str, first_n: int, last_n: int
-    ) -> list[Numbered] | None:
-        """Read a sender's records with the numbers `first_n` to `last_n`. Return None if no store responds."""
+    async def originals(self, asker: Connection, wanted: list[tuple[str, str, int, int]]) -> list[list[Numbered]]:
+        """Read the records for the first few (session, sender_id, first_n, last_n). Return [] if no store responds."""
+        log = self.log
         try:
             async with asker.turn():
-                raw = await self.log.ask(
-                    MessageType.RECALL, self.log.partition, self.log.committed, session, sender_id, first_n, last_n
-                )
+                if len(wanted) > 1 and log.stores_version >= SINCE[MessageType.RECALLS]:
+                    pages = await log.ask(MessageType.RECALLS, log.partition, log.committed, wanted)
+                else:
+                    pages = [await log.ask(MessageType.RECALL, log.partition, log.committed, *wanted[0])]
         except (Unavailable, Refused):
-            return None
-        records = [record for record in map(unpack_record, raw) if not isinstance(record, Unnumbered)]
-        asker.spend(sum(sum(map(len, one.bodies)) for one in records if isinstance(one, Run)))
-        return records
+            return []
+        found = [[one for one in map(unpack_record, page) if not isinstance(one, Unnumbered)] for page in pages]
+        asker.spend(sum(sum(map(len, one.bodies)) for records in found for one in records if isinstance(one, Run)))
+        return found

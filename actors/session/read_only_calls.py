@@ -6,6 +6,7 @@
 2. Calls that arrive during such a confirmation wait, and share the next confirmation.
 3. If the worker is lost or gives up the share, its calls are refused temporarily, and their clients retry.
 4. The worker learns who calls. For a token with rights, the SessionActor determines that, whatever the request claims.
+5. If a caller withdraws a relayed call or disconnects, the call is withdrawn from its worker, which then does not begin it.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Any, Final, NamedTuple, cast
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.handler_sessions import COMMITS, name_in_partition, plain_name
-from trilogue.actors.protocol.format.wire_messages import SINCE, Code, MessageType
+from trilogue.actors.protocol.format.wire_messages import SINCE, WITHDRAW_SINCE, Code, MessageType
 from trilogue.actors.protocol.ids import check_sender, check_session
 from trilogue.actors.protocol.rights import caller_name
 from trilogue.actors.protocol.sequencing.restricted_calls import CALLERS_SINCE, name_refusal
@@ -40,13 +41,14 @@ class _Query(NamedTuple):
 
 
 class ReadOnlyCalls:
-    """Serves QUERY and ANSWER for one partition."""
+    """Serves QUERY, ANSWER and WITHDRAW for one partition."""
 
     def __init__(self, partition: OpenPartition) -> None:
         self._partition = partition
         self._limits = partition.limits
         self._waiting: list[_Query] = []  # Bounded by each connection's limit on requests in progress.
         self._relayed: dict[int, tuple[Connection, _Query]] = {}  # {ticket: (worker, query)}
+        self._ticket_of: dict[tuple[Connection, int], int] = {}  # The keys of `_relayed`, by (caller, request).
         self._tickets = count(1)
         self._timer = Timer(guarded(self.review))
 
@@ -83,17 +85,37 @@ class ReadOnlyCalls:
         asked_worker, query = self._relayed[ticket]
         if asked_worker is not worker:
             raise ProtocolError("an ANSWER names a call that was relayed to another worker")
-        del self._relayed[ticket]
+        self._forget(ticket)
         if query.caller.writable:
             query.caller.reply(query.request, outcome)
         else:
             query.caller.refuse(query.request, Code.OVERLOADED, "the caller does not read its responses")
 
+    def withdraw(self, caller: Connection, message: list[Any]) -> None:
+        """Serve WITHDRAW."""
+        if [*map(type, message)] != [int, int]:
+            raise UnknownShape
+        _, request = message
+        if (ticket := self._ticket_of.get((caller, request))) is not None:
+            self._withdraw(ticket)
+
+    def _withdraw(self, ticket: int) -> None:
+        worker, _ = self._relayed[ticket]
+        if worker.version >= WITHDRAW_SINCE:  # An older worker keeps the call, which must still count towards the limit.
+            worker.send([MessageType.WITHDRAW, ticket])
+            self._forget(ticket)
+
+    def _forget(self, ticket: int) -> None:
+        if (relayed := self._relayed.pop(ticket, None)) is not None:
+            _, query = relayed
+            self._ticket_of.pop((query.caller, query.request), None)
+
     def review(self) -> None:
         """Refuse the calls whose worker no longer owns the share (rule 3), and drop those whose caller is gone."""
         for ticket, (worker, query) in [*self._relayed.items()]:
             if query.caller.closed or worker is not self._worker_of(query):
-                del self._relayed[ticket]
+                self._withdraw(ticket)
+                self._forget(ticket)
                 query.caller.refuse(query.request, Code.UNAVAILABLE, f"the worker of {query.group} has changed")
         if self._relayed:
             self._timer.after(self._limits.feed_tick_ms / 1000)
@@ -132,6 +154,7 @@ class ReadOnlyCalls:
             return f"the worker of {query.group} is overloaded"
         ticket = next(self._tickets)
         self._relayed[ticket] = worker, query._replace(body=b"")
+        self._ticket_of[query.caller, query.request] = ticket
         call = [query.body, query.sender, query.is_restricted] if worker.version >= CALLERS_SINCE else query.body
         worker.send([MessageType.ASKED, ticket, query.session, number, call])
         return ""

@@ -28,7 +28,6 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     RevisionChangedEffect,
 )
 from trilogue.actors.replication.replicated_log import ReplicatedLog
-from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.backup_holds import BackupHolds
 from trilogue.actors.session.call_results import CallResults
 from trilogue.actors.session.class_names import ClassNames
@@ -41,6 +40,7 @@ from trilogue.actors.session.open_partition import LogEnd, OpenPartition
 from trilogue.actors.session.read_only_calls import ReadOnlyCalls
 from trilogue.actors.session.readers import Readers
 from trilogue.actors.session.reads import Reads
+from trilogue.actors.session.recalls import Recalls
 from trilogue.actors.session.retention import Retention
 from trilogue.actors.session.router import MessageRouter
 from trilogue.actors.session.submissions import Submissions
@@ -58,6 +58,7 @@ class PartitionServices:
         self.retention = Retention(partition, config)
         classes = ClassNames(partition)
         self._submissions = Submissions(partition, classes)
+        self._recalls = Recalls(partition)
         self._mutations = MutationRequests(partition, classes)
         self._reads = Reads(partition)
         self._search = SessionSearch(partition)
@@ -85,6 +86,7 @@ class PartitionServices:
                 MessageType.UNSUBSCRIBE: self.readers.unsubscribe,
                 MessageType.AWAIT: self._results.await_calls,
                 MessageType.ANSWER: self._read_only_calls.answer,
+                MessageType.WITHDRAW: self._read_only_calls.withdraw,
             },
             requests={
                 MessageType.WRITE: self._submissions.write,
@@ -162,7 +164,7 @@ class PartitionServices:
                 if not effect.waiter.done():
                     effect.waiter.set_result(None)
             else:
-                spawn(self._submissions.recall(effect.retry), "recall")
+                self._recalls.add(effect.retry)
 
     def _readable(self, runs: list[Run]) -> None:
         """Deliver newly committed runs, and count their messages. All messages are counted with the first run's latency."""

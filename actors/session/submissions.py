@@ -11,7 +11,6 @@ from typing import Any
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.format.wire_messages import ACKED, SLOW_SYNCS_SINCE, Code, MessageType
 from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.rights import Rights
@@ -30,9 +29,7 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     SUBMITTED_TIMES,
     AckedEffect,
     NumbersAbandonedEvent,
-    RecalledEvent,
     RefusedEffect,
-    Retry,
     RunRefusal,
     check_runs,
     has_keys,
@@ -197,22 +194,6 @@ class Submissions:
         if write.take(effect):
             log = self._partition.log
             write.asker.reply(write.request, [log.epoch, log.copies, log.machines, write.outcomes])
-
-    async def recall(self, retry: Retry) -> None:
-        """A client has resent messages. Fetch their stored originals from a store, and pass them to the sequencer."""
-        partition = self._partition
-        partition.counts.retries += len(retry.bodies)
-        asker = retry.source.asker if isinstance(retry.source, PendingWrite) else retry.source
-        assert isinstance(asker, Connection)
-        while retry.bodies:
-            records = await partition.originals(asker, retry.session, retry.sender_id, retry.first_n, retry.last_n)
-            runs = [one for one in records or () if isinstance(one, Run)]
-            count = len(retry.bodies)
-            is_truncated = sum(sum(map(len, run.bodies)) for run in runs) >= partition.limits.history_bytes_max
-            if is_truncated:
-                count = runs[-1].first_n + len(runs[-1].bodies) - retry.first_n
-            partition.handle(RecalledEvent(retry._replace(bodies=retry.bodies[:count]), records))
-            retry = retry._replace(first_n=retry.first_n + count, bodies=retry.bodies[count:])
 
 
 def _sessions_of(runs: list[Any]) -> list[str]:

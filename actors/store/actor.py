@@ -66,7 +66,7 @@ from trilogue.actors.store.acceptor import VOTES, Acceptor, set_aside
 from trilogue.actors.store.contents import StoreContents
 from trilogue.actors.store.disk_meter import DiskMeter
 from trilogue.actors.store.opening import Watched, check_identity, lock_when_free, open_journal, watch_unusable_store
-from trilogue.actors.store.reader import READS, StoreReader, read_without_headers, read_without_spans
+from trilogue.actors.store.reader import READS, StoreReader, read_if_awaited, read_without_headers, read_without_spans
 from trilogue.actors.store.scrubber import FramesOnDisk, Scrubber
 from trilogue.actors.store.space_keeper import SpaceKeeper
 from trilogue.actors.store.write_queue import WriteBatch, WriteQueue
@@ -423,6 +423,7 @@ class StoreActor:
             if connection.principal is not None:
                 partition, upto, *_ = arguments
                 read = partial(self._read_for_principal, read, message_type, partition, upto)
+            read = read_if_awaited(read, connection, self._limits.request_timeout_ms / 1000)
             is_bulk = message_type in (MessageType.RECORDS, MessageType.SCAN)
             respond_later(connection, request, lambda: reader.answer(read, connection if is_bulk else None))
         else:

@@ -20,6 +20,7 @@ The same thread maintains the indexes and compacts the journal. Rules:
 9. At most `records_pages_at_once_max` pages of records are in flight. A client gets no new page until it has read its previous
    page.
 10. An index that has met removed records answers only once it has the later records that restate them (``format.folds``).
+11. A read is skipped if its asker has disconnected, or if it has waited for this thread until its request has timed out.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.delivery.pattern_pages import PageQuery
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import find_record, header_of
-from trilogue.actors.protocol.format.records import headers_of, without_headers
+from trilogue.actors.protocol.format.records import Numbered, Run, headers_of, without_headers
 from trilogue.actors.protocol.format.spans import Link, expanded, last_index_of, span_of
 from trilogue.actors.protocol.format.wire_messages import HistoryRange, MessageType
 from trilogue.actors.protocol.limits import Limits
@@ -75,6 +76,7 @@ READS = (
     MessageType.RECORDS,
     MessageType.SESSIONS,
     MessageType.RECALL,
+    MessageType.RECALLS,
     MessageType.OLD,
     MessageType.EDITS,
     MessageType.NAMES,
@@ -98,6 +100,7 @@ FOLDS_SLICE_S = 0.02
 COMPACTS_EVERY_SLICES = 16
 EXPANDED_FRAMES_MAX = 4096
 READ_AHEAD_BYTES = 256 * 1024
+RECALLS_BYTES_TARGET = 256 * 1024
 QUIET_S = 0.25
 """A store counts as busy for this long after its last write."""
 REST_S = 3.0
@@ -232,6 +235,8 @@ class StoreReader:
                 return lambda: self._ask(
                     partition, upto, lambda index, read: list_sessions(index, *page, _size_and_time_limit(most), read)
                 )
+            case MessageType.RECALLS, [int(partition), int(upto), list(wanted)] if all(map(_is_sender_range, wanted)):
+                return lambda: self._ask(partition, upto, partial(self._recall_many, wanted))
             case MessageType.KNOWN, [int(partition), int(upto), str(start), int(size)] if size > 0:
                 return lambda: self._ask(partition, upto, lambda index, _: index.known_names(start, min(size, most)))
             case MessageType.TIMES, [int(partition), int(upto), sessions, int(time_us)] if _are_strings(sessions):
@@ -491,6 +496,17 @@ class StoreReader:
         scan = PatternScan(index, read, query, baseline, lambda: monotonic() < deadline)
         return scan.page(last, lambda number: ahead.take(number) or self._frame(partition, number))
 
+    def _recall_many(self, wanted: list[Any], index: PartitionIndex, read: ReadRecord) -> list[list[Numbered]]:
+        """Build the RECALLS response."""
+        found: list[list[Numbered]] = []
+        size_bytes = 0
+        for session, sender_id, first_n, last_n in _within_time_slice(wanted):
+            found.append(index.recall(session, sender_id, first_n, last_n, read, self._limits.history_bytes_max))
+            size_bytes += sum(sum(map(len, one.bodies)) for one in found[-1] if isinstance(one, Run))
+            if size_bytes >= RECALLS_BYTES_TARGET:
+                break
+        return found
+
     def _folds(self, partition: int, upto: int, start: str, keys_from_us: int) -> list[Any]:
         """Build the FOLDS response. A store with a single segment has nothing that folding could free."""
         places = self._places.get(partition)
@@ -572,6 +588,18 @@ class StoreReader:
         return frames
 
 
+def read_if_awaited(read: Callable[[], Any], asker: Connection, timeout_s: float) -> Callable[[], Any]:
+    """Return a function that serves a read which has just arrived, or raises `Unavailable` under rule 11."""
+    deadline = monotonic() + timeout_s
+
+    def checked() -> Any:
+        if asker.closed or monotonic() > deadline:
+            raise Unavailable("this store is overloaded: ask again")
+        return read()
+
+    return checked
+
+
 def read_without_spans(read: Callable[[], list[bytes]], first: int, last: int) -> list[bytes]:
     """Serve FRAMES for an older peer, which counts the frames. It gets a frame without messages for each one in a span."""
     frames: list[bytes] = []
@@ -640,6 +668,10 @@ def _size_and_time_limit(bound: int) -> Callable[[int], bool]:
 
 def _are_strings(items: Any) -> bool:
     return type(items) is list and {*map(type, items)} <= {str}
+
+
+def _is_sender_range(item: Any) -> bool:
+    return type(item) is list and [*map(type, item)] == [str, str, int, int]
 
 
 def _parse_state_query(item: Any) -> SessionStateQuery:

@@ -17,6 +17,7 @@ from functools import partial
 from time import time_ns
 from typing import Any, Final, Protocol, cast
 
+from trilogue.actors.net.pending_requests import SCAN_GAP_S_EACH
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import CallTimeout, ConflictingKey, Forbidden, NoResult, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.headers import Content, HeadedBody
@@ -410,7 +411,7 @@ class Caller:
                 next_s = min(next_s, due_s)
             elif not wait.done():
                 wait.set_exception(self._timeout(wait))
-        self._sweep_at_s = max(next_s, now_s + SWEEP_GAP_S)
+        self._sweep_at_s = max(next_s, now_s + max(SWEEP_GAP_S, SCAN_GAP_S_EACH * len(self._waits)))
         if self._waits:
             self._timer.at(self._sweep_at_s)
 

@@ -12,7 +12,8 @@ and delivered messages back to subscribers. Rules:
 4. While a response is due and nothing arrives, the link looks up the partition's writer every 300 ms. If the partition has
    moved, the link closes the connection. While the SessionActor reports that it is waiting for a store, the link also looks up
    the writer with each ping. The first look-up comes later if recent responses were slow (``protocol.timing.response_time``).
-5. A request is retried, at a new address if needed, until its deadline. A permanent refusal is raised immediately.
+5. A request is retried, at a new address if needed, until its deadline. A permanent refusal is raised immediately. An open
+   connection loses nothing, so a request is repeated there only after a refusal, and not because its response is slow.
 6. A client that has never reached the system still accepts messages. They wait until the partitions are known.
 7. A link belongs to one log (``protocol.layout``). A division ends all links, and moves the pending messages to new ones. A
    request for a session follows it there. A request for a log, or under a given layout, raises `Divided` instead.
@@ -39,6 +40,7 @@ from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.actors.runtime.tasks import Tasks, Timer
+from trilogue.client.connection.abandoned_reads import READS, AbandonedReads
 from trilogue.client.connection.bulk_work import BULK_BYTES, BULK_MESSAGES, BulkWork
 from trilogue.client.connection.routes import Divided, Route, Routes
 from trilogue.client.connection.state import ClientStateTracker
@@ -47,6 +49,8 @@ from trilogue.client.outbox.partition_flow import PartitionFlow
 from trilogue.client.outbox.sender_queue import SenderQueue
 
 logger = logging.getLogger(__name__)
+
+DEADLINE_MARGIN_MS = 5  # Timers may fire a little early, and a request that times out before its deadline is sent again.
 
 Result = TypeVar("Result")
 Read = Callable[[Any], Result]
@@ -136,6 +140,7 @@ class PartitionLink:
         self.flow = flow
         self.callers: ResultListener | None = None
         self.on_asked: Callable[[Connection, int, str, int, bytes], None] | None = None  # Runs a read-only call on a worker.
+        self.on_withdrawn: Callable[[Connection, int], None] | None = None  # Drops such a call, unless it has begun.
         self.on_contested: Callable[[Connection, list[Any]], None] | None = None  # Makes a worker answer these questions.
         self.has_dropped_waits = False  # True from an AWAIT_AGAIN until the caller has repeated its waits.
         self.on_granted: Callable[[Connection, list[Any]], None] | None = None  # Passes granted permits and uses to a worker.
@@ -153,6 +158,7 @@ class PartitionLink:
         self._tasks = tasks
         self._loop = asyncio.get_running_loop()
         self._requests = 0  # Number of requests in flight.
+        self._abandoned = AbandonedReads(limits, tasks)
         self._polls = 0  # Number of long polls in flight.
         self._connecting = False
         self._proven = False  # True once this connection has carried an ack, a delivery or a response.
@@ -241,18 +247,26 @@ class PartitionLink:
                 raise Unavailable(self.why()) from None
         return self.connection
 
-    async def ask(self, connection: Connection, read: Read[Result], message_type: MessageType, *items: Any) -> Result:
+    async def ask(
+        self, connection: Connection, read: Read[Result], message_type: MessageType, *items: Any, deadline: float = 0.0
+    ) -> Result:
         """Send a request on a connection that `readable` returned. Convert the response with `read`, and return the result.
 
         Raises `Unavailable` if a retry may succeed. Closes the connection if the partition has moved or the response is
-        unusable.
+        unusable. The response is awaited until `deadline`, and at least for `request_timeout_ms`.
         """
+        if self._abandoned.is_holding and message_type in READS:
+            await self._abandoned.wait()
         self._requests += 1
         try:
             self._watch()
-            response = await connection.request(message_type, *items)
+            response = await connection.request(message_type, *items, timeout_ms=self._timeout_ms(deadline))
         except Refused as refused:
             raise self._error_of(connection, refused) from None
+        except (asyncio.CancelledError, Unavailable):
+            if message_type in READS:
+                self._abandoned.add(connection)
+            raise
         finally:
             self._requests -= 1
         return self._read(connection, read, message_type, response)
@@ -260,7 +274,10 @@ class PartitionLink:
     def ask_now(
         self, read: Read[Result], then: Callable[[Result | TrilogueError], object], message_type: MessageType, *items: Any
     ) -> None:
-        """Like `ask`, but pass the result or the error to `then`, so that no task is needed. `is_readable` must be true."""
+        """Like `ask`, but pass the result or the error to `then`, so that no task is needed. `is_readable` must be true.
+
+        The deadline is that of a request that starts now.
+        """
         connection = self.connection
         assert connection is not None
         asked_at = self._loop.time()
@@ -278,9 +295,14 @@ class PartitionLink:
             if self._end is None or isinstance(self._end, Divided):
                 then(outcome)
 
-        connection.start_request(message_type, *items).add_done_callback(responded)
+        timeout_ms = int(self._limits.answer_s * 1000) + DEADLINE_MARGIN_MS
+        connection.start_request(message_type, *items, timeout_ms=timeout_ms).add_done_callback(responded)
         self._requests += 1
         self._watch()
+
+    def _timeout_ms(self, deadline: float) -> int:
+        left_s = min(deadline - self._loop.time(), self._limits.answer_s)
+        return max(int(left_s * 1000) + DEADLINE_MARGIN_MS, self._limits.request_timeout_ms)
 
     def _error_of(self, connection: Connection, refused: Refused) -> TrilogueError:
         if has_moved(refused.code):
@@ -511,6 +533,9 @@ class PartitionLink:
             case MessageType.ASKED if self.on_asked is not None:
                 _, ticket, session, number, body = message
                 self.on_asked(connection, ticket, session, number, body)
+            case MessageType.WITHDRAW if self.on_withdrawn is not None:
+                _, ticket = message
+                self.on_withdrawn(connection, ticket)
             case MessageType.GRANTED | MessageType.USES_GRANTED if self.on_granted is not None:
                 self.on_granted(connection, message)
             case MessageType.CONTESTED if self.on_contested is not None:
@@ -796,7 +821,7 @@ class Links:
             if check is None and self._end is None and (newest := self.routes.layout) is not None:
                 link = self._links.get(log_in(newest))
                 if link is not None and link.connection is not None and link.is_readable:  # A fast path with fewer awaits.
-                    return link.ask(link.connection, read, message_type, *items)
+                    return link.ask(link.connection, read, message_type, *items, deadline=deadline)
             return self.across(when_readable, deadline)
 
         async def when_readable(newest: Layout) -> Result:
@@ -804,7 +829,7 @@ class Links:
             connection = await link.readable(deadline)
             if check is not None:
                 check(connection)
-            return await link.ask(connection, read, message_type, *items)
+            return await link.ask(connection, read, message_type, *items, deadline=deadline)
 
         try:
             return await retry_until(deadline, once)

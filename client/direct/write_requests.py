@@ -152,7 +152,7 @@ class Writes:
         self.send(log)
 
     def _responded(self, write: _Write, response: _Response | TrilogueError) -> None:
-        if isinstance(response, Unavailable):
+        if isinstance(response, Unavailable) and self._loop.time() < write.deadline:
             self._ask_in_task(write)
         elif isinstance(response, TrilogueError):
             self._notify(write, [response] * len(write.runs))

@@ -56,18 +56,37 @@ class ReadOnlyServer:
         self._permits = permits
         self._resources = resources
         self._slots = asyncio.Semaphore(access.limits.calls_at_once_max)
+        self._waiting: dict[tuple[Connection, int], asyncio.Task[None]] = {}  # The calls that have not begun, by ticket.
+        self._beginning = asyncio.Lock()
+        self._yields_at_s = 0.0
+        access.links.link(access.log).on_withdrawn = self._withdrawn
 
     def asked(self, connection: Connection, ticket: int, session: str, number: int, call: bytes | list[Any]) -> None:
         """Start a read-only call that arrived in an ASKED message. The SessionActor limits how many such calls are pending."""
         items: list[Any] = [call, *UNKNOWN] if isinstance(call, bytes) else call
         body, *caller = items
-        self._tasks.spawn(self._answer(connection, ticket, session, number, body, Party._make(caller)), f"{CALL_TASK}{session}")
+        answering = self._answer(connection, ticket, session, number, body, Party._make(caller))
+        self._waiting[connection, ticket] = self._tasks.spawn(answering, f"{CALL_TASK}{session}")
+
+    def _withdrawn(self, connection: Connection, ticket: int) -> None:
+        if (task := self._waiting.pop((connection, ticket), None)) is not None:
+            task.cancel()
+
+    async def _take_turn(self) -> None:
+        """Let the event loop read its sockets between slow calls. A withdrawal then arrives before its call has begun."""
+        clock = asyncio.get_running_loop().time
+        async with self._beginning:
+            if clock() >= self._yields_at_s:
+                await asyncio.sleep(0)
+                self._yields_at_s = clock() + self._access.limits.worker_turn_ms / 1000
 
     async def _answer(self, connection: Connection, ticket: int, session: str, number: int, body: bytes, caller: Party) -> None:
         isolate(decimal.getcontext())
         handler = self._group.handler_of(session)
         permit = None if handler is None else self._permits.for_body(handler, body)
         async with permit or contextlib.nullcontext(), self._slots:
+            await self._take_turn()
+            del self._waiting[connection, ticket]
             if not connection.closed:
                 work = self._outcome(handler, session, number, body, caller)
                 if (spans := tracer.spans) is not None and handler is not None:

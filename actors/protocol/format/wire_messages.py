@@ -160,6 +160,8 @@ class MessageType(IntEnum):
     ASKED = 105
     # [ticket, outcome]: the worker's response to ASKED
     ANSWER = 106
+    # [id or ticket]: nobody awaits this QUERY or ASKED any more, so it needs no response. Since version 11
+    WITHDRAW = 109
     # [name, worker, cap, held, wanted, received]: a worker reports how many permits it holds and wants for the actor class
     # `name` (`Declaration` in ``permits``)
     PERMITS = 107
@@ -297,6 +299,9 @@ class MessageType(IntEnum):
     # [id, partition, upto, session, sender_id, first_n, last_n] -> [Run, Skip, Alias or TrimmedRun …] sorted by n. The list
     # ends early once the total body size reaches `history_bytes_max`
     RECALL = 54
+    # [id, partition, upto, [[session, sender_id, first_n, last_n] …]] -> [the response to RECALL …], for as many items as fit.
+    # Since version 11
+    RECALLS = 59
     # [id] -> [partition …]: the partitions for which the store has frames
     PARTITIONS = 55
     # [id, partition, upto, start, count] -> [[session …], the next start or None]: list the sessions that have any state (see
@@ -448,6 +453,7 @@ SINCE: Final = {
     MessageType.GRANTS: 10,
     MessageType.SIGNAL: 10,
     MessageType.BACKLOG: 11,
+    MessageType.RECALLS: 11,
     MessageType.USES: 11,
     MessageType.LIMITS: 11,
 }
@@ -455,6 +461,9 @@ SINCE: Final = {
 
 AWAIT_AGAIN_SINCE: Final = 10
 """The first wire version in which a client need not repeat AWAIT periodically."""
+
+WITHDRAW_SINCE: Final = 11
+"""The first wire version with WITHDRAW."""
 
 SLOW_SYNCS_SINCE: Final = 10
 """The first wire version in which STORED may have `sync_us`, and ACKED `pace_us`."""

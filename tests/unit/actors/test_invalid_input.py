@@ -49,7 +49,8 @@ MALFORMED: list[list[Any]] = [
     [MessageType.HEARTBEAT, 0, 1, "w", 1], [MessageType.HEARTBEAT, -1, 1, "w", True], [MessageType.WRITE, 1],
     [MessageType.WRITE, 1, []], [MessageType.WRITE, 1, [5]], [MessageType.WRITE, 1, [["s", "a", 1, [1], [b""]]] * 2],
     [MessageType.FEED, 1], [MessageType.FEED, 1, 0, "g", "w", 0, 0], [MessageType.FEED, 1, "0", "g", "w", 0, 1],
-    [MessageType.DISMISS, 1, 5],
+    [MessageType.DISMISS, 1, 5], [MessageType.RECALLS, 1, 0, 0, [5]], [MessageType.RECALLS, 1, 0, 0, [["s", "a", 1, "1"]]],
+    [MessageType.WITHDRAW], [MessageType.WITHDRAW, "1"],
 ]  # fmt: skip
 
 

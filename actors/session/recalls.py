@@ -1,0 +1,99 @@
+"""Reads the originals of retried messages from a store, so that the sequencer can respond to the retries. Rules:
+
+1. A connection has one read in flight. Its other retries wait, and share the next read and the next ack.
+2. A retry that equals a waiting one of the same source is dropped, because one response serves both.
+3. The retries of a closed connection are dropped.
+4. A failed read refuses only its first retry, and the next read is for one retry. So an unreadable message blocks no other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict, defaultdict
+from itertools import islice
+from typing import Any, Final, cast
+
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.protocol.format.records import Numbered, Run
+from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
+from trilogue.actors.protocol.sequencing.sequencer_events import AckedEffect, Effect, RecalledEvent, Retry, Source
+from trilogue.actors.runtime.process import spawn
+from trilogue.actors.session.open_partition import OpenPartition
+
+READ_RETRIES_MAX: Final = 512
+
+_Waiting = OrderedDict[tuple[Any, ...], Retry]
+
+
+class Recalls:
+    """Executes one partition's `RecallEffect`s."""
+
+    def __init__(self, partition: OpenPartition) -> None:
+        self._partition = partition
+        self._waiting: dict[Connection, _Waiting] = {}
+
+    def add(self, retry: Retry) -> None:
+        """Respond to the retry in the background."""
+        self._partition.counts.retries += len(retry.bodies)
+        asker = cast(Connection, retry.source.asker if isinstance(retry.source, PendingWrite) else retry.source)
+        if asker not in self._waiting:
+            self._waiting[asker] = OrderedDict()
+            spawn(self._serve(asker), "recall")
+        self._enqueue(asker, retry)
+
+    def _enqueue(self, asker: Connection, retry: Retry) -> None:
+        key = retry.source, retry.session, retry.sender_id, retry.first_n, *retry.bodies
+        if key not in self._waiting[asker]:
+            self._waiting[asker][key] = retry
+            if asker.principal is not None:  # Other peers are trusted to bound their messages in flight.
+                asker.owes(1)
+
+    async def _serve(self, asker: Connection) -> None:
+        waiting = self._waiting[asker]
+        count = READ_RETRIES_MAX
+        while waiting and not asker.closed:
+            wanted = [(one.session, one.sender_id, one.first_n, one.last_n) for one in self._next(waiting, count)]
+            found = await self._partition.originals(asker, wanted)
+            count = READ_RETRIES_MAX if found else 1
+            effects = [] if found else self._resolve_first(asker, None)
+            for records in found:
+                effects += self._resolve_first(asker, records)
+            self._partition.run_effects(_with_merged_acks(effects))
+            await asyncio.sleep(0)
+        del self._waiting[asker]
+
+    def _next(self, waiting: _Waiting, count: int) -> list[Retry]:
+        """Return the retries for the next read. Together they have no more messages than one run can have."""
+        retries: list[Retry] = []
+        room = self._partition.limits.run_messages_max
+        for retry in islice(waiting.values(), count):
+            room -= len(retry.bodies)
+            if retries and room < 0:
+                break
+            retries.append(retry)
+        return retries
+
+    def _resolve_first(self, asker: Connection, records: list[Numbered] | None) -> list[Effect]:
+        """Remove the oldest retry, and return its responses. If `records` ends early, the rest of the retry waits again."""
+        _, retry = self._waiting[asker].popitem(last=False)
+        if asker.principal is not None:
+            asker.owes(-1)
+        runs = [one for one in records or () if isinstance(one, Run)]
+        if sum(sum(map(len, run.bodies)) for run in runs) >= self._partition.limits.history_bytes_max:
+            count = runs[-1].first_n + len(runs[-1].bodies) - retry.first_n
+            if rest := retry.bodies[count:]:
+                self._enqueue(asker, retry._replace(first_n=retry.first_n + count, bodies=rest))
+            retry = retry._replace(bodies=retry.bodies[:count])
+        return self._partition.sequencer.handle(RecalledEvent(retry, records))
+
+
+def _with_merged_acks(effects: list[Effect]) -> list[Effect]:
+    """Return the effects with one `AckedEffect` for each source."""
+    acks: defaultdict[Source, list[Any]] = defaultdict(list)
+    others: list[Effect] = []
+    for effect in effects:
+        if isinstance(effect, AckedEffect):
+            acks[effect.source] += effect.acks
+        else:
+            others.append(effect)
+    return [*map(AckedEffect._make, acks.items()), *others]

@@ -1,0 +1,284 @@
+"""Retries and timeouts add little work for a SessionActor, its stores and its workers. The tests count requests."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, defaultdict
+from dataclasses import dataclass
+from functools import partial
+
+import pytest
+
+from fake_session_actor import until
+from in_process_system import PARTITIONS, TOKEN, in_system
+from source_patches import fails_without
+from trilogue import App, Client, read_only
+from trilogue.actors.config import SessionConfig, StoreConfig
+from trilogue.actors.net.dialling import connect
+from trilogue.actors.protocol.errors import Corrupt, Unavailable
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue.actors.protocol.ids import partition_of
+from trilogue.actors.replication import replicated_log
+from trilogue.actors.replication.replicated_log import ReplicatedLog
+from trilogue.actors.session import actor as session_actor
+from trilogue.actors.session.call_results import CallResults
+from trilogue.actors.session.open_partition import OpenPartition
+from trilogue.actors.session.read_only_calls import ReadOnlyCalls
+from trilogue.actors.session.recalls import Recalls
+from trilogue.actors.store import actor as store_actor
+from trilogue.actors.store.reader import StoreReader
+from trilogue.cluster.locate import ask
+from trilogue.durable.workers.read_only_calls import ReadOnlyServer
+
+SENDER = "ann/" + "1" * 32
+SESSIONS = [name for k in range(500) if partition_of(name := f"s{k}", PARTITIONS) == 0][:200]
+RUNS = [[session, SENDER, 1, [1], [b"x"]] for session in SESSIONS]
+
+
+class Stores:
+    """Counts the stores' reads. Each store serves one at a time, and needs `delay_s(its number)` for it."""
+
+    def __init__(self, patch):
+        self.asked = Counter()
+        self.reads = Counter()  # Only those that were performed.
+        self.delay_s = lambda store: 0.0
+        reading, respond_later = StoreReader.reading, store_actor.respond_later
+        turns = self.turns = defaultdict(asyncio.Lock)
+
+        def counted(store, kind, *rest):
+            self.asked[kind] += 1
+            read = reading(store, kind, *rest)
+            return lambda: self.reads.update([kind]) or read()
+
+        def delayed(connection, request, work):
+            async def slowly():
+                async with turns[connection]:
+                    await asyncio.sleep(self.delay_s([*turns].index(connection)))
+                return await work()
+
+            respond_later(connection, request, work if isinstance(work, partial) else slowly)  # Only reads are slow.
+
+        patch.setattr(StoreReader, "reading", counted)
+        patch.setattr(store_actor, "respond_later", delayed)
+
+    @property
+    def recalls(self):
+        return self.reads[MessageType.RECALL] + self.reads[MessageType.RECALLS]
+
+
+@pytest.fixture
+def stores(monkeypatch):
+    return Stores(monkeypatch)
+
+
+class Sender:
+    """A bare connection to the first partition, on which `RUNS` have been stored."""
+
+    async def open(self, system):
+        self.messages = defaultdict(list)
+        await system.client.heads(SESSIONS[:1])  # The partition is then open.
+        self.connection = await connect(system.known.addresses[0], TOKEN, on_message=self._heard, on_closed=lambda *_: None)
+        await self.submit(RUNS)
+        return self
+
+    def _heard(self, _connection, message):
+        self.messages[message[0]].append(message)
+
+    async def submit(self, *submissions):
+        """Return the acks and the refusals that arrive in a minute."""
+        self.messages.clear()
+        for runs in submissions:
+            self.connection.send([MessageType.SUBMIT, runs])
+        await asyncio.sleep(60)
+        acks = [ack for message in self.messages[MessageType.ACKED] for ack in message[3]]
+        return acks, [refusal for message in self.messages[MessageType.REFUSED] for refusal in message[2]]
+
+
+@fails_without(OpenPartition, "originals", "len(wanted) > 1", "False")
+@in_system
+async def test_many_retries_share_one_read_and_one_ack(system, stores):
+    sender = await Sender().open(system)
+    acks, _ = await sender.submit(RUNS)
+    assert acks == [[session, SENDER, 1, 1, 1, True] for session in SESSIONS]
+    assert (stores.recalls, len(sender.messages[MessageType.ACKED])) == (1, 1)
+
+
+@fails_without(Recalls, "_enqueue", "key = retry.source,", "key = object(), retry.source,")
+@in_system
+async def test_a_retry_that_already_waits_for_its_original_is_not_read_again(system, stores):
+    sender = await Sender().open(system)
+    stores.delay_s = lambda _: 2.0
+    acks, refusals = await sender.submit(RUNS, RUNS, RUNS, [[SESSIONS[0], SENDER, 1, [1], [b"other"]]])
+    assert len(acks) == len(RUNS)
+    assert [refusal[4] for refusal in refusals] == [Code.CONFLICTING_RETRY]
+
+
+@in_system
+async def test_a_store_of_an_earlier_release_gets_one_retry_at_a_time(system, stores):
+    sender = await Sender().open(system)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ReplicatedLog, "stores_version", 10)
+        acks, _ = await sender.submit(RUNS)
+    assert len(acks) == stores.reads[MessageType.RECALL] == stores.recalls == len(RUNS)
+
+
+@in_system
+async def test_large_retries_are_read_in_several_responses(system, stores):
+    sender = await Sender().open(system)
+    runs = [[session, SENDER, 2, [1], [b"x" * 200_000]] for session in SESSIONS[:5]]
+    await sender.submit(runs)
+    acks, _ = await sender.submit(runs)
+    assert acks == [[session, SENDER, 2, 1, 2, True] for session in SESSIONS[:5]]
+    assert stores.recalls == 3
+
+
+@fails_without(Recalls, "_serve", " and not asker.closed", "")
+@in_system
+async def test_the_retries_of_a_closed_connection_are_dropped(system, stores):
+    sender = await Sender().open(system)
+    stores.delay_s = lambda _: 2.0
+    sender.connection.send([MessageType.SUBMIT, RUNS[:1]])
+    await asyncio.sleep(1)
+    sender.connection.send([MessageType.SUBMIT, RUNS[1:]])
+    sender.connection.close()
+    await asyncio.sleep(60)
+    assert stores.recalls == 1
+
+
+@in_system
+async def test_an_unreadable_original_blocks_no_other_retry(system):
+    sender = await Sender().open(system)
+    record = StoreReader._record
+
+    def damaged(store, partition, session, place):
+        if session == SESSIONS[0]:
+            raise Corrupt("it is damaged")
+        return record(store, partition, session, place)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(StoreReader, "_record", damaged)
+        acks, refusals = await sender.submit(RUNS)
+    assert [ack[0] for ack in acks] == SESSIONS[1:]
+    assert [(refusal[0], refusal[4]) for refusal in refusals] == [(SESSIONS[0], Code.UNAVAILABLE)]
+
+
+@pytest.mark.parametrize(("delay_s", "timeout_ms"), [(2.0, 1_000), (11.0, 60_000)], ids=["disconnected", "timed out"])
+@fails_without(store_actor.StoreActor, "_on_request", "read = read_if_awaited(", "read_if_awaited(")
+@in_system
+async def test_a_store_skips_a_read_that_nobody_awaits(system, stores, delay_s, timeout_ms):
+    stores.delay_s = lambda _: delay_s
+    with pytest.raises(Exception, match="overloaded"):
+        await ask(system.store_address, TOKEN, MessageType.ORIGIN, 0, 0, timeout_ms=timeout_ms)
+    await asyncio.sleep(60)
+    assert not stores.reads[MessageType.ORIGIN]
+
+
+# ---------------------------------------------------------------------- hedged reads
+
+
+class Book(dict):
+    async def address_of(self, name):
+        return self[name]
+
+
+def reads_of_three_stores(root, stores, delay_s, waves):
+    """Read each session's history, in this many waves. Return how many requests the stores have received for each."""
+
+    async def read():
+        book, shared = Book(), {"cluster_id": "c", "log_id": 1, "partitions": 1, "token": TOKEN, "listen": "127.0.0.1:0"}
+        actors = {
+            name: store_actor.StoreActor(StoreConfig(name, str(root / name), allow_tmpfs=True, **shared)) for name in "abc"
+        }
+        for name, store in actors.items():
+            book[name] = await store.ready()
+        writer = session_actor.SessionActor(SessionConfig("writer", stores=tuple(book), copies=3, min_copies=3, **shared), book)
+        await ask(await writer.ready(), TOKEN, MessageType.TAKE, 0, 0)
+        async with Client("ann", address=await writer.ready(), token=TOKEN) as client:
+            await asyncio.gather(*(client.send(session, b"x") for session in SESSIONS))
+            stores.turns.clear()  # The store that is asked first gets the number 0.
+            stores.delay_s = delay_s
+            for wave in range(waves):
+                await asyncio.gather(*(client.history(session) for session in SESSIONS[wave::waves]))
+            await asyncio.sleep(600)
+
+    with pytest.MonkeyPatch.context() as patch:
+        for module in (session_actor, store_actor):
+            patch.setattr(module, "settle_process", lambda: None)
+        asyncio.run(read())
+    return stores.asked[MessageType.RUNS] / len(SESSIONS)
+
+
+@pytest.mark.parametrize("is_bounded", [True, False])
+def test_the_reads_of_a_busy_store_are_not_repeated_on_the_others(tmp_path, stores, monkeypatch, is_bounded):
+    if not is_bounded:
+        monkeypatch.setattr(replicated_log, "READS_AT_ONCE_MAX", 1_000)
+    assert (reads_of_three_stores(tmp_path, stores, lambda _: 0.01, waves=1) == 1) == is_bounded
+
+
+@fails_without(ReplicatedLog, "ask", "> now_s", "< 0")
+def test_a_store_whose_read_was_overtaken_is_asked_last(tmp_path, stores):
+    assert 1 < reads_of_three_stores(tmp_path, stores, lambda store: 0.0 if store else 0.7, waves=20) < 1.1
+
+
+# ---------------------------------------------------------------------- calls
+
+app = App("overload")
+begun = []
+
+
+@app.actor
+@dataclass
+class Gauge:
+    def touch(self) -> None:
+        pass
+
+    @read_only
+    def compute(self) -> None:
+        begun.append("compute")
+        asyncio.get_running_loop().clock.now += 0.03  # This blocks the worker.
+
+
+@fails_without(ReadOnlyServer, "_answer", "await self._take_turn()", "pass")
+@in_system
+async def test_a_busy_worker_does_not_begin_read_only_calls_that_have_timed_out(system):
+    begun.clear()
+    compute = system.client.actor(Gauge, "a").compute
+    async with system.working(app):
+        await compute()
+        await asyncio.gather(*(compute.options(timeout_s=0.3)() for _ in range(60)), return_exceptions=True)
+        await compute()
+    assert len(begun) < 30
+
+
+@fails_without(ReadOnlyCalls, "review", "self._withdraw(ticket)", "pass")
+@in_system
+async def test_a_busy_worker_does_not_begin_the_read_only_calls_of_a_client_that_has_gone(system):
+    begun.clear()
+    async with system.working(app):
+        await system.client.actor(Gauge, "a").compute()
+        async with system.new_client() as client:
+            calls = asyncio.gather(*(client.actor(Gauge, "a").compute() for _ in range(60)), return_exceptions=True)
+            await until(lambda: len(begun) >= 3, "the worker is busy")
+        await calls
+        await system.client.actor(Gauge, "a").compute()
+    assert len(begun) < 30
+
+
+@fails_without(CallResults, "_find_newest", "except StoresBehind:", "except ():")
+@in_system
+async def test_a_refused_read_of_many_results_is_not_followed_by_a_read_for_each(system, stores):
+    def behind(*_):
+        raise Unavailable("the index lags")
+
+    async with system.working(app):
+        handles = [await system.client.actor(Gauge, str(k)).touch.start() for k in range(20)]
+        await asyncio.sleep(1)
+    stores.reads.clear()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(StoreReader, "_ask", behind)
+        results = asyncio.gather(*(handle.result() for handle in handles))
+        await asyncio.sleep(1)
+    assert stores.reads[MessageType.RECORDS] == PARTITIONS
+    reads = stores.reads[MessageType.RUNS]
+    assert await results == [None] * 20
+    assert not reads

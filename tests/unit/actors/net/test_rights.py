@@ -19,7 +19,7 @@ from trilogue.client import Client, Forbidden, InvalidRange, NotAuthorized, Righ
 from trilogue.cluster.locate import ask
 
 READS = {"PING", "WHERE", "HISTORY", "NEWEST", "HEADS", "SUBSCRIBE", "CREDIT", "UNSUBSCRIBE", "HOLDERS", "RECORDS", "SESSIONS"}
-READS |= {"FOLLOW", "SCAN", "ORIGIN", "MARK", "DELETED", "HEADS_AT", "BULK"}
+READS |= {"FOLLOW", "SCAN", "ORIGIN", "MARK", "DELETED", "HEADS_AT", "BULK", "WITHDRAW"}
 
 
 def token_of(**rights: Any) -> str:

@@ -46,7 +46,7 @@ class Twin:
         return self.short(action)
 
     def look(self) -> Any:
-        return self.count, self.value, len(self.items), variable.get(), decimal.getcontext().prec
+        return self.count, len(self.value or ""), len(self.items), variable.get(), decimal.getcontext().prec
 
 
 @pytest.mark.parametrize("action", ACTIONS)

@@ -3,7 +3,7 @@
 1. One limit applies to each connection. While a replica is behind, each review lowers it to half the rate of the heaviest
    connection. So a connection that sends less than half as much never waits.
 2. The limit is not lowered while all connections together send less than `TOTAL_BYTES_PER_S_MIN`, nor below
-   `BYTES_PER_S_MIN`. So sending goes on even if the replica never catches up.
+   `BYTES_PER_S_MIN`. So sending continues even if the replica never catches up.
 3. While no replica is behind, each review doubles the limit. It ends when no connection comes near it.
 4. A connection waits at most `WAIT_S_MAX` at a time, so that it is not taken for dead.
 """

@@ -41,7 +41,7 @@ def test_each_review_halves_the_heaviest_sender_and_spares_a_light_one():
 
 
 @pytest.mark.parametrize(("count", "least_bytes_per_s"), [(1, 60 * KIB), (100, 15 * KIB)])
-def test_sending_goes_on_if_the_replica_never_catches_up(count, least_bytes_per_s):
+def test_sending_continues_if_the_replica_never_catches_up(count, least_bytes_per_s):
     senders = Senders(**{f"sender{k}": 400_000 for k in range(count)})
     rates = senders.run(15, is_behind=True)
     assert all(least_bytes_per_s <= rate <= 128 * KIB for rate in rates.values())

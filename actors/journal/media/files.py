@@ -3,9 +3,8 @@
 The caller holds the directory's lock. Files are created atomically: each is written under a temporary name, synced and renamed,
 and then the directory is synced. A failed sync is never retried.
 
-New files are preallocated, not zero-filled. Preallocating 64 MiB takes 0.4 ms. Zero-filling takes at least 230 ms, and delays
-other syncs on that disk by 20 to 35 ms. In return, zero-filling would save only 0.07 ms on a 64 KiB append, and nothing on a
-small one.
+New files are preallocated, not zero-filled, which would delay other syncs on that disk. But the first write to a preallocated
+block makes its sync write metadata too. So a small append also writes zeros to the next blocks, for the following appends.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ import re
 import shutil
 import threading
 from collections.abc import Callable, Sequence
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Final
 
@@ -28,6 +27,7 @@ from trilogue.actors.journal.medium import BLOCK_BYTES, Buffer, Identity, Journa
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.replication.disk_space import lacks_inodes
+from trilogue.actors.runtime.locks import filesystem_of
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.actors.status import MediumStatus
 
@@ -35,7 +35,12 @@ IDENTITY: Final = "store.json"
 IOVECS_MAX = 1024  # Linux's IOV_MAX
 KEPT_FILES_MAX: Final = 8
 """The maximum number of segment files that are kept open for reads of individual records."""
+ZEROED_BYTES: Final = 256 * 1024
+ZEROING_APPEND_BYTES = range(1024, 48 * 1024)
+"""Smaller appends rarely reach a new block. For larger ones, writing each block twice costs more than the metadata."""
 
+_ZEROS = memoryview(bytes(ZEROED_BYTES))
+_OVERWRITING_FILESYSTEMS = "ext4", "xfs"  # With copy-on-write, the zeros would use up the preallocated space.
 _ENDS = "the store exits, and reads its disk again when it restarts"
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _READ_ONLY = frozenset({errno.EROFS, errno.EACCES, errno.EPERM})
@@ -62,6 +67,7 @@ class FilesMedium:
         self.is_remote = False
         self._segment = 0
         self._fd = -1
+        self._zeroed_upto = 0  # The offset in the last segment at which the written zeros end.
         self._path = directory
         self._kept: dict[int, tuple[int, Path]] = {}  # segment -> (descriptor, path), in order of opening
         self._kept_lock = threading.Lock()
@@ -164,6 +170,7 @@ class FilesMedium:
         """Truncate the file if `cut` is set, and preallocate space up to the full segment size."""
         self.close()
         self._segment = segment
+        self._zeroed_upto = 0
         self._path = segment_path(self.directory, segment)
         self._fd = os.open(self._path, os.O_RDWR)
         self.capacity = os.fstat(self._fd).st_size
@@ -194,11 +201,23 @@ class FilesMedium:
         if segment != self._segment:
             self._begin(segment, buffers, total, total + following)
             return
+        if total in ZEROING_APPEND_BYTES and self._zeroed_upto < offset + total < self.capacity and self._overwrites:
+            zeros = _ZEROS[: self.capacity - offset - total]
+            buffers = [*buffers, zeros]
+            total += len(zeros)
+            self._zeroed_upto = offset + total
         try:
             _write_all(self._fd, buffers, total, offset)
         except OSError as error:
             self._fail(error, f"cannot write {self._path}", offset)
         self._fdatasync()
+
+    @cached_property
+    def _overwrites(self) -> bool:
+        try:
+            return filesystem_of(self.directory) in _OVERWRITING_FILESYSTEMS
+        except OSError:  # The directory was deleted, which the store notices elsewhere.
+            return False
 
     def _fail(self, error: OSError, what: str, end: int) -> None:
         """Raise `JournalFull` or `JournalBroken`. If space ran out, first truncate the partial write."""
@@ -252,6 +271,7 @@ class FilesMedium:
             raise JournalBroken(f"{what}: {error.strerror}; {_ENDS}") from error
         self._close_last()
         self._segment = segment
+        self._zeroed_upto = 0
         self._fd = fd
         self._path = path
         self.capacity = capacity

@@ -87,6 +87,31 @@ def test_one_append_is_one_write_and_one_sync(store: Store, monkeypatch: pytest.
 
 
 @ON_FILES
+@pytest.mark.parametrize(
+    ("filesystem", "size", "zeroes"), [("ext4", 5000, True), ("ext4", 60_000, False), ("btrfs", 5000, False)]
+)
+def test_zeros_ahead_of_small_appends_are_written_once_and_stay_in_the_segment(
+    make_store, monkeypatch, filesystem, size, zeroes
+):
+    ranges, write = [], os.pwritev
+
+    def noted_write(fd, buffers, at):
+        ranges.append(range(at, at + sum(map(len, buffers))))
+        return write(fd, buffers, at)
+
+    monkeypatch.setattr("trilogue.actors.journal.media.files.filesystem_of", lambda _: filesystem)
+    store = make_store(file_bytes=600_000)
+    store.open()
+    monkeypatch.setattr(os, "pwritev", noted_write)
+    for _ in range(2):
+        for _ in range(1_500_000 // size):
+            store.append(store.frame(body=b"x" * size))
+        assert store.open() == store.keys
+    assert max(one.stop for one in ranges) <= 600_000
+    assert round(sum(map(len, ranges)) / 3_000_000) == 1 + zeroes
+
+
+@ON_FILES
 @pytest.mark.parametrize("piece", [1, 7, 64, 100])
 def test_short_writes_are_continued(store: Store, monkeypatch: pytest.MonkeyPatch, piece: int) -> None:
     monkeypatch.setattr(os, "pwritev", lambda fd, buffers, at: os.pwrite(fd, b"".join(buffers)[:piece], at))

@@ -179,9 +179,19 @@ class Connection(asyncio.Protocol):
         if self.principal is not None:
             self.spend(len(packed))
 
+    def _send_soon(self, packed: bytes) -> None:
+        if not self._writer.batch:
+            self._loop.call_soon(self._writer.flush)
+        self._send_batched(packed)
+
     def reply(self, request_id: int, value: Any) -> None:
         """Send the response to a request."""
         send = self._send_batched if self._writer.batches_responses else self.send_packed
+        send(pack([REPLY, request_id, 0, value]))
+
+    def reply_owed(self, request_id: int, value: Any) -> None:
+        """Send a response that `owes` has counted. It shares one write with those that the same event completes."""
+        send = self._send_soon if self._reader.owed > 1 else self.send_packed
         send(pack([REPLY, request_id, 0, value]))
 
     def reply_packed(self, request_id: int, *parts: bytes) -> None:
@@ -245,9 +255,7 @@ class Connection(asyncio.Protocol):
         if urgent or requests.is_alone:
             self.send_packed(packed)
         else:
-            if not self._writer.batch:
-                self._loop.call_soon(self._writer.flush)
-            self._send_batched(packed)
+            self._send_soon(packed)
         return request_id, future
 
     def _on_reply(self, message: list[Any]) -> None:

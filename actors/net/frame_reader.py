@@ -52,11 +52,11 @@ class FrameReader:
         "_limits",
         "_loop",
         "_may_hold_back",
-        "_owed",
         "_receiver",
         "_stream",
         "_writer",
         "must_yield",
+        "owed",
     )
 
     def __init__(
@@ -81,7 +81,7 @@ class FrameReader:
         self._bytes_max = limits.handshake_bytes_max
         self._is_trusted = False  # the peer has proved that it has all rights
         self._is_limited = False  # the peer has rate limits
-        self._owed = 0  # responses that the peer still awaits
+        self.owed = 0  # responses that the peer still awaits
         self._is_behind = False  # buffered wire frames are waiting (rule 2 or 3)
         self._is_held = False  # buffered wire frames are held back (rule 3)
         self._is_paused = False
@@ -140,7 +140,7 @@ class FrameReader:
                     self._end_turn()
                     break
                 # The hot path makes no call here: a peer that none of these tests concerns is never held back.
-                if (self._owed or self._is_limited or not receiver.writable) and self._holds_back():
+                if (self.owed or self._is_limited or not receiver.writable) and self._holds_back():
                     break
                 payload = view[end - length : end]
                 if crc32(payload) != crc:
@@ -173,7 +173,7 @@ class FrameReader:
         receiver = self._receiver
         if not self._may_hold_back:
             return False
-        if receiver.writable and self._owed < receiver.answers_max:
+        if receiver.writable and self.owed < receiver.answers_max:
             if not self._is_limited:
                 return False
             if not (wait_s := receiver.rate_limit_wait_s()):
@@ -187,8 +187,8 @@ class FrameReader:
 
     def owes(self, answers: int) -> None:
         """Add `answers` (may be negative) to the number of responses that this side still owes the peer (rule 3)."""
-        self._owed += answers
-        if answers < 0 and self._is_held and self._owed == self._receiver.answers_max - 1:
+        self.owed += answers
+        if answers < 0 and self._is_held and self.owed == self._receiver.answers_max - 1:
             self.release()
 
     def release(self) -> None:

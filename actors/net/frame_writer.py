@@ -1,8 +1,8 @@
 """Writes a connection's wire frames, singly or in batches.
 
 If several requests arrive in one socket read, their responses are batched into one socket write. Concurrent requests that start
-in one loop iteration are batched too. Any other message is written immediately, after the batched messages, so the order never
-changes.
+or end in one loop iteration are batched too. Any other message is written immediately, after the batched messages, so the order
+never changes.
 """
 
 from __future__ import annotations

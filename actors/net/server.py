@@ -244,7 +244,7 @@ def respond_later(connection: Connection, request: int, work: Callable[[], Any])
     async def answer() -> None:
         try:
             async with connection.turn():
-                connection.reply(request, await work())
+                connection.reply_owed(request, await work())
         except UsageError as error:
             connection.refuse(request, Code.INVALID_RANGE, str(error))
         except Corrupt as error:

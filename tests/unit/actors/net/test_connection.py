@@ -24,7 +24,7 @@ from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.framing import FRAMING, MAGIC, pack
 from trilogue.actors.net.handshake import VERSION
-from trilogue.actors.net.server import Server
+from trilogue.actors.net.server import Server, respond_later
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, Limits
@@ -521,6 +521,31 @@ def test_first_request_is_written_at_once_and_concurrent_later_requests_are_batc
         flow(acceptor, connector)
         assert await asyncio.gather(*asked) == [[number] for number in range(1, 11)]
         assert (connector.pipe.writes, acceptor.pipe.writes) == (2, 1)
+
+    run(check())
+
+
+@pytest.mark.parametrize("finished", [1, 9, 10])
+def test_responses_that_one_event_completes_share_a_write_and_wait_for_no_other_response(finished: int) -> None:
+    async def check() -> None:
+        done, later = asyncio.Event(), asyncio.Event()
+
+        def serve(connection):
+            _, request = acceptor.heard[-1]
+            respond_later(connection, request, (done if request <= finished else later).wait)
+
+        acceptor, connector = End({}, on_message=serve), End(None)
+        flow(acceptor, connector)
+        asked = [connector.connection.start_request(MessageType.PING) for _ in range(10)]
+        await asyncio.sleep(0)
+        flow(acceptor, connector)
+        await asyncio.sleep(0)
+        acceptor.pipe.writes = 0
+        for event, answered, writes in (done, finished, 1), (later, 10, 1 + (finished < 10)):
+            event.set()
+            await asyncio.sleep(0.001)
+            flow(acceptor, connector)
+            assert (sum(one.done() for one in asked), acceptor.pipe.writes) == (answered, writes)
 
     run(check())
 

@@ -571,11 +571,7 @@ class DiskIndexWriter:
         newest = recent.upto, recent.frame_crc, recent.last_stored_at_us, floor
         segment = Segment(self._new_id(), partition, 0, *newest, msgpack.packb(recent.jumps), msgpack.packb(expiries))
         names = yield from _sorted(recent.sessions)
-        sessions = recent.sessions
-        yield from self._insert("parts", (row for name in names for row in _part_rows(segment.id, name, sessions[name])))
-        yield from self._insert("senders", (row for name in names for row in _sender_rows(segment.id, name, sessions[name])))
-        keyed = [name for name in names if sessions[name].keys]
-        yield from self._insert("keys", (row for name in keyed for row in _key_rows(segment.id, name, sessions[name])))
+        yield from self._insert_sessions(segment.id, names, recent.sessions)
         trims = ((segment.id, name, before, crc_of(name, before)) for name, before in sorted(recent.trims.items()))
         yield from self._insert("trims", trims)
         packed = ((name, one.revision, msgpack.packb(one)) for name, one in sorted(recent.properties.items()))
@@ -672,6 +668,37 @@ class DiskIndexWriter:
             insert(self._database, f"INSERT INTO {table}", some)
             yield
 
+    def _insert_sessions(self, segment: int, names: list[str], sessions: dict[str, RecentSession]) -> Job:
+        """Fill `parts`, `senders` and `keys` in one pass, because each visit of a session misses the processor's caches."""
+        parts: list[tuple[Any, ...]] = []
+        senders: list[tuple[Any, ...]] = []
+        keys: list[tuple[Any, ...]] = []
+        tables = {"parts": parts, "senders": senders, "keys": keys}
+        for name in names:
+            entry = sessions[name]
+            if entry.only_sender is not None and entry.keys is None and len(entry.entries) <= PART_ENTRIES * ENTRY_BYTES:
+                part, sender = _only_rows(segment, name, entry)
+                parts.append(part)
+                senders.append(sender)
+                if len(parts) >= SLICE_ROWS or len(senders) >= SLICE_ROWS:
+                    yield from self._insert_slices(tables)
+                continue
+            for rows, build in (parts, _part_rows), (senders, _sender_rows), (keys, _key_rows):
+                for row in build(segment, name, entry):
+                    rows.append(row)
+                    if len(rows) >= SLICE_ROWS:
+                        yield from self._insert_slices(tables)
+        for table, rows in tables.items():
+            yield from self._insert(table, iter(rows))
+
+    def _insert_slices(self, tables: dict[str, list[tuple[Any, ...]]]) -> Job:
+        """Write and empty the full lists. Each other length would need its own prepared statement."""
+        for table, rows in tables.items():
+            if len(rows) >= SLICE_ROWS:
+                insert(self._database, f"INSERT INTO {table}", rows)
+                rows.clear()
+        yield
+
     def _copy(self, table: str, old: list[int], new: int, after: str, only: str) -> str | None:
         """Do one step of a merge: copy the rows of a few sessions from the segments `old` to the segment `new`.
 
@@ -730,6 +757,22 @@ def _sorted(names: Iterable[str]) -> Generator[None, None, list[str]]:
 
 def _list(ids: Iterable[int]) -> str:
     return ", ".join(map(str, ids))
+
+
+def _only_rows(segment: int, session: str, entry: RecentSession) -> tuple[tuple[Any, ...], tuple[Any, ...]]:
+    """Return the rows of `parts` and `senders` for a session that has one of each, as most sessions in a large flush do."""
+    entries, last_seq, sender_id = entry.entries, entry.last_seq, entry.only_sender
+    first_seq, first_n, frame_index, offset, _, _, _ = unpack_entry(entries)
+    seq, n, _, _, _, _, _ = unpack_entry(entries, -ENTRY_BYTES)
+    last_n = n + last_seq - seq if last_seq > seq else n
+    at = frame_index << POSITION_BITS | offset
+    packed = entries + entry.last_stored_at_us.to_bytes(8, "little", signed=True)
+    # These are the texts that `crc_of` checks. They share their parts, which halves the time.
+    name, place = repr(session), f"{first_seq}, {at}"
+    crc_of_part = crc32(packed, crc32(f"({name}, {place}, {last_seq})".encode()))
+    crc_of_sender = crc32(f"({name}, {sender_id!r}, {first_n}, {last_n}, {place})".encode())
+    part = segment, session, first_seq, at, last_seq, packed, crc_of_part
+    return part, (segment, session, sender_id, first_n, last_n, first_seq, at, crc_of_sender)
 
 
 def _part_rows(segment: int, session: str, entry: RecentSession) -> Iterator[tuple[Any, ...]]:

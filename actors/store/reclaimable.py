@@ -5,6 +5,7 @@ Counting runs in small steps in the reader thread. ``compactor`` has the rules, 
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Container, Generator, Iterable, Iterator
 from functools import cache, lru_cache
 from itertools import islice
@@ -114,13 +115,16 @@ class Reclaimable:
             yield
         if counted is None:
             yield from self._count_erasures(index, ALL_SEGMENTS)
+        # Busy sessions share their frames, so their trims are added up before each frame is located.
+        gone_bytes: defaultdict[int, int] = defaultdict(int)
         for _, session, first, before in changes:
             if not first:
                 yield from self._count_deletion(index, session, ALL_SEGMENTS)
             elif before:
-                yield from self._count_session(index, session, first, before)
+                yield from self._add_trimmed(index, session, first, before, gone_bytes)
             else:
                 yield from self._count_edit(index, session, first)
+        self._note_frames(index, gone_bytes)
 
     def _steps(self, index: PartitionIndex, frames: range) -> Iterator[list[tuple[int, Position]]]:
         """Yield the indexes and positions of these frames, a few at a time. A span that ends after them is left out."""
@@ -242,6 +246,14 @@ class Reclaimable:
         return not is_compacted(frame) or has_erased(index, frame)
 
     def _count_session(self, index: PartitionIndex, session: str, first: int, before: int) -> Iterator[None]:
+        gone_bytes: defaultdict[int, int] = defaultdict(int)
+        yield from self._add_trimmed(index, session, first, before, gone_bytes)
+        self._note_frames(index, gone_bytes)
+
+    def _add_trimmed(
+        self, index: PartitionIndex, session: str, first: int, before: int, gone_bytes: defaultdict[int, int]
+    ) -> Iterator[None]:
+        """Count the edits of these trimmed messages, and add the messages' own sizes to `gone_bytes`, by frame."""
         for location in index.replacements(session, first, before):
             if (position := self._places[index.partition].at(location.frame_index)) is not None:
                 self._note(position, min(location.size, position.size))
@@ -249,11 +261,17 @@ class Reclaimable:
         while first:
             records, first = index.gone_records(session, first, before, STEP_FRAMES)
             for frame_index, size in records:
-                position = self._places[index.partition].at(frame_index)
-                if position is not None:
-                    self._note(position, min(size, position.size))
-            if first:
-                yield
+                gone_bytes[frame_index] += size
+            if len(gone_bytes) >= STEP_FRAMES:
+                self._note_frames(index, gone_bytes)
+            yield
+
+    def _note_frames(self, index: PartitionIndex, gone_bytes: dict[int, int]) -> None:
+        """Move the counts of these frames to their segments."""
+        for frame_index, size in gone_bytes.items():
+            if (position := self._places[index.partition].at(frame_index)) is not None:
+                self._note(position, min(size, position.size))
+        gone_bytes.clear()
 
     def count_folds(
         self, index: PartitionIndex, folds: list[tuple[str, FoldEntry]]

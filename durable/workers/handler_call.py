@@ -646,5 +646,7 @@ def may_wait(effect: CallHandlerEffect) -> bool:
         return True
     if effect.timer:
         return bool(runner.may_wait(effect.timer_body))
+    if len(effect.runs) == 1 and len(bodies := effect.runs[0].bodies) == 1:
+        return runner.may_wait(bodies[0])
     bodies = [*islice((body for run in effect.runs for body in run.bodies), BODIES_CHECKED_MAX + 1)]
     return len(bodies) > BODIES_CHECKED_MAX or any(map(runner.may_wait, bodies))

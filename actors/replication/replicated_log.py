@@ -121,6 +121,7 @@ class ReplicatedLog:
         self._reads = asyncio.Semaphore(READS_AT_ONCE_MAX)
         self._slow_until_s: dict[str, float] = {}  # by store key (rule 5)
         self._heartbeats = HeartbeatTargets()
+        self._all_warm_until_s = 0.0
         self._awake = AwakeTime(_now_ms(), config.limits.writer_ping_ms)
         self._began_ms = self._awake.ms
         self._ordered = time.monotonic()
@@ -576,9 +577,15 @@ class ReplicatedLog:
         for key in self._heartbeats.choose(links, replicas, is_blocked=bool(self.why_waiting())):
             links[key].send([HEARTBEAT, self.partition, log.epoch, self.writer, key in warm])
 
+    def warm_all_stores(self, seconds: float) -> None:
+        """Have every replica keep its index up to date for this long."""
+        self._all_warm_until_s = time.monotonic() + seconds
+
     def _warm_stores(self, log: LogWriter) -> list[str]:
         """Return the stores that must keep their index up to date, so that the next writer can query them without delay. Stores
         on two machines are chosen, because one machine may be lost together with this writer."""
+        if time.monotonic() < self._all_warm_until_s:
+            return [*log.whole]
         links = self._links.by_key
         first_on: dict[str, str] = {}
         for key in log.whole:

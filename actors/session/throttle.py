@@ -4,6 +4,8 @@
 2. A connection that exceeds the limit (``protocol.replication.sender_limit``) is not read for a moment. Frames are not delayed,
    so no store looks slow, and the records that free space still pass.
 3. A worker is not slowed, because it also serves light users, and its load follows that of other clients.
+4. While the log grows and the cache of sessions overflows, no replica defers its indexing. Each of that many sessions needs its
+   own rows on disk, so deferring would accept a load that the stores cannot sustain, and halve the rate later.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ from trilogue.actors.session.router import MessageRouter
 
 logger = logging.getLogger(__name__)
 
+ALL_WARM_S: Final = 3.0
 _WRITES: Final = frozenset({MessageType.SUBMIT, MessageType.WRITE, MessageType.RELAY, MessageType.PLACE})
 
 
@@ -33,6 +36,8 @@ class Throttle:
     def __init__(self, partition: OpenPartition, router: MessageRouter, on_sweep_due: Callable[[], None]) -> None:
         self._log = partition.log
         self._cutter = partition.cutter
+        self._sequencer = partition.sequencer
+        self._eviction_passes = 0
         self._router = router
         self._on_sweep_due = on_sweep_due
         self._loop = asyncio.get_running_loop()
@@ -44,11 +49,15 @@ class Throttle:
         while True:
             await self._cutter.has_grown.wait()
             self._cutter.has_grown.clear()
-            if await self._is_behind():
+            if await self._review():
                 await self._slow_senders()
             await asyncio.sleep(WAIT_S_MAX)
 
-    async def _is_behind(self) -> bool:
+    async def _review(self) -> bool:
+        """Start the background work that is due, and return whether a replica is behind."""
+        if self._eviction_passes != self._sequencer.eviction_passes:
+            self._eviction_passes = self._sequencer.eviction_passes
+            self._log.warm_all_stores(ALL_WARM_S)
         report = await self._log.space.backlog(self._log.partition)
         if report.is_sweep_due:
             self._on_sweep_due()
@@ -61,7 +70,7 @@ class Throttle:
         is_needed = True
         while is_needed:
             await asyncio.sleep(WAIT_S_MAX)
-            is_behind = await self._is_behind()
+            is_behind = await self._review()
             is_needed = limit.review(self._loop.time(), is_behind=is_behind)
         self._router.observer = None
 

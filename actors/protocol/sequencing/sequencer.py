@@ -192,6 +192,11 @@ class Sequencer:
         """The number of cached sessions."""
         return len(self._states.hot)
 
+    @property
+    def eviction_passes(self) -> int:
+        """How often the cache of sessions has overflowed."""
+        return self._states.eviction_passes
+
     def count(self) -> InMemory:
         """Recount the cached sessions, senders and keys, for tests. Raises `InvariantBroken` if the running counts differ."""
         return self._states.count()

@@ -39,6 +39,9 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
 from trilogue.actors.protocol.sequencing.uncached_names import UncachedNames
 
 EVICTED_DELETIONS_MAX = 16_384
+EXCESS_SHARE = 4
+"""Until the next commit evicts states, new sessions may exceed each limit by 1 / EXCESS_SHARE. Otherwise a full cache would
+look them up, so that a larger burst would cost more for each session."""
 PINNED_AT_ONCE = 64
 """An eviction pass stops after it has met this many session states that cannot be evicted."""
 HOT_PER_NEW_SESSION = 1_024
@@ -133,8 +136,12 @@ class SessionStates:
         self.full_of_keys: set[str] = set()  # sessions that exceed the key limit
         self.covers_upto = covers_upto
         self.parked_bytes = 0
+        self.eviction_passes = 0
         self.uncached = UncachedNames(max(1, limits.sessions_hot_max // HOT_PER_NEW_SESSION))
         self._limits = limits
+        self._sessions_max, self._senders_max, self._keys_max = (
+            most + most // EXCESS_SHARE for most in (limits.sessions_hot_max, limits.senders_hot_max, limits.keys_hot_max)
+        )
         self._senders = 0  # the total across all states
         self._keys = 0  # the total across all states
         self._asked: dict[str, int] = {}  # {session: the number of names in its outstanding query}
@@ -146,7 +153,7 @@ class SessionStates:
     def find(self, session: str) -> SessionState | None:
         """Return the session's cached state, or None. A session that is known to be new is added if the cache has room."""
         state = self.hot.get(session)
-        if state is None and self.uncached.excludes(session) and session not in self.awaited and not self.too_many:
+        if state is None and self.uncached.excludes(session) and session not in self.awaited and self._has_room:
             state = self.hot[session] = SessionState(0, {}, True, True)
         return state
 
@@ -381,6 +388,10 @@ class SessionStates:
             or self._keys > limits.keys_hot_max
         )
 
+    @property
+    def _has_room(self) -> bool:
+        return len(self.hot) <= self._sessions_max and self._senders <= self._senders_max and self._keys <= self._keys_max
+
     def evict(self, committed_records: int, committed_upto: int) -> None:
         """Evict session states until all counts are 1/16 below their limits. The margin keeps evictions rare, and with them the
         increases of `covers_upto` (rule 3)."""
@@ -406,6 +417,7 @@ class SessionStates:
             self._senders -= len(state.last_n)
             self._keys -= len(state.keys or ())
             last_record = max(state.last_record, last_record)
+        self.eviction_passes += 1
         evictions = self._evictions
         evictions.append(_Committed(committed_records, committed_upto))
         if last_record:  # A state has changed since it was loaded from a store.

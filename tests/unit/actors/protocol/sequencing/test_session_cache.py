@@ -411,3 +411,13 @@ def test_reads_of_new_sessions_do_not_overfill_the_cache(writer: Writer) -> None
     for k in range(50):
         loaded = writer.do(HeadsRequestedEvent("reader", [f"s{k}"])) or writer.tell(NEW)
         assert (loaded, writer.machine.count().sessions <= 3) == ([HeadsLoadedEffect("reader", [0])], True)
+
+
+def test_a_burst_of_new_sessions_needs_no_lookup_when_the_cache_is_full() -> None:
+    writer = Writer(Limits(sessions_hot_max=64, subscribe_sessions_max=64, loads_at_once_max=1))
+    writer.machine.uncached_names.page_read([], None)
+    for burst in range(20):
+        writer.submit(*((f"s{burst}-{k}", ALICE, 1) for k in range(16)))
+        assert writer.asked == []
+        assert len(acked(writer.commit())) == 16
+        assert writer.machine.count().sessions <= 64

@@ -10,13 +10,13 @@ auth:
   ssh_private_key: ~/.ssh/id_ed25519
 
 file_mounts:
-  ~/trilogue-0.4.0-py3-none-any.whl: dist/trilogue-0.4.0-py3-none-any.whl # from `pip wheel --no-deps -w dist .`
+  ~/trilogue-0.5.0-py3-none-any.whl: dist/trilogue-0.5.0-py3-none-any.whl # from `pip wheel --no-deps -w dist .`
   ~/trilogue-node.service: deploy/trilogue-node.service
   ~/.ray/auth_token: ~/.ray/auth_token # from `ray get-auth-token --generate`
 setup_commands:
   - test -x ~/trilogue/bin/python || python3 -m venv ~/trilogue
-  - ~/trilogue/bin/pip install --force-reinstall --no-deps ~/trilogue-0.4.0-py3-none-any.whl
-  - ~/trilogue/bin/pip install ~/trilogue-0.4.0-py3-none-any.whl "ray[default]==2.61.0"
+  - ~/trilogue/bin/pip install --force-reinstall --no-deps ~/trilogue-0.5.0-py3-none-any.whl
+  - ~/trilogue/bin/pip install ~/trilogue-0.5.0-py3-none-any.whl "ray[default]==2.61.0"
   - >- # The service runs as the SSH user, with whose key Ray's autoscaler sets up the other machines.
     sed -e "s|^User=.*|User=$USER|" -e "s|=HOME=.*|=HOME=$HOME|" -e "s|/opt/trilogue|$HOME/trilogue|" ~/trilogue-node.service
     | sudo tee /etc/systemd/system/trilogue-node.service

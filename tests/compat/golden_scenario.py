@@ -30,6 +30,7 @@ HAS_HANDLERS = "App" in trilogue.cluster.__all__
 HAS_ACTORS = hasattr(SyncClient, "actor")
 HAS_CHANGE_LOGS = "DurableList" in trilogue.client.__all__
 HAS_LONG_CALLS = hasattr(getattr(trilogue.cluster, "Context", None), "receive")
+HAS_LIMITS = HAS_HANDLERS and hasattr(trilogue.cluster.App, "limit")
 FOLDED_WRITES = 2_000
 
 
@@ -248,12 +249,21 @@ class Scenario:
         with through_a_gateway(self.root) as http:
             http.post("result/Trip/approved/1/signals/approval", content=b"true").raise_for_status()
 
+    def payments(self):
+        """The start of a call, and an HTTP error, in a journal."""
+        python(Path(__file__).with_name("golden_travel_scenario.py"), "payments", GOLDEN_WRITING="1")
+
+    def earlier_state(self):
+        """The place keeps this state when `backup` adds to it."""
+        self.facts["earlier state"] = json.loads(self.backup("--json"))["states"][-1]
+
     def repeated_backup(self):
         """This is the first run. `backup` adds to it."""
         self.backup()
 
-    def backup(self):
-        command(self.root, "backup", "--to", self.root / "backup")
+    def backup(self, *options):
+        keeping = ("--keep-for", "7d") if "earlier state" in self.facts else ()
+        return command(self.root, "backup", "--to", self.root / "backup", *keeping, *options)
 
     def division(self):
         """This is a system of its own, so the first one must have stopped."""
@@ -360,6 +370,8 @@ def store(root):
             if HAS_LONG_CALLS:
                 scenario.until_folded()
                 scenario.add("repeated_backup", "travels")
+            if HAS_LIMITS:
+                scenario.add("earlier_state", "payments")
             if HAS_HANDLERS:
                 scenario.add("backup")
     finally:

@@ -107,8 +107,17 @@ def bookmarks(client):
     time.sleep(CHECKPOINTS_S)
 
 
+def payments(client):
+    import golden_payments  # Release 0.4.0 does not run this part.
+
+    golden_payments.app.start()
+    client.actor(golden_payments.Payment, "refused").settle.start()
+    until_halted("Payment/refused")
+    time.sleep(CHECKPOINTS_S)
+
+
 if __name__ == "__main__":
     hide_this_machine()
     with SyncClient(sender="customer") as client:
-        {"run_workers": run_workers, "without_callers": without_callers, "bookmarks": bookmarks}[sys.argv[1]](client)
+        {part.__name__: part for part in (run_workers, without_callers, bookmarks, payments)}[sys.argv[1]](client)
     os._exit(0)

@@ -26,6 +26,7 @@ import golden_values
 from golden_actors import Account, Alarm, Checkout, Overdrawn, Printer, Till, alarms, retired
 from golden_app import Basket, Invoice
 from golden_library import Card, Desk, Errand, Guestbook, Index, Shelf, Tally, Vault, books
+from golden_payments import Payment
 from golden_system import started
 from golden_travels import CROWD, LEGS, Calendar, Flight, Party, Passenger, Trip
 from golden_values import DECLARED, UNDECLARED, Line, ValueBox, exactly
@@ -45,6 +46,7 @@ from trilogue.client import (
     NoResult,
     Rights,
     SessionClosed,
+    SyncClient,
     UnexpectedSeq,
     new_token,
 )
@@ -114,10 +116,24 @@ def test_a_place_with_a_manifest_is_continued_and_keeps_its_state(release, tmp_p
     old = restore_backup(place, tmp_path / "restored", bars)
     with launch(in_process=True, data=tmp_path / "restored", allow_tmpfs=True):
         report = run(write_backup(locate(None, tmp_path / "restored"), place, bars, keep_s=3_000_000_000))
-    assert report["states"][0] == old["made_at"]
-    assert [state["ok"] for state in verify_directory(files.backup, bars)["states"]] == [True, True]
+    earlier = int("earlier_state" in files.features)
+    assert report["states"][earlier] == old["made_at"]
+    assert [state["ok"] for state in verify_directory(files.backup, bars)["states"]] == [True] * (earlier + 2)
     restore_backup(place, tmp_path / "again", bars, datetime.fromisoformat(old["made_at"]))
     assert verify_directory(tmp_path / "again", bars)["counts"]["sessions"] >= len(files.sessions)
+
+
+@pytest.mark.parametrize("release", golden.releases_with("earlier_state"))
+@pytest.mark.filterwarnings("ignore:retention deletes")
+def test_an_earlier_state_of_a_backup_is_restored_without_what_followed_it(release, tmp_path):
+    files, bars = golden.unpack(release, tmp_path, ("backup",)), SimpleNamespace(advance=lambda *_: None)
+    made_at = datetime.fromisoformat(files.facts["earlier state"])
+    restore_backup(open_place(str(files.backup)), tmp_path / "restored", bars, made_at)
+    with (
+        launch(in_process=True, data=tmp_path / "restored", allow_tmpfs=True) as system,
+        SyncClient(address=system.address, token=golden.TOKEN) as client,
+    ):
+        assert client.heads(["Trip/short", "Payment/refused"]) == {"Trip/short": 1, "Payment/refused": 0}
 
 
 @pytest.mark.long
@@ -829,3 +845,10 @@ def test_grants_are_kept_and_an_actors_grant_is_not_repeated_after_its_revocatio
     call(travels, Party, "over", "invite", "cy")
     until(lambda: travels.client.grants("cy"), "the actor's next grant is stored")
     assert travels.client.grants("ann") == {"party-open": "write", "salón/会话 🎈": "read"}
+
+
+@stored("payments")
+def test_a_suspended_call_keeps_its_first_state_its_drawn_argument_and_its_http_error(opened):
+    with opened.worker("golden_payments:app"):
+        assert method_of(opened, Payment, "refused", "settle").handle(1).signal("go")
+        assert result(opened, Payment, "refused", "settle", 1) == [RELEASE, RELEASE, 429, "7", RELEASE]

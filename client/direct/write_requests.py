@@ -231,4 +231,4 @@ def _read(response: Any) -> _Response:
     for code, _, _ in items:
         if code and code != Code.OUT_OF_ORDER and not is_final(code):
             raise Unavailable(f"a write was temporarily refused: {Code(code).name}")
-    return (epoch, copies, machines), [*map(RunOutcome._make, items)]
+    return (epoch, copies, machines), [tuple.__new__(RunOutcome, item) for item in items]

@@ -120,7 +120,7 @@ class Outbox:
         if awaited and (flow := queue.flow) is not None:
             if self.messages == 1 and not self.durable and flow.submit_now(queue):
                 return queue
-            flow.pacer.is_awaited = True
+            flow.pacer.awaited += 1
         if not queue.dirty:
             queue.dirty = True
             self.dirty.append(queue)

@@ -210,7 +210,7 @@ class PartitionFlow:
     def _serve_waiting(self, messages_left: int, bytes_left: int, now: float) -> Submission:
         """Take one run, or its next given-up numbers, from each waiting queue until the submission is full (rule 4)."""
         waiting = self.waiting
-        runs_max = min(self._limits.turn_runs_max, self.pacer.runs_max)
+        runs_max = min(self._limits.turn_runs_max, self.pacer.runs_max(is_idle=not self.in_flight_messages))
         runs: list[list[Any]] = []
         given_up: list[list[Any]] = []
         unfinished: list[SenderQueue] = []

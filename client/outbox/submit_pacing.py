@@ -17,6 +17,8 @@ For the client, the SessionActor and the stores, an extra submission costs far m
 7. While syncs are slow, acks carry the partition's pace (``protocol.timing.slow_syncs``). If sends keep arriving later than
    that after a submission, their callers are *independent* of its response, and the pace ends their delay. Callers that send
    again whenever they are woken stay in one submission, because two groups would wait for each other's syncs.
+8. Otherwise, `GROUP_CALLERS_MIN` waiting callers are worth a submission of their own, and twice as many are divided if nothing
+   is in flight. The client, the SessionActor and the worker then work on different groups at the same time.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ from typing import Final
 
 RESULT_ROUND_TRIPS: Final = 4
 FLOOD_RUNS_MAX: Final = 1_500
+GROUP_CALLERS_MIN: Final = 96
 INDEPENDENCE_MIN: Final = 8  # A submission with a late send adds two to the evidence, and any other subtracts one.
 
 
@@ -38,7 +41,7 @@ class Pacer:
     - `submit_at(time)` schedules an attempt to submit.
     - `poll(pacer)` makes the client call `is_ready` after each loop iteration, and submit once that returns True.
 
-    The outbox sets `has_grown` when it adds messages. It also sets `is_awaited` if one of them comes from `send`.
+    The outbox sets `has_grown` when it adds messages. It counts those that come from `send` in `awaited`.
     """
 
     __slots__ = (
@@ -57,8 +60,8 @@ class Pacer:
         "_send_linger_s",
         "_submit_at",
         "_submitted_at",
+        "awaited",
         "has_grown",
-        "is_awaited",
         "pace_s",
     )
 
@@ -77,7 +80,7 @@ class Pacer:
         self._has_several_callers = False
         self._is_polled = False
         self.has_grown = False
-        self.is_awaited = False
+        self.awaited = 0
         self._round = 0  # A round is one submission with its results (rule 5).
         self._results_due = 0
         self._results_seen = 0
@@ -87,17 +90,20 @@ class Pacer:
         self._independence = 0
         self._has_late_send = False
 
-    @property
-    def runs_max(self) -> float:
-        """The maximum number of runs in the next submission."""
-        return inf if self.is_awaited else self._runs_left
+    def runs_max(self, *, is_idle: bool) -> float:
+        """Return the maximum number of runs in the next submission. `is_idle` means that no message is in flight."""
+        if is_idle and self.awaited >= 2 * GROUP_CALLERS_MIN and self._post_linger_s and not self.pace_s:
+            return self.awaited // 2
+        return inf if self.awaited else self._runs_left
 
     def delays(self, now: float) -> bool:
         """Return whether waiting messages must be held back for now. If so, schedule another attempt to submit them."""
-        due = self._submitted_at + (self._send_linger_s if self.is_awaited else self._post_linger_s)
+        if self.awaited >= GROUP_CALLERS_MIN and not self.pace_s:
+            return False
+        due = self._submitted_at + (self._send_linger_s if self.awaited else self._post_linger_s)
         if self._results_until > now:
             due = self._results_until
-        if self.pace_s and self.is_awaited and now < due and not self._is_polled:
+        if self.pace_s and self.awaited and now < due and not self._is_polled:
             paced = self._round_began + self.pace_s
             may_be_woken = self._results_due > 0 and self._results_seen > 0
             self._has_late_send |= now >= paced and not may_be_woken
@@ -117,10 +123,10 @@ class Pacer:
         if self.pace_s:
             self._independence = min(max(self._independence + (2 if self._has_late_send else -1), 0), 2 * INDEPENDENCE_MIN)
             self._has_late_send = False
-        if self._post_linger_s and (not has_waiting or self.runs_max <= 0):
+        if self._post_linger_s and (not has_waiting or self.runs_max(is_idle=False) <= 0):
             self._submitted_at = self._round_began = now
             self._runs_left = inf
-            self.is_awaited = False
+            self.awaited = 0
 
     def submits_alone(self, now: float) -> bool:
         """Return whether the client's only pending message may skip batching.

@@ -19,7 +19,8 @@ from trilogue.durable.workers.effects import (
 )
 from trilogue.durable.workers.long_calls import with_signals
 
-_new_commit = HandlerCommit.__new__  # Calling the class would first pack the arguments into a tuple and a dict.
+_AFTER_TRAIL = HandlerCommit(0)[HandlerCommit._fields.index("trail") + 1 :]
+_new = tuple.__new__  # Much faster than a `NamedTuple`'s constructor, but it needs all fields.
 
 
 def commit_after(last: HandlerCommit, result: CallResult, state: bytes, number: int) -> HandlerCommit:
@@ -31,11 +32,10 @@ def commit_after(last: HandlerCommit, result: CallResult, state: bytes, number: 
     if result.forgets:
         last = last._replace(results={})
     results, archive = last.next_results(result.results, number) if result.results or last.archive else ({}, ())
-    sends = headers = ()
+    sends = ()
     parked = claim = None
-    # Keyword arguments would double the time of this constructor.
     first = cursor, state, timers, last.alarm_us, steps, steps_timer, sends, last.identity, last.next_n, parked, claim
-    commit = _new_commit(HandlerCommit, *first, results, archive, trail, headers)
+    commit = _new(HandlerCommit, (*first, results, archive, trail, *_AFTER_TRAIL))
     if last.cancelled or last.logs is not None or result.journal:
         logs = (last.logs or NO_LOGS)._replace(new_entries=result.journal) if result.journal else last.logs
         commit = commit._replace(cancelled=last.cancelled, logs=logs)

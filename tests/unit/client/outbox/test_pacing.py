@@ -34,6 +34,16 @@ async def test_callers_that_start_at_different_times_are_batched_into_one_submis
 
 
 @in_loop
+async def test_many_callers_are_divided_into_two_submissions_and_fewer_stay_in_one():
+    async with system() as (client, actor):
+        await client.send("warm-up", b"")
+        for count in (150, 300):
+            acks = await asyncio.gather(*(client.send(f"room-{count}-{k}", b"") for k in range(count)))
+            assert {ack.seq for ack in acks} == {1}
+        assert [size for size in sizes(actor) if size > 1] == [149, 150, 150]
+
+
+@in_loop
 async def test_a_program_that_posts_in_every_iteration_of_the_loop_gets_large_batches():
     async with system() as (client, actor):
         await client.send("room", b"")
@@ -123,7 +133,7 @@ def held_sends(pace_s, after_s):
     held = []
     for now in range(20):
         pacer.submitted(now, 1, has_waiting=False)
-        pacer.is_awaited = True
+        pacer.awaited += 1
         held.append(pacer.delays(now + after_s))
     return held
 

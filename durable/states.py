@@ -81,8 +81,11 @@ class StateCodec:
             self._watching(len(root_of(packed))).loaded(state, has_attributes)
         return state
 
-    def save(self, state: Any) -> tuple[State, Any]:
-        """Return the serialized state, and the state that the next event sees. A `UsageError` names the unstorable field."""
+    def save(self, state: Any, *, is_last: bool = False) -> tuple[State, Any]:
+        """Return the serialized state, and the state that the next event sees. A `UsageError` names the unstorable field.
+
+        With `is_last`, no event follows, so the second item may be None.
+        """
         saved: tuple[State, Any] | None = None
         packed: State
         try:
@@ -95,6 +98,8 @@ class StateCodec:
                 dump, load, unset = shortcut = _shortcut_of(self._kind)
                 if unset is None:
                     packed = pack_exact(dump(state))
+                    if is_last and self._watch is None:
+                        return packed, None
                     saved = packed, load(_unpack(packed, strict_map_key=False))
                 else:
                     packed = join(dump(state), mark := unset.mark_of(state))

@@ -157,6 +157,10 @@ class Caller:
             outcome = await self._run(group, session, body, key, timeout_s, sender, True)
         return outcome
 
+    def begin(self, group: str, session: str, body: bytes, timeout_s: float | None) -> Awaitable[bytes]:
+        """Like `call`, without a key or a span. The call is enqueued at once, which saves a coroutine."""
+        return self._wait(self._enqueue(group, session, body, None, timeout_s, None, True))
+
     async def store(
         self,
         group: str,

@@ -30,6 +30,8 @@ GUARD_TARGET: Final = f"{RESERVED}upgrade-the-workers"
 GUARD: Final = f"{GUARD_TARGET}~0", 0, 2, [b""]
 NO_SKIP: Final[Any] = ""
 _STORED_FIELDS: Final = HandlerCommit._fields.index("signals")
+COMMON_FIELDS: Final = HandlerCommit._fields.index("headers")
+RARE_DEFAULTS: Final = HandlerCommit(0)[COMMON_FIELDS:]
 _NESTED: Final[list[tuple[int, Any]]] = [
     (HandlerCommit._fields.index("parked"), Parked),
     (HandlerCommit._fields.index("claim"), Claim),
@@ -38,6 +40,9 @@ _NESTED: Final[list[tuple[int, Any]]] = [
 
 def pack_commit(commit: HandlerCommit) -> bytes:
     """Serialize a commit. Its record logs must be up to date (`LogsWrite`)."""
+    if not commit.sends and commit.parked is None and commit[COMMON_FIELDS:] == RARE_DEFAULTS:
+        short: bytes = pack(commit[:COMMON_FIELDS])  # Every release gives missing fields their defaults.
+        return short
     if commit.sends or commit.parked is not None:
         commit = _with_grant_numbers(commit, +1)
     if commit.logs is not None or commit.signals or commit.suspension is not None:

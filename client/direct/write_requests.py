@@ -104,9 +104,9 @@ class Writes:
 
     def post(self, log: int, session: str, sender_id: str, first_n: int, bodies: list[Any], notify: OnOutcome) -> None:
         """Enqueue a run, as a list of `Content`, for a session of this log. Its size must not exceed `body_bytes_max`."""
-        times = [time_ns() // 1000] * len(bodies)
+        times = [time_ns() // 1000]
         if len(bodies) > 1 or type(bodies[0]) is not bytes:
-            run = [session, sender_id, first_n, times, *run_columns(bodies, [])]
+            run = [session, sender_id, first_n, times * len(bodies), *run_columns(bodies, [])]
         else:
             run = [session, sender_id, first_n, times, bodies]
         self._waiting[log].append((run, notify))
@@ -206,7 +206,8 @@ class Writes:
             waiting.popleft()
             runs[sender] = run
             callbacks.append(notify)
-            room -= RECORD_OVERHEAD_BYTES + MESSAGE_OVERHEAD_BYTES * len(bodies) + sum(map(len, bodies))
+            room -= RECORD_OVERHEAD_BYTES + MESSAGE_OVERHEAD_BYTES * len(bodies)
+            room -= len(bodies[0]) if len(bodies) == 1 else sum(map(len, bodies))
         return [*runs.values()], callbacks
 
 

@@ -54,7 +54,7 @@ from trilogue.actors.protocol.delivery.contests import Begun
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, share_of
 from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.actors.protocol.format.headers import Content
-from trilogue.actors.protocol.format.records import REPLACED, RUN, Run, headers_of
+from trilogue.actors.protocol.format.records import REPLACED, RUN, RUN_FIELDS, Run, headers_of
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, sender_id_of, sender_of
 from trilogue.actors.protocol.invariants import violated
@@ -112,7 +112,14 @@ from trilogue.durable.workers.long_calls import (
     overtakes_stop,
     precede,
 )
-from trilogue.durable.workers.next_commits import commit_after, has_run_cancelled, passing_deleted, starting_after, with_callers
+from trilogue.durable.workers.next_commits import (
+    commit_after,
+    has_run_cancelled,
+    passing_deleted,
+    plain_commit_after,
+    starting_after,
+    with_callers,
+)
 from trilogue.durable.workers.partition_progress import NEVER, PartitionProgress
 from trilogue.durable.workers.pending_events import (
     messages_of,
@@ -249,23 +256,23 @@ class Dispatcher:
         """Give each run to its session, or queue it until the session's turn. Return False if the backlog has refused any."""
         busy, backlog, progress = self.busy, self.backlog, self.progress
         touched: dict[HandledSession, None] = {}
-        is_whole, working_max = True, progress.working_max
+        is_whole, working_max, is_old = True, progress.working_max, arrival.is_old
         for item in runs:
-            run = named_run(item)
+            run, headers = (_new(Run, item), ()) if len(item) == RUN_FIELDS else (named_run(item), headers_of(item))
             progress.has_changed = True
             if (handled := busy.get(run.session)) is None:
                 if (handler := self._handler_for(run.session)) is None:
                     if run.session.startswith(self._names.all_alarms):
                         progress.take_alarms(run)
                     continue
-                party = backlog.party_of(run, handler, is_old=arrival.is_old)
+                party = backlog.party_of(run, handler, is_old=is_old)
                 if party.queues or not backlog.has_turn(party, working := progress.working) or working > working_max:
-                    may_refuse = progress.may_read_ahead and not arrival.is_old
-                    is_whole &= backlog.add(party, run, headers_of(item), arrival, may_refuse=may_refuse)
+                    may_refuse = progress.may_read_ahead and not is_old
+                    is_whole &= backlog.add(party, run, headers, arrival, may_refuse=may_refuse)
                     continue
                 backlog.begin(handled := self._wake(run.session, handler), party)
             touched[handled] = None
-            self._give(handled, run, headers_of(item), arrival)
+            self._give(handled, run, headers, arrival)
         for handled in touched:
             self._advance(handled)
         return is_whole
@@ -772,6 +779,10 @@ class Dispatcher:
 
     def _take_result(self, handled: HandledSession, result: CallResult) -> None:
         last = handled.commit
+        if last is not None and handled.stored is None and (plain := plain_commit_after(last, result, handled)) is not None:
+            handled.tries, handled.timed_out = 0, _NO_TIMEOUTS
+            self._write_commit(handled, plain, None)
+            return
         cursor, sends, waiter = result.cursor, result.sends, result.waiter
         if last is not None and last.cancelled and has_run_cancelled(last, result):
             last = handled.commit = None

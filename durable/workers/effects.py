@@ -85,6 +85,9 @@ class CallResult(NamedTuple):
     deaths: int = 0  # What the claim counts, unless `is_claim`.
 
 
+RESULT_DEFAULTS: Final = (*CallResult._field_defaults.values(),)
+
+
 class Claiming(Enum):
     """When a call claims its session."""
 

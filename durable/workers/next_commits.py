@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
+from trilogue.client.commits.commit_codec import COMMON_FIELDS, RARE_DEFAULTS
 from trilogue.client.commits.commits import (
     NO_LOGS,
     HandlerCommit,
@@ -12,14 +14,17 @@ from trilogue.client.commits.commits import (
     listed_seqs,
 )
 from trilogue.client.commits.signals import remaining
+from trilogue.client.commits.state_log import INLINE_BYTES_MAX
 from trilogue.client.commits.trails import with_timer
 from trilogue.durable.workers.effects import (
+    RESULT_DEFAULTS,
     CallResult,
+    HandledSession,
     PendingRun,
 )
 from trilogue.durable.workers.long_calls import with_signals
 
-_AFTER_TRAIL = HandlerCommit(0)[HandlerCommit._fields.index("trail") + 1 :]
+_RESULT_FIELDS: Final = 7  # Those without a default.
 _new = tuple.__new__  # Much faster than a `NamedTuple`'s constructor, but it needs all fields.
 
 
@@ -35,7 +40,7 @@ def commit_after(last: HandlerCommit, result: CallResult, state: bytes, number: 
     sends = ()
     parked = claim = None
     first = cursor, state, timers, last.alarm_us, steps, steps_timer, sends, last.identity, last.next_n, parked, claim
-    commit = _new(HandlerCommit, (*first, results, archive, trail, *_AFTER_TRAIL))
+    commit = _new(HandlerCommit, (*first, results, archive, trail, *RARE_DEFAULTS))
     if last.cancelled or last.logs is not None or result.journal:
         logs = (last.logs or NO_LOGS)._replace(new_entries=result.journal) if result.journal else last.logs
         commit = commit._replace(cancelled=last.cancelled, logs=logs)
@@ -49,6 +54,26 @@ def commit_after(last: HandlerCommit, result: CallResult, state: bytes, number: 
     if result.forgets:
         commit = commit._replace(state=b"", timers={}, trail=None, is_forgotten=True)
     return commit
+
+
+def plain_commit_after(last: HandlerCommit, result: CallResult, handled: HandledSession) -> HandlerCommit | None:
+    """Return the finished next commit if a client's call has only changed a small state and returned, or else None.
+
+    Most calls do, and comparing whole ranges of fields is much faster than testing each.
+    """
+    if result[_RESULT_FIELDS:] != RESULT_DEFAULTS or last[COMMON_FIELDS:] != RARE_DEFAULTS or last.parked is not None:
+        return None
+    cursor, state, timers, steps, steps_timer, sends, new_results = result[:_RESULT_FIELDS]
+    if type(timers) is not dict or timers or steps or steps_timer or sends or not new_results:
+        return None
+    if type(state) is not bytes or len(state) > INLINE_BYTES_MAX or not last.cursor < cursor <= handled.head:
+        return None
+    if len(handled.waiting) != 1 or handled.waiting[0].sender_id[0] == "@":  # See `with_callers`.
+        return None
+    results, archive = last.next_results(new_results, handled.number + 1)
+    trail = last.trail if last.state else (last.cursor,)
+    first = cursor, state, timers, 0, steps, "", (), last.identity, last.next_n, None, None, results, archive, trail
+    return _new(HandlerCommit, first + RARE_DEFAULTS)
 
 
 def with_callers(commit: HandlerCommit, last: HandlerCommit, runs: Sequence[PendingRun], number: int) -> HandlerCommit:

@@ -7,7 +7,6 @@ its commit is large, a `HandlerCall` concludes it. The rules of ``handler_call``
 from __future__ import annotations
 
 import decimal
-from typing import Final
 
 from trilogue.actors.protocol.ids import has_epochs
 from trilogue.actors.protocol.invariants import InvariantBroken
@@ -15,9 +14,8 @@ from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import CALL, unpack_call
 from trilogue.durable.states import StateCodec
 from trilogue.durable.workers.call_tasks import CallHost
-from trilogue.durable.workers.effects import CallHandlerEffect, CallResult
+from trilogue.durable.workers.effects import RESULT_DEFAULTS, CallHandlerEffect, CallResult
 
-_RESULT_DEFAULTS: Final = (*CallResult._field_defaults.values(),)
 _new = tuple.__new__
 
 
@@ -41,7 +39,7 @@ def run_if_simple(effect: CallHandlerEffect, host: CallHost) -> CallResult | Non
         actor = codec.load(commit.state if effect.state is None else effect.state)
         is_loaded = True
         outcome = runner.run_simple(actor, method, call)
-        state, _ = codec.save(actor)
+        state, _ = codec.save(actor, is_last=True)
         if type(state) is not bytes or 2 * (len(state) + len(outcome)) > host.limits.commit_bytes_max:
             host.new_call(effect).check_size(state, len(outcome))
     except InvariantBroken:
@@ -50,4 +48,4 @@ def run_if_simple(effect: CallHandlerEffect, host: CallHost) -> CallResult | Non
         failed = host.new_call(effect)
         failed.is_answered = is_loaded
         return failed.result_of_failure(error)
-    return _new(CallResult, (seq, state, commit.timers, commit.steps, "", (), {seq: outcome}, *_RESULT_DEFAULTS))
+    return _new(CallResult, (seq, state, commit.timers, commit.steps, "", (), {seq: outcome}, *RESULT_DEFAULTS))

@@ -101,7 +101,7 @@ def results_in_commit(body: bytes) -> tuple[int, Results, bool, Sequence[int]]:
     """
     cancelled: Sequence[int] = ()
     try:
-        fields = msgpack.unpackb(body, strict_map_key=False)
+        fields = msgpack.unpackb(body, strict_map_key=False, use_list=False)
         cursor = fields[CURSOR_FIELD]
         results = fields[RESULTS_FIELD] if len(fields) > RESULTS_FIELD else {}
         forgets = len(fields) > FORGOTTEN_FIELD and fields[FORGOTTEN_FIELD] is True

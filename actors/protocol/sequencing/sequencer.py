@@ -284,7 +284,7 @@ class Sequencer:
             if first_n > last_n + 1 or state.properties.closed:
                 refusals.append(gap_or_closed_refusal(session, sender_id, first_n, count, last_n + 1))
                 continue
-            size = sum(map(len, bodies))
+            size = len(bodies[0]) if count == 1 else sum(map(len, bodies))
             if size > small_bytes_max and max(map(len, bodies)) > (body_bytes_max := self.body_bytes_max):
                 count, refused = too_large(session, sender_id, first_n, bodies, body_bytes_max)
                 refusals += refused

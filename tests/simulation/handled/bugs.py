@@ -105,7 +105,7 @@ BUGS = {
         "return commit.steps_timer, runs[:1]",
         "return commit.steps_timer or min(commit.timers, default=''), runs[:1]",
     ),
-    "a step is not stored": Bug(2, HandlerCall, "keep", "await self._commit(self._result())", "pass"),
+    "a step is not stored": Bug(2, HandlerCall, "keep", "if not self.is_over:", "if False:"),
     "sends of a failed event leave": Bug(
         1, HandlerCall, "_result", "= self._done_sends, []", "= self._done_sends + self.sends, []"
     ),

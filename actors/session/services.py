@@ -16,7 +16,6 @@ from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
 from trilogue.actors.protocol.format.records import STORED_AT_US, Run, message_count
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout
-from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     AckedEffect,
     Effect,
@@ -46,8 +45,6 @@ from trilogue.actors.session.retention import Retention
 from trilogue.actors.session.router import MessageRouter
 from trilogue.actors.session.submissions import Submissions
 from trilogue.actors.session.worker_feed import WorkerFeed
-
-URGENT_ACKS_MIN = 8
 
 
 class PartitionServices:
@@ -138,9 +135,9 @@ class PartitionServices:
         self._holds.release(connection)
 
     def _extend_feed(self, upto: int, effects: list[Effect]) -> None:
-        """Add a commit to the feed, and pass it on. Reorder its effects by `_urgency`."""
-        runs = next((effect.runs for effect in effects if isinstance(effect, ReadableEffect)), ())
-        effects.sort(key=_urgency, reverse=True)
+        """Add a commit to the feed, and pass it on. Reorder its effects, so that its runs are delivered before its acks."""
+        effects.sort(key=lambda effect: not isinstance(effect, ReadableEffect))
+        runs = effects[0].runs if effects and isinstance(effects[0], ReadableEffect) else ()
         self._worker_feed.committed(upto, runs)
 
     def _run_effects(self, effects: Iterable[Effect]) -> None:
@@ -180,10 +177,3 @@ class PartitionServices:
         messages = message_count(runs)
         partition.counts.messages_in += messages
         partition.counts.waited(max(0, partition.time.now_us() - runs[0][STORED_AT_US]) / 1e6, messages)
-
-
-def _urgency(effect: Effect) -> int:
-    """Rank runs before acks. Only a worker with many commits goes first, so that it finishes them while their callers run."""
-    if isinstance(effect, AckedEffect) and len(effect.acks) >= URGENT_ACKS_MIN and isinstance(effect.source, PendingWrite):
-        return 2
-    return int(isinstance(effect, ReadableEffect))

@@ -1,11 +1,13 @@
 """`make golden RELEASE=<commit>`: run that commit's code from the git history, and pack the files that it writes."""
 
 import io
+import json
 import os
 import shutil
 import subprocess
 import sys
 import tarfile
+from hashlib import sha256
 from pathlib import Path
 
 from make_golden_javascript import write_storages
@@ -33,6 +35,16 @@ def run_scenario(commit, scratch):
     return root
 
 
+def without_home(manifest):
+    """Replace the host and the directory that a backup's manifest names. Its checksum covers them."""
+    fields = json.loads(manifest)
+    if "home" not in fields:
+        return manifest
+    del fields["sha256"]
+    fields["home"] = "golden-host:data"
+    return json.dumps(fields | {"sha256": sha256(json.dumps(fields).encode()).hexdigest()}).encode()
+
+
 def pack(root, part, to):
     """Pack the files of one part, without owners, times, Ray's logs, Ray's secret or the path of `root`."""
     with tarfile.open(to, "w:xz") as archive:
@@ -40,7 +52,9 @@ def pack(root, part, to):
             if not path.is_file() or path.is_relative_to(root / part / "logs"):
                 continue
             content = golden.TOKEN.encode() if path.name == "ray_token" else path.read_bytes()
-            if path.suffix == ".json":
+            if path.match("store-1/manifest-*.json"):
+                content = without_home(content)
+            elif path.suffix == ".json":
                 content = content.replace(bytes(root), golden.ROOT.encode())
             assert bytes(root.parent) not in content, f"{path} names its directory"
             member = tarfile.TarInfo(str(path.relative_to(root)))

@@ -560,7 +560,8 @@ class SyncClient:
                 try:
                     queue = self._client._outbox.enqueue(session, body, sender, future, time_ns() // 1000, key)
                     if queue.flow is not None:
-                        queue.flow.pacer.awaited += 1  # A thread may be waiting for the ack, so batch as for `send`.
+                        # A thread may be waiting for the ack, so batch as for one `send`.
+                        queue.flow.pacer.awaited = queue.flow.pacer.awaited or 1
                     if deadline_s is not None:
                         self._client._watch(queue, future, deadline_s, monotonic() - at)
                 except Exception as error:

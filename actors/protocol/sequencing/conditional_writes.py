@@ -11,7 +11,6 @@ one is refused. Rules:
 from __future__ import annotations
 
 from collections.abc import Iterable
-from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError
@@ -20,8 +19,6 @@ from trilogue.actors.protocol.sequencing.sequencer_events import SUBMITTED_BODIE
 
 SHARED_ID: Final = "0" * OUTBOX_ID_HEX_DIGITS
 """Takes the place of the outbox id in conditional writes, so that all clients with one sender name share a sender_id."""
-
-_session_and_sender = itemgetter(0, 1)
 
 
 class RunOutcome(NamedTuple):
@@ -45,7 +42,7 @@ class PendingWrite:
         self.asker = asker
         self.request = request
         self.outcomes: list[Any] = [None] * len(runs)  # each has the shape of `RunOutcome`
-        self._places = dict(zip(map(_session_and_sender, runs), range(len(runs)), strict=True))
+        self._places = {(session, sender_id): k for k, (session, sender_id, *_) in enumerate(runs)}
         self._left = sum([len(run[SUBMITTED_BODIES]) for run in runs])
         if not 0 < len(self._places) == len(runs):
             raise ProtocolError("a WRITE must have at least one run, and at most one per sender and session")

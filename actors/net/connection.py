@@ -285,6 +285,10 @@ class Connection(asyncio.Protocol):
         """Defer the peer's remaining messages to the next loop iteration. Call it after an expensive message."""
         self._reader.must_yield = True
 
+    def take_was_delayed(self) -> bool:
+        """Return whether the peer's messages have had to wait at any time since the last call."""
+        return self._reader.take_was_delayed()
+
     def pause_reading(self) -> None:
         """Stop reading until `resume_reading`. The socket buffers then fill up, which blocks the peer."""
         self._reader.set_paused(True)

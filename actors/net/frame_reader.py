@@ -54,6 +54,7 @@ class FrameReader:
         "_may_hold_back",
         "_receiver",
         "_stream",
+        "_was_delayed",
         "_writer",
         "must_yield",
         "owed",
@@ -85,6 +86,7 @@ class FrameReader:
         self._is_behind = False  # buffered wire frames are waiting (rule 2 or 3)
         self._is_held = False  # buffered wire frames are held back (rule 3)
         self._is_paused = False
+        self._was_delayed = False
 
     def admit(self, bytes_max: int, *, is_limited: bool) -> None:
         """Accept wire frames of up to `bytes_max` from the peer, which is now authenticated."""
@@ -209,6 +211,14 @@ class FrameReader:
         self._is_paused = is_paused
         self._update_reading()
 
+    def take_was_delayed(self) -> bool:
+        """Return whether reading has been stopped at any time since the last call."""
+        was_delayed = self._was_delayed
+        self._was_delayed = self._is_paused or self._is_behind
+        return was_delayed
+
     def _update_reading(self) -> None:
+        is_stopped = self._is_paused or self._is_behind
+        self._was_delayed |= is_stopped
         if not self._receiver.closed:
-            self._stream.set_reading(not self._is_paused and not self._is_behind)
+            self._stream.set_reading(not is_stopped)

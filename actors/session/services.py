@@ -7,6 +7,7 @@ A service takes the `OpenPartition`, and knows no other service.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 from typing import Any
 
 from trilogue.actors.config import SessionConfig
@@ -42,7 +43,8 @@ from trilogue.actors.session.readers import Readers
 from trilogue.actors.session.reads import Reads
 from trilogue.actors.session.recalls import Recalls
 from trilogue.actors.session.retention import Retention
-from trilogue.actors.session.router import MessageRouter
+from trilogue.actors.session.router import MessageRouter, OnRequest
+from trilogue.actors.session.signs_of_life import SignsOfLife
 from trilogue.actors.session.submissions import Submissions
 from trilogue.actors.session.worker_feed import WorkerFeed
 
@@ -58,6 +60,7 @@ class PartitionServices:
         self.retention = Retention(partition, config)
         classes = ClassNames(partition)
         self._submissions = Submissions(partition, classes)
+        self._signs_of_life = SignsOfLife(log, partition.limits.ping_ms / 1000)
         self._recalls = Recalls(partition)
         self._mutations = MutationRequests(partition, classes)
         self._reads = Reads(partition)
@@ -74,9 +77,14 @@ class PartitionServices:
         """Have the router pass the partition's messages to their services."""
 
         def submit(connection: Connection, message: list[Any]) -> None:
+            self._signs_of_life.submitted(connection)
             self._submissions.submit(connection, message)
             if router.is_beside_bulk(connection):
                 self._reads.anticipate(message[1])
+
+        def of_sender(serve: OnRequest, connection: Connection, request: int, arguments: list[Any]) -> None:
+            self._signs_of_life.submitted(connection)
+            serve(connection, request, arguments)
 
         router.add(
             one_way={
@@ -89,8 +97,8 @@ class PartitionServices:
                 MessageType.WITHDRAW: self._read_only_calls.withdraw,
             },
             requests={
-                MessageType.WRITE: self._submissions.write,
-                MessageType.RELAY: self._mutations.relay,
+                MessageType.WRITE: partial(of_sender, self._submissions.write),
+                MessageType.RELAY: partial(of_sender, self._mutations.relay),
                 MessageType.PLACE: self._mutations.place,
                 MessageType.HISTORY: self._reads.history,
                 MessageType.NEWEST: self._reads.newest,
@@ -129,6 +137,7 @@ class PartitionServices:
     def lost(self, connection: Connection) -> None:
         """Forget a closed connection."""
         self.readers.forget(connection)
+        self._signs_of_life.forget(connection)
         self._worker_feed.lost(connection)
         self._contested.lost(connection)
         self._read_only_calls.review()

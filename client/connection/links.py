@@ -8,7 +8,8 @@ and delivered messages back to subscribers. Rules:
    soon as it learns of a newer writer. Another process may now listen at the old address, so the link retries that address only
    if no newer writer appears for a while. A hanging connection attempt is abandoned when the partition has moved.
 3. A quiet connection is pinged, and is closed if there is no reply. This takes at most 6 s while a response is due, and at most
-   14 s on an idle connection. The timer restarts if this process was itself stopped or busy.
+   14 s on an idle connection. The timer restarts if this process was itself stopped or busy. A SessionActor that is too busy
+   to read the ping sends acks without runs instead.
 4. While a response is due and nothing arrives, the link looks up the partition's writer every 300 ms. If the partition has
    moved, the link closes the connection. While the SessionActor reports that it is waiting for a store, the link also looks up
    the writer with each ping. The first look-up comes later if recent responses were slow (``protocol.timing.response_time``).

@@ -335,7 +335,8 @@ class PartitionFlow:
         """Reschedule the queues whose retry delay has passed. Return when to call again, or None if nothing is in flight."""
         if not self.is_open:
             return None
-        next_due: float | None = None
+        next_due = inf
+        is_limited = False
         still: list[SenderQueue] = []
         acks = [*self._acks]
         patience_s = self.response_time.patience_s(0.0)
@@ -344,14 +345,15 @@ class PartitionFlow:
                 queue.watched = False
                 continue
             still.append(queue)
+            if self._resubmits_at > now and not queue.held:
+                is_limited = True
+                continue
             wait_s = max(retry_after_s(queue.tries, self.jitter), patience_s)
             due = queue.tried_at + wait_s
             if not queue.held and (earlier := bisect_right(acks, (queue.tried_at, inf))):
                 _, acked_at = acks[earlier - 1]
                 due = max(due, acked_at + wait_s)
-            if due <= now and not queue.held and self._resubmits_at > now:
-                due = self._resubmits_at + RESUBMITTED_BURST_S
-            elif due <= now:
+            if due <= now:
                 if not queue.held:
                     self._unanswered_at = min(self._unanswered_at, queue.tried_at)
                     cost_s = max(1 / RESUBMITTED_RUNS_PER_S, queue.sent_bytes / RESUBMITTED_BYTES_PER_S)
@@ -363,10 +365,12 @@ class PartitionFlow:
                 self._rewind(queue, queue.first_n)
                 self.ready(queue, first=True)
                 due = now + retry_after_s(queue.tries, self.jitter)
-            if next_due is None or due < next_due:
+            if due < next_due:
                 next_due = due
         self._watched = still
-        return next_due
+        if is_limited:
+            next_due = min(next_due, self._resubmits_at + RESUBMITTED_BURST_S)
+        return next_due if still else None
 
     # ------------------------------------------------------------------ responses
 

@@ -63,7 +63,8 @@ class MessageType(IntEnum):
     # [partition, text, readable]: do not submit yet. `text` gives the reason, and `readable` is true if reads are served
     WAITING = 12
     # [epoch, copies, [[session, sender_id, first_n, count, first_seq, duplicate] …], machines]: these runs are stored. While
-    # syncs are slow, `pace_us` follows: the interval at which the partition sends frames (``timing.slow_syncs``)
+    # syncs are slow, `pace_us` follows: the interval at which the partition sends frames (``timing.slow_syncs``). Without runs,
+    # it only shows that the SessionActor is alive (``session.signs_of_life``)
     ACKED = 13
     # [epoch, [[session, sender_id, first_n, count, code, text, expected_n] …]]: these runs were not stored
     REFUSED = 14

@@ -6,6 +6,8 @@ import asyncio
 from collections import Counter, defaultdict
 from dataclasses import dataclass
 from functools import partial
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -15,9 +17,11 @@ from source_patches import fails_without
 from trilogue import App, Client, read_only
 from trilogue.actors.config import SessionConfig, StoreConfig
 from trilogue.actors.net.dialling import connect
+from trilogue.actors.net.frame_reader import FrameReader
 from trilogue.actors.protocol.errors import Corrupt, Unavailable
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.ids import partition_of
+from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.replication import replicated_log
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.session import actor as session_actor
@@ -25,8 +29,10 @@ from trilogue.actors.session.call_results import CallResults
 from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.actors.session.read_only_calls import ReadOnlyCalls
 from trilogue.actors.session.recalls import Recalls
+from trilogue.actors.session.signs_of_life import SignsOfLife
 from trilogue.actors.store import actor as store_actor
 from trilogue.actors.store.reader import StoreReader
+from trilogue.client.outbox.partition_flow import PartitionFlow
 from trilogue.cluster.locate import ask
 from trilogue.durable.workers.read_only_calls import ReadOnlyServer
 
@@ -160,6 +166,37 @@ async def test_an_unreadable_original_blocks_no_other_retry(system):
         acks, refusals = await sender.submit(RUNS)
     assert [ack[0] for ack in acks] == SESSIONS[1:]
     assert [(refusal[0], refusal[4]) for refusal in refusals] == [(SESSIONS[0], Code.UNAVAILABLE)]
+
+
+@fails_without(SignsOfLife, "_send", "if connection.writable:", "if False:")
+@in_system
+async def test_a_client_keeps_its_connection_while_its_ping_waits_behind_its_submissions(system, stores):
+    loop, end_turn = asyncio.get_running_loop(), FrameReader._end_turn
+
+    def end_slow_turn(reader):
+        with mock.patch.object(reader, "_loop", SimpleNamespace(call_soon=partial(loop.call_later, 1.0))):
+            end_turn(reader)
+
+    async with system.new_client(Limits(turn_runs_max=10)) as client:
+        await client.heads(["other"])
+        stores.delay_s = lambda _: 8.0  # The first ack comes after the ping's timeout.
+        with mock.patch.object(FrameReader, "_end_turn", end_slow_turn), mock.patch.object(PartitionFlow, "retry") as retry:
+            retry.return_value = None  # Only a new connection then repeats messages.
+            posted = [client.post(session, b"x") for session in SESSIONS]
+            await asyncio.sleep(7.5)
+            stores.delay_s = lambda _: 0.0
+            assert [ack.seq for ack in await asyncio.gather(*posted)] == [1] * len(SESSIONS)
+    assert stores.recalls == 0
+
+
+@fails_without(FrameReader, "take_was_delayed", "self._was_delayed = self._is_paused or self._is_behind", "pass")
+@in_system
+async def test_a_sender_whose_messages_no_longer_wait_gets_no_ack_without_runs(system):
+    sender = await Sender().open(system)
+    await sender.submit(*([[session, SENDER, n, [1], [b"x"]]] for session in SESSIONS for n in (2, 3)))
+    assert [] in [runs for _, _, _, runs, _ in sender.messages[MessageType.ACKED]]
+    await sender.submit([[SESSIONS[0], SENDER, 4, [1], [b"x"]]])
+    assert len(sender.messages[MessageType.ACKED]) == 1
 
 
 @pytest.mark.parametrize(("delay_s", "timeout_ms"), [(2.0, 1_000), (11.0, 60_000)], ids=["disconnected", "timed out"])

@@ -150,7 +150,7 @@ async def defer_collections() -> None:
     """Defer garbage collection while this process is busy. Never returns.
 
     Under a flood of new sessions a SessionActor has 260,000 live objects. On a saturated machine a collection can then take 1.1
-    s, which is long enough for a spare to take over the partition.
+    s, which is long enough for a spare to take over the partition. A longer heartbeat timeout would slow every real failover.
     """
     while True:
         used_s, began_s = time.process_time(), time.monotonic()

@@ -127,15 +127,18 @@ def settle_process() -> None:
 
 @contextlib.contextmanager
 def rare_collections() -> Iterator[None]:
-    """Collect garbage as rarely as an actor does during the block, unless the program has set a threshold of its own."""
-    before, *_ = gc.get_threshold()
-    if is_default := before in _DEFAULT_THRESHOLDS:
-        gc.set_threshold(NEW_OBJECTS_MAX)
+    """Collect young objects as rarely as an actor does during the block, unless the program has set a threshold of its own.
+
+    Calls leave reference cycles, so the older generations must not wait for ten of these long intervals each.
+    """
+    before = gc.get_threshold()
+    if is_default := before[0] in _DEFAULT_THRESHOLDS:
+        gc.set_threshold(NEW_OBJECTS_MAX, 1, 1)
     try:
         yield
     finally:
         if is_default:
-            gc.set_threshold(before)
+            gc.set_threshold(*before)
 
 
 def _reuse_freed_memory() -> None:

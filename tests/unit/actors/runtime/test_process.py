@@ -8,6 +8,7 @@ import time
 
 import pytest
 
+from source_patches import fails_without
 from trilogue.actors.runtime import process
 
 
@@ -34,5 +35,18 @@ def test_a_worker_program_collects_rarely_unless_it_has_its_own_threshold(own, i
         with process.rare_collections():
             assert gc.get_threshold()[0] == inside
         assert gc.get_threshold()[0] == own
+        assert gc.get_threshold()[1:] == before[1:]
     finally:
         gc.set_threshold(*before)
+
+
+@fails_without(process, "rare_collections", ", 1, 1)", ")")
+def test_a_worker_program_frees_the_cycles_that_have_outlived_its_young_collections():
+    gc.collect()
+    with process.rare_collections():
+        for _ in range(2):
+            cycles = []
+            for _ in range(1_000_000):
+                cycles.append(cycle := [])
+                cycle.append(cycle)
+    assert gc.collect() < 100_000

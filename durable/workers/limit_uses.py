@@ -6,6 +6,8 @@
    exceeds the *usual* duration counts as a delay, with a margin, and up to `DELAY_S_MAX`. New connections or a busy worker
    delay a whole burst, so the usual duration is the shortest one in several recent samples.
 3. A worker that was silent for too long may have lost a grant before reading it. It asks again.
+4. A request needs several turns of the event loop to leave. So a use's *lead*, the time of its first `LEAD_TURNS` turns, is the
+   worker's own delay, however long or usual it is. Rule 2 applies to the time after it.
 """
 
 from __future__ import annotations
@@ -29,6 +31,7 @@ from trilogue.actors.protocol.delivery.named_limits import (
 )
 
 DELAY_S_MAX: Final = 1.0
+LEAD_TURNS: Final = 16
 MARGINS_PER_PERIOD: Final = 20
 EXPIRIES_PER_PERIOD_MAX: Final = 200
 SAMPLE_S: Final = 1.0
@@ -42,7 +45,18 @@ class _OwnUse:
     wanted: WantedUse
     granted: asyncio.Future[None]
     began_s: float | None = None
-    overdue: asyncio.TimerHandle | None = None  # Set from its beginning until its cost has an expiry.
+    lead_s: float = math.inf
+    needs_expiry: bool = False
+    overdue: asyncio.TimerHandle | None = None
+
+
+@dataclass(slots=True)
+class _DurationSample:
+    """The shortest use and the shortest lead among the uses that end before `ends_s`."""
+
+    ends_s: float
+    took_s: float
+    lead_s: float
 
 
 class LimitUses:
@@ -60,8 +74,7 @@ class LimitUses:
         self._held = self._spent = self._received = 0
         self._expiring: dict[float, int] = {}  # The costs by the times at which they stop counting.
         self._usual_s = 0.0
-        self._shortest_s: deque[float] = deque(maxlen=SAMPLES_MAX)  # The shortest use of each sample.
-        self._sample_ends_s = -math.inf
+        self._samples: deque[_DurationSample] = deque(maxlen=SAMPLES_MAX)
         self._spent_by: dict[bytes, int] = {}
         self._passed_on: dict[bytes, int] = {}
         self._heard_s = self._declared_s = self._loop.time()
@@ -122,11 +135,15 @@ class LimitUses:
         self._check_silence()
         self._spent_by, self._heard_s = grant.spent_by, self._loop.time()
         self._received += len(grant.tickets)
+        begun = []
         for ticket in grant.tickets:
             if (use := self._declared.pop(ticket, None)) is None or use.granted.done():
                 self._on_change()
             else:
                 self._begin(use)
+                begun.append(use)
+        if begun and self.settings.rate:
+            self._await_lead(begun, LEAD_TURNS)
 
     def _check_silence(self) -> None:
         if self._declared and self._loop.time() >= self._declared_s + self._silent_s:
@@ -152,34 +169,48 @@ class LimitUses:
         use.granted.set_result(None)
         self._held += 1
         self._spent += use.wanted.cost
-        if use.wanted.cost:
-            patience_s = self._per_s if self._usual_s >= self._per_s else self._usual_s + DELAY_S_MAX
-            use.overdue = self._loop.call_later(patience_s, self._set_expiry, use)
+        use.needs_expiry = bool(use.wanted.cost)
+
+    def _await_lead(self, uses: list[_OwnUse], turns: int) -> None:
+        """Apply rule 4."""
+        if turns:
+            self._loop.call_soon(self._await_lead, uses, turns - 1)
+            return
+        patience_s = self._per_s if self._usual_s >= self._per_s else self._usual_s + DELAY_S_MAX
+        for use in uses:
+            assert use.began_s is not None
+            use.lead_s = self._loop.time() - use.began_s
+            if use.needs_expiry:
+                use.overdue = self._loop.call_later(patience_s, self._set_expiry, use)
 
     def _release(self, use: _OwnUse) -> None:
         assert use.began_s is not None
         self._held -= 1
         self._set_expiry(use)
         self._on_change()
-        self._note_duration(self._loop.time() - use.began_s)
+        self._note_duration(self._loop.time() - use.began_s, use.lead_s)
 
-    def _note_duration(self, took_s: float) -> None:
-        if (now_s := self._loop.time()) >= self._sample_ends_s:
-            self._sample_ends_s = now_s + SAMPLE_S
-            self._shortest_s.append(math.inf)
-        if took_s < self._shortest_s[-1]:
-            self._shortest_s[-1] = took_s
-            if len(self._shortest_s) > SAMPLES_MIN:
-                self._usual_s = min(self._shortest_s)
+    def _note_duration(self, took_s: float, lead_s: float) -> None:
+        samples, lead_s = self._samples, min(lead_s, took_s)
+        if not samples or self._loop.time() >= samples[-1].ends_s:
+            samples.append(_DurationSample(self._loop.time() + SAMPLE_S, math.inf, math.inf))
+        sample = samples[-1]
+        if took_s < sample.took_s or lead_s < sample.lead_s:
+            sample.took_s, sample.lead_s = min(sample.took_s, took_s), min(sample.lead_s, lead_s)
+            # The minima are separate, because one stall after a request has left must not make the service look fast.
+            if len(samples) > SAMPLES_MIN:
+                self._usual_s = min(one.took_s for one in samples) - min(one.lead_s for one in samples)
 
     def _set_expiry(self, use: _OwnUse) -> None:
         """Apply rules 1 and 2."""
-        if use.overdue is None or use.began_s is None:
+        if not use.needs_expiry or use.began_s is None:
             return
-        use.overdue.cancel()
-        use.overdue = None
+        use.needs_expiry = False
+        if use.overdue is not None:
+            use.overdue.cancel()
         took_s, step_s = self._loop.time() - use.began_s, self._per_s / EXPIRIES_PER_PERIOD_MAX
-        delay_s = min(took_s, max(0, took_s - self._usual_s) + self._per_s / MARGINS_PER_PERIOD, DELAY_S_MAX)
+        unusual_s = max(0, took_s - use.lead_s - self._usual_s) + self._per_s / MARGINS_PER_PERIOD
+        delay_s = min(took_s, use.lead_s + min(unusual_s, DELAY_S_MAX))
         at_s = math.ceil((use.began_s + delay_s + self._per_s) / step_s) * step_s
         if at_s not in self._expiring:
             self._loop.call_at(at_s, self._expire, at_s, context=Context())

@@ -25,6 +25,7 @@ class Service:
         self.times_s, self.costs, self.names = [], [], []
         self.active = self.peak = 0
         self.delay_s = lambda: 0
+        self.work_s = ()  # What a request costs its worker in each turn of the event loop, before it leaves.
         request = self.request
 
         @app.actor
@@ -35,6 +36,9 @@ class Service:
 
             async def flood(self, ctx: Context, count: int) -> None:
                 await asyncio.gather(*(ctx.once(f"request {k}", request, ctx.id) for k in range(count)))
+
+            async def burst(self, ctx: Context, count: int) -> None:
+                await asyncio.gather(*(request(ctx.id) for _ in range(count)))
 
             async def nap(self, ctx: Context) -> None:
                 await ctx.once("request", request, ctx.id)
@@ -59,6 +63,9 @@ class Service:
 
     async def request(self, name, cost=1, seconds=0.01):
         async with self.limit(cost=cost):
+            for work_s in self.work_s:
+                asyncio.get_running_loop().clock.now += work_s
+                await asyncio.sleep(0)
             await asyncio.sleep(self.delay_s())
             self.times_s.append(asyncio.get_running_loop().time())
             self.costs.append(cost)
@@ -108,6 +115,20 @@ async def test_bursts_that_are_delayed_as_a_whole_are_not_taken_for_a_slow_servi
     service.delay_s = lambda: 0.3 * (len(service.names) in delayed)
     async with system.working(service.app):
         await system.client.actor(service.Document, "flood").flood.options(timeout_s=None)(delayed.stop + 40)
+    assert service.most_within(1) == 20
+
+
+@pytest.mark.parametrize(("burst_s", "bursts"), [(1.5, 1), (0.3, 6)], ids=["once for long", "usually"])
+@in_system
+async def test_the_delay_of_a_starved_worker_is_not_taken_for_a_slow_service(system, burst_s, bursts):
+    service = Service(rate=20)
+    service.work_s = [burst_s / 20 / 6] * 6
+    async with system.working(service.app):
+        burst = system.client.actor(service.Document, "burst").burst.options(timeout_s=None)
+        calls = asyncio.ensure_future(burst(20 * bursts + 60))
+        await service.has_served(20 * bursts)
+        service.work_s = ()
+        await calls
     assert service.most_within(1) == 20
 
 

@@ -312,7 +312,9 @@ def test_following_from_a_cursor_yields_exactly_the_later_messages(opened, kind,
 def test_a_dataset_after_a_cursor_has_exactly_the_later_messages(opened):
     cursor, unseen = news_after(opened, "dataset cursor")
     command = [sys.executable, "-m", "golden_dataset", json.dumps([session for session, _ in unseen]), cursor]
-    environment = opened.system.environment | {"RAY_USAGE_STATS_ENABLED": "0"}
+    run_file = opened.system.run_file()  # A system in one process is not the user's default system.
+    named = {"TRILOGUE_ADDRESS": ",".join(run_file["addresses"]), "TRILOGUE_TOKEN_FILE": run_file["token_file"]}
+    environment = opened.system.environment | named | {"RAY_USAGE_STATS_ENABLED": "0"}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout.splitlines()[-1])["rows"] == unseen

@@ -88,6 +88,10 @@ def started(release, directory, *other_parts, in_process=False, up=()):
         cleanup.callback(system.end)
         files = golden.unpack(release, system.root, (directory, *other_parts))
         system.data = system.root / directory
+        if directory == "backup" and "earlier_state" in files.features:  # No system starts in a backup with earlier states.
+            system.data = system.root / "restored"
+            done = system.run("restore", str(files.backup))
+            assert done.returncode == 0, done.stdout + done.stderr
         system.environment["PYTHONPATH"] += f"{os.pathsep}{golden.clock(system.root / 'clock')}"
         if in_process:
             cleanup.enter_context(_in_one_process(system))

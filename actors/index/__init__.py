@@ -3,6 +3,8 @@
 entries     the packed location of one record
 recent      the in-memory index of the newest frames
 disk_index  the on-disk (SQLite) index of all older frames
+disk_writer flushes, merges and deletes the on-disk index's segments
+bundles     the on-disk index's rows that hold many small sessions each
 folds       the on-disk index of folds, and the removal of the entries that they cover
 session_folds, fold_search   look up a partition's folds, and build new ones
 filters     in-memory Bloom filters that show which of the newer on-disk segments cannot contain a session

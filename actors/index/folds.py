@@ -1,6 +1,6 @@
 """The on-disk index of folds (``protocol.format.folds``), and the removal of the index entries that they cover.
 
-1. The tables are created with the first fold, and the file then has the next format number.
+1. The tables are created with the first fold, and the file then has at least `FORMAT_WITH_FOLDS`.
 2. Unlike the other tables, these are updated in place. An interrupted flush may leave rows for frames that are not indexed yet.
    Those rows are true, because the frames are committed.
 3. A new fold is *pending* until the compactor has counted the space that it frees. `purge` then deletes the covered entries.
@@ -18,7 +18,7 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.index.entries import FoldEntry
-from trilogue.actors.index.rows import SLICE_ROWS, DiskIndexDamaged, Job, crc_of, insert, transaction
+from trilogue.actors.index.rows import SLICE_ROWS, DiskIndexDamaged, Job, add_tables, crc_of, has_table, insert, transaction
 from trilogue.actors.protocol.format.folds import SenderRange
 from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES
 
@@ -35,7 +35,6 @@ _SCHEMA: Final = (
     "CREATE TABLE fold_remains (partition INTEGER NOT NULL, session TEXT NOT NULL, journal_segment INTEGER NOT NULL,"
     " PRIMARY KEY (partition, session, journal_segment)) STRICT, WITHOUT ROWID",
     "CREATE INDEX remains_by_segment ON fold_remains (journal_segment)",
-    f"PRAGMA user_version = {FORMAT_WITH_FOLDS}",
 )
 _FOLDS: Final = "SELECT session, after_frame, upto_frame, before, frame, start, size, record_crc, crc FROM folds"
 _FOLD_BELOW: Final = (
@@ -72,7 +71,7 @@ class DiskFolds:
 
     def __init__(self, database: sqlite3.Connection) -> None:
         self._database = database
-        self._has_tables = bool(database.execute("SELECT 1 FROM sqlite_master WHERE name = 'folds'").fetchall())
+        self._has_tables = has_table(database, "folds")
         self.partitions: set[int] = set()
         """The partitions that have folds."""
         found = -1
@@ -137,9 +136,7 @@ class DiskFolds:
     def write(self, partition: int, folds: Sequence[tuple[str, FoldEntry]]) -> Job:
         """Add folds, which are in log order for each session."""
         if folds and not self._has_tables:
-            with transaction(self._database):
-                for statement in _SCHEMA:
-                    self._database.execute(statement)
+            add_tables(self._database, _SCHEMA, FORMAT_WITH_FOLDS)
             self._has_tables = True
         rows: list[tuple[Any, ...]] = []
         senders: list[tuple[Any, ...]] = []

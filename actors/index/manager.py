@@ -28,9 +28,11 @@ from time import monotonic
 
 import msgpack
 
-from trilogue.actors.index.disk_index import FILE, DiskIndex, DiskIndexDamaged, DiskIndexWriter, Job, remove
+from trilogue.actors.index.disk_index import FILE, DiskIndex, DiskIndexDamaged, remove
+from trilogue.actors.index.disk_writer import DiskIndexWriter
 from trilogue.actors.index.folds import CountedFold
 from trilogue.actors.index.partition import PartitionIndex, ReadFrame
+from trilogue.actors.index.rows import Job
 from trilogue.actors.protocol.format.watermarks import Watermarks
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.status import IndexStatus

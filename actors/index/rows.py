@@ -47,3 +47,24 @@ def transaction(database: sqlite3.Connection) -> Iterator[None]:
             database.execute("ROLLBACK")
         raise
     database.execute("COMMIT")
+
+
+def has_table(database: sqlite3.Connection, table: str) -> bool:
+    """Return whether the file has this table."""
+    return bool(database.execute("SELECT 1 FROM sqlite_master WHERE name = ?", (table,)).fetchall())
+
+
+def add_tables(database: sqlite3.Connection, schema: Sequence[str], least_format: int) -> None:
+    """Create tables, and raise the file's format, so that a release which does not know them rebuilds the index."""
+    with transaction(database):
+        for statement in schema:
+            database.execute(statement)
+        (found,) = database.execute("PRAGMA user_version").fetchone()
+        database.execute(f"PRAGMA user_version = {max(found, least_format)}")
+
+
+def segments_in(database: sqlite3.Connection, table: str) -> Iterator[int]:
+    """Yield the ids of the segments that have rows in the table."""
+    found = 0
+    while found := database.execute(f"SELECT min(segment) FROM {table} WHERE segment > {found}").fetchone()[0]:
+        yield found

@@ -18,7 +18,8 @@ from simulated.shells.serving import Serving
 from simulated.shells.session import SessionProcess
 from simulated.shells.store import StoreProcess
 from trilogue.actors.index import recent
-from trilogue.actors.index.disk_index import DiskIndexWriter, Segment
+from trilogue.actors.index.disk_index import Segment
+from trilogue.actors.index.disk_writer import DiskIndexWriter
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.protocol.delivery import fan_out as subscriptions

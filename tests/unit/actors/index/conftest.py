@@ -6,7 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from trilogue.actors.index import disk_index
+from trilogue.actors.index import bundles, disk_writer
+from trilogue.actors.index.entries import ENTRY_BYTES
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -16,6 +17,10 @@ def small_segments() -> Iterator[None]:
             "SLICE_ROWS": 2,
             "MERGE_ROWS": 4,
             "PART_ENTRIES": 2,
+            "BUNDLED_BYTES_MAX": 2 * ENTRY_BYTES,
+            "BUNDLE_SESSIONS_MAX": 2,
+            "SLICE_BUNDLES": 2,
         }.items():
-            patch.setattr(disk_index, name, value)
+            patch.setattr(disk_writer, name, value)
+            patch.setattr(bundles, name, value, raising=False)
         yield

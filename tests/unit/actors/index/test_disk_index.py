@@ -12,7 +12,8 @@ import pytest
 
 from indexed_log import FOR_EVER, SENDERS, SMALL, Log
 from trilogue.actors.index import disk_index
-from trilogue.actors.index.disk_index import FILE, DiskIndex, DiskIndexDamaged, DiskIndexWriter, Segment, crc_of
+from trilogue.actors.index.disk_index import FILE, DiskIndex, DiskIndexDamaged, Segment, crc_of
+from trilogue.actors.index.disk_writer import DiskIndexWriter
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.protocol.format.records import RUN, Run, messages_of
 from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery

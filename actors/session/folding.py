@@ -2,9 +2,11 @@
 
 1. In a *sweep*, a store examines all sessions that may have deleted messages, and the writer logs the folds that it returns.
 2. The writer asks again only when those are committed. So each fold continues the session's previous one.
-3. Sweeps take at most 1 / `REST_FACTOR` of the time, apart from the pages that have yielded folds. An unchanged log is swept
-   only every `IDLE_ROUNDS_MAX` rounds, because its keys expire. A log that grows fast is swept without that rest (`hasten`).
+3. Sweeps take at most 1 / `REST_FACTOR` of the time, apart from the pages that have yielded folds. A log that grows fast is
+   swept without that rest (`hasten`).
 4. Nothing is folded while a store of an earlier release is in use, or while the disks are full. Folds would use the reserve.
+5. An unchanged log is swept at intervals that double, up to `IDLE_ROUNDS_MAX` rounds. A store finds a deletion only after it has
+   flushed its index and closed a segment, and keys expire.
 """
 
 from __future__ import annotations
@@ -40,17 +42,19 @@ class Folding:
     async def run(self) -> None:
         """Sweep periodically. Never returns."""
         swept_upto = idle_rounds = 0
+        due_rounds = IDLE_ROUNDS_MAX
         while True:
             await asyncio.sleep(self._partition.limits.retention_look_ms / 1000)
             if self._clock() < self._rests_until_s:
                 continue
             idle_rounds += 1
             committed = self._log.committed
-            if (committed > swept_upto or idle_rounds >= IDLE_ROUNDS_MAX) and not self._log.stores_too_old_for(FOLD):
+            if (committed > swept_upto or idle_rounds >= due_rounds) and not self._log.stores_too_old_for(FOLD):
                 is_whole = self._start is None
                 with contextlib.suppress(Unavailable, Refused):
                     rest_s = REST_FACTOR * await self._sweep()
                     self._rests_until_s = self._clock() + rest_s
+                    due_rounds = 1 if committed > swept_upto else min(2 * due_rounds, IDLE_ROUNDS_MAX)
                     swept_upto = committed if is_whole else swept_upto
                     idle_rounds = 0
 

@@ -7,9 +7,8 @@ are not counted, so that the queues have filled, and retries and timeouts occur.
 A send counts as served when it is acked, and a call when its effect is committed, even if its caller has timed out. The acks,
 the results and the actors' states are verified. The exit code is 1 if a share is below 80 %.
 
-The peak is that of a young system, whose stores have not yet flushed an index to disk. `--control` continues the best closed
-loop instead of the open one. It shows which share the system serves in the same period without an overload. `--age` first runs
-a closed loop for a time, so that the peak includes the flushes too.
+The peak is that of a young system, whose stores have not yet merged their indexes. `--control` continues the best closed loop
+instead of the open one. It shows which share the system serves in the same period without an overload.
 """
 
 from __future__ import annotations
@@ -158,8 +157,6 @@ async def open_loop(load: Sends, rate: float, seconds: float) -> None:
 
 async def measure(system: BareSystem, kind: type[Sends], options: argparse.Namespace, worker: subprocess.Popen[bytes]) -> float:
     load = kind([await system.client(f"sender-{k}").open() for k in range(CLIENTS)])
-    if options.age:
-        await closed_loop(load, max(CALLERS), 0.0, options.age)
     rates = [await closed_loop(load, callers, 1.0, STEP_S) for callers in CALLERS]
     print(f"{kind.__name__}: {', '.join(f'{rate:,.0f}' for rate in rates)} a second with {CALLERS} callers", flush=True)
     if options.control:
@@ -202,7 +199,6 @@ def main() -> bool:
     parser.add_argument("what", nargs="?", choices=("sends", "calls", "worker"), help="by default, sends and calls")
     parser.add_argument("--seconds", type=float, default=30.0, help="for how long the served rate is counted")
     parser.add_argument("--control", action="store_true", help="continue the best closed loop instead of the open one")
-    parser.add_argument("--age", type=float, default=0.0, help="for how many seconds the system is loaded before its peak")
     options = parser.parse_args()
     if options.what == "worker":
         app.run()

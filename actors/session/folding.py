@@ -5,8 +5,8 @@
 3. Sweeps take at most 1 / `REST_FACTOR` of the time, apart from the pages that have yielded folds. A log that grows fast is
    swept without that rest (`hasten`).
 4. Nothing is folded while a store of an earlier release is in use, or while the disks are full. Folds would use the reserve.
-5. An unchanged log is swept at intervals that double, up to `IDLE_ROUNDS_MAX` rounds. A store finds a deletion only after it has
-   flushed its index and closed a segment, and keys expire.
+5. An unchanged log is swept at intervals that double, up to `IDLE_ROUNDS_MAX` rounds. A store finds a deletion only after it
+   has flushed its index and closed a segment, and keys expire.
 """
 
 from __future__ import annotations

@@ -12,6 +12,8 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
@@ -60,7 +62,8 @@ class SmallSession(NamedTuple):
         return part.place(len(part) - 1).last_n
 
 
-class _BundleRow(NamedTuple):
+@dataclass
+class _BundleRow:
     first: str
     last: str
     packed: bytes
@@ -69,7 +72,7 @@ class _BundleRow(NamedTuple):
     def crc(self) -> int:
         return crc32(self.packed, crc32(f"{self.first}\0{self.last}".encode()))
 
-    @property
+    @cached_property
     def sessions(self) -> Bundle:
         found: Bundle = msgpack.unpackb(self.packed, use_list=False)
         return found
@@ -83,23 +86,15 @@ class DiskBundles:
         self._has_table = has_table(database, "bundles")
         self.segments = {*segments_in(database, "bundles")} if self._has_table else set[int]()
         """The segments that may have bundles."""
-        # A look-up asks several questions about one session.
-        self._asked = ""
-        self._answers: dict[int, SmallSession | None] = {}
+        # Each segment's last search: the name, and the first bundle from there on. Listings ask for one name after the other.
+        self._searched: dict[int, tuple[str, _BundleRow | None]] = {}
 
     # ------------------------------------------------------------------ reading
 
     def find(self, segment: int, session: str) -> SmallSession | None:
         """Return the session, if a bundle of the segment has it."""
-        if segment not in self.segments:
-            return None
-        if session != self._asked:
-            self._asked, self._answers = session, {}
-        if segment not in self._answers:
-            row = self._row_with(segment, session)
-            fields = row.sessions.get(session) if row is not None else None
-            self._answers[segment] = SmallSession._make(fields) if fields is not None else None
-        return self._answers[segment]
+        row = self._row_with(segment, session) if segment in self.segments else None
+        return SmallSession._make(row.sessions[session]) if row is not None else None
 
     def between(self, segment: int, low: str, high: str) -> Iterator[Bundle]:
         """Yield, in order, the segment's bundled sessions from the name `low` up to, but excluding, `high`."""
@@ -115,17 +110,26 @@ class DiskBundles:
         return lasts[SLICE_BUNDLES - 1] if len(lasts) >= SLICE_BUNDLES else None
 
     def _first_from(self, segment: int, name: str) -> _BundleRow | None:
-        rows = self._database.execute(_FIRST_FROM, (segment, name)).fetchall() if segment in self.segments else ()
-        for first, last, packed, crc in rows:
+        if segment in self._searched:
+            low, row = self._searched[segment]
+            if low <= name and (row is None or name <= row.last):
+                return row
+        if segment not in self.segments:
+            return None
+        row = None
+        for first, last, packed, crc in self._database.execute(_FIRST_FROM, (segment, name)).fetchall():
             if (row := _BundleRow(first, last, packed)).crc != crc:
                 raise DiskIndexDamaged(f"the bundle that ends with session {last!r} fails its CRC")
-            return row
-        return None
+        if not self._database.in_transaction:  # It could be rolled back.
+            self._searched[segment] = name, row
+        return row
 
     def _row_with(self, segment: int, session: str) -> _BundleRow | None:
-        """Return the bundle that may have the session. A search of its bytes is much cheaper than unpacking them."""
+        """Return the bundle that has the session. A search of its bytes is much cheaper than unpacking them."""
         row = self._first_from(segment, session)
-        return row if row is not None and row.first <= session and session.encode() in row.packed else None
+        if row is None or session < row.first or session.encode() not in row.packed:
+            return None
+        return row if session in row.sessions else None
 
     # ------------------------------------------------------------------ writing
 
@@ -139,17 +143,18 @@ class DiskBundles:
                 add_tables(self._database, _SCHEMA, FORMAT_WITH_BUNDLES)
                 self._has_table = True
             self.segments.add(segment)
-            self._answers = {}
+            self._searched.pop(segment, None)
             self._write("INSERT", segment, rows)
 
     def take(self, segment: int, session: str) -> SmallSession | None:
         """Remove the session from its bundle, and return it. Return None if no bundle of the segment has it."""
-        if (row := self._row_with(segment, session)) is None or session not in (bundle := row.sessions):
+        if (row := self._row_with(segment, session)) is None:
             return None
-        self._answers = {}
+        self._searched.pop(segment, None)
+        bundle = dict(row.sessions)
         taken = SmallSession._make(bundle.pop(session))
         if bundle:
-            self._write("REPLACE", segment, [row._replace(packed=msgpack.packb(bundle))])
+            self._write("REPLACE", segment, [_BundleRow(row.first, row.last, msgpack.packb(bundle))])
         else:
             self._database.execute("DELETE FROM bundles WHERE segment = ? AND last = ?", (segment, row.last))
         return taken
@@ -159,6 +164,7 @@ class DiskBundles:
         while segment in self.segments and self._database.execute(_DELETE_SOME, (segment, SLICE_BUNDLES)).rowcount:
             yield
         self.segments.discard(segment)
+        self._searched.pop(segment, None)
 
     def _write(self, verb: str, segment: int, rows: list[_BundleRow]) -> None:
-        insert(self._database, f"{verb} INTO bundles", [(segment, *row, row.crc) for row in rows])
+        insert(self._database, f"{verb} INTO bundles", [(segment, row.first, row.last, row.packed, row.crc) for row in rows])

@@ -4,6 +4,7 @@ import contextlib
 import sqlite3
 from collections import defaultdict
 from itertools import count
+from unittest import mock
 
 import pytest
 from hypothesis import given
@@ -102,6 +103,23 @@ def test_a_purge_at_any_step_of_a_merge_removes_only_the_folded_sessions():
         if is_over:
             break
     assert steps > 5
+
+
+def test_a_purge_that_fails_on_a_full_disk_hides_no_session(monkeypatch):
+    log, runs = log_of([[(name, SENDERS[0]) for name in NAMES]])
+    flush_each_frame(log, keeper := log.keeper(), merges=False)
+    monkeypatch.setattr(disk_writer, "insert", mock.Mock(side_effect=sqlite3.OperationalError("database or disk is full")))
+    assert not keeper.purge(0, [CountedFold(name, FoldEntry(0, 1, 2, 1, 0, 0, 0), set()) for name in ("aa", "a new one")])
+    assert keeper.disk_index.last_seq([segment.id for segment in keeper.disk_index.segments], "aa") == 1
+    assert_has(keeper.of(0), log, runs)
+
+
+def test_a_listing_reads_each_bundle_once():
+    log, _ = log_of([[(f"{k:03}", SENDERS[0]) for k in range(200)]])
+    flush_each_frame(log, keeper := log.keeper(), merges=False)
+    keeper.disk_index.database.set_trace_callback((statements := []).append)
+    assert len(keeper.of(0).sessions("", 999, lambda _: True)[0]) == 200
+    assert sum("FROM bundles" in statement for statement in statements) <= 200 // bundles.BUNDLE_SESSIONS_MAX + 1
 
 
 def test_bundles_are_read_after_a_restart_and_an_interrupted_merge_leaves_none_behind(tmp_path):

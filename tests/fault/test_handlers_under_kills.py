@@ -129,7 +129,7 @@ async def find_anomalies(system: SupervisedSystem, client: Client, names: list[s
         status = await group_status.status(client, GROUP)
         for parked in status["parked"]:
             # Several of the campaign's kills can hit one event, which is then parked as if it had caused them.
-            assert parked["reason"].endswith("flaky") or "workers have died" in parked["reason"], parked["reason"]
+            assert parked["reason"].endswith("flaky") or parked["reason"].startswith("4 workers have died"), parked["reason"]
             await operator_commands.order(client, GROUP, parked["session"], "retry")
         if status["behind"]["messages"] and clock() < deadline:
             continue

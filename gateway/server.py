@@ -32,6 +32,7 @@ from trilogue.actors.net.addresses import join_address
 from trilogue.actors.protocol.errors import InvalidSettings, LaunchError, ProtocolError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.runtime.forks import keep_from_children
+from trilogue.actors.runtime.linux import TCP_USER_TIMEOUT
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.gateway.https import Certificate, TlsLayer
 from trilogue.gateway.responses import WRITE_NOW, problem
@@ -59,7 +60,7 @@ def bind(host: str, port: int) -> socket.socket:
     # Connections inherit this. Unlike uvloop, asyncio does not set it for this socket, and a body would wait 40 ms for an ack.
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     if sys.platform == "linux":  # Disconnect a peer that accepts no bytes for `http_idle_ms`.
-        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, DEFAULT_LIMITS.http_idle_ms)
+        listener.setsockopt(socket.IPPROTO_TCP, TCP_USER_TIMEOUT, DEFAULT_LIMITS.http_idle_ms)
     return listener
 
 

@@ -22,6 +22,7 @@ from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.wire_messages import GOODBYE
 from trilogue.actors.protocol.limits import MIB, Limits
 from trilogue.actors.runtime.forks import keep_from_children
+from trilogue.actors.runtime.linux import TCP_USER_TIMEOUT
 
 WRITE_BUFFER_BYTES_HIGH: Final = 4 * MIB
 TLS_PREAMBLE: Final = pack([GOODBYE, TLS_ONLY])
@@ -125,4 +126,4 @@ def _enable_keepalive(raw: socket.socket, silent_ms: int) -> None:
     raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, max(1, silent_ms // 2000))
     raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
-    raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, silent_ms)
+    raw.setsockopt(socket.IPPROTO_TCP, TCP_USER_TIMEOUT, silent_ms)

@@ -6,6 +6,8 @@ import threading
 import time
 from collections.abc import Callable
 
+from trilogue.actors.runtime.linux import CLOCK_BOOTTIME
+
 
 class _ThreadClock(threading.local):
     now_us: Callable[[], int] | None = None
@@ -26,4 +28,4 @@ def wall_us() -> int:
 
 def boot_us() -> int:
     """Return the machine's uptime in µs, including time spent suspended. It never jumps."""
-    return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1000 if _thread.now_us is None else _thread.now_us()
+    return time.clock_gettime_ns(CLOCK_BOOTTIME) // 1000 if _thread.now_us is None else _thread.now_us()

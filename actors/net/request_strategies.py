@@ -22,6 +22,14 @@ def _wait_s(attempt: int) -> float:
     return reconnect_after_s(attempt, random.random())
 
 
+def next_batch_items(answered_items: int) -> int:
+    """Return how many items to request after a store has answered so many within its time slice.
+
+    A store parses the whole request. If each repeated all that remain, a slower store would need more work for each item.
+    """
+    return max(1, 2 * answered_items)
+
+
 async def retry_until(
     deadline: float,
     once: Callable[[], Awaitable[Answer]],

@@ -24,7 +24,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from trilogue.actors.net.request_strategies import retry_until
+from trilogue.actors.net.request_strategies import next_batch_items, retry_until
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey
 from trilogue.actors.protocol.format.records import Properties
@@ -95,14 +95,16 @@ class Lookups:
     async def _ask_for_all(self, upto: int, asked: list[SessionStateQuery]) -> dict[str, StoredSessionState]:
         """Return the states of these sessions. The result is partial if the stores stop responding."""
         found: dict[str, StoredSessionState] = {}
+        batch = asked
         with contextlib.suppress(Unavailable):
-            while asked:
-                _, covered, states, _ = await self._ask_until_indexed(upto, asked)
+            while batch:
+                _, covered, states, _ = await self._ask_until_indexed(upto, batch)
                 if covered > self._log.committed:
                     _end(covered)
-                require(covered >= upto and 0 < len(states) <= len(asked), "a store returns the requested states")
+                require(covered >= upto and 0 < len(states) <= len(batch), "a store returns the requested states")
                 found.update(zip((one.session for one in asked), states, strict=False))
                 asked = asked[len(states) :]
+                batch = asked[: next_batch_items(len(states))]
         return found
 
     async def _ask_until_indexed(self, upto: int, asked: list[SessionStateQuery]) -> _States:

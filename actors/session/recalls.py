@@ -14,6 +14,7 @@ from itertools import islice
 from typing import Any, Final, cast
 
 from trilogue.actors.net.connection import Connection
+from trilogue.actors.net.request_strategies import next_batch_items
 from trilogue.actors.protocol.format.records import Numbered, Run
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
 from trilogue.actors.protocol.sequencing.sequencer_events import AckedEffect, Effect, RecalledEvent, Retry, Source
@@ -54,7 +55,7 @@ class Recalls:
         while waiting and not asker.closed:
             wanted = [(one.session, one.sender_id, one.first_n, one.last_n) for one in self._next(waiting, count)]
             found = await self._partition.originals(asker, wanted)
-            count = READ_RETRIES_MAX if found else 1
+            count = min(next_batch_items(len(found)), READ_RETRIES_MAX)
             effects = [] if found else self._resolve_first(asker, None)
             for records in found:
                 effects += self._resolve_first(asker, records)

@@ -30,7 +30,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from trilogue.actors.net.connection import Refused
-from trilogue.actors.net.request_strategies import first_response, retry_until
+from trilogue.actors.net.request_strategies import first_response, next_batch_items, retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.records import Run, part_of, unpack_record, unpack_runs
 from trilogue.actors.protocol.format.wire_messages import Code, HistoryRange, MessageType, error_of, is_final
@@ -433,7 +433,8 @@ class BulkReader:
                 windows, response = pending.popleft()
                 taken, rest = plan.match(windows, await response)
                 if rest:
-                    pending.appendleft((rest, _ask(stores, rest)))
+                    begun = len(windows) - len(rest) + 1
+                    pending.appendleft((rest, _ask(stores, rest[: next_batch_items(begun)])))
                 ahead = PAGES_AHEAD  # The message size is now known, so read ahead.
                 if taken:
                     yield taken

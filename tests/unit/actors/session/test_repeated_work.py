@@ -22,6 +22,7 @@ from trilogue.actors.protocol.errors import Corrupt, Unavailable
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.sequencing.uncached_names import UncachedNames
 from trilogue.actors.replication import replicated_log
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.session import actor as session_actor
@@ -32,7 +33,9 @@ from trilogue.actors.session.recalls import Recalls
 from trilogue.actors.session.signs_of_life import SignsOfLife
 from trilogue.actors.store import actor as store_actor
 from trilogue.actors.store.reader import StoreReader
+from trilogue.client.client import parts_of
 from trilogue.client.outbox.partition_flow import PartitionFlow
+from trilogue.client.reading.bulk import SeqRange, each
 from trilogue.cluster.locate import ask
 from trilogue.durable.workers.read_only_calls import ReadOnlyServer
 
@@ -46,14 +49,16 @@ class Stores:
 
     def __init__(self, patch):
         self.asked = Counter()
+        self.items = Counter()  # The total length of the lists that end the requests.
         self.reads = Counter()  # Only those that were performed.
         self.delay_s = lambda store: 0.0
         reading, respond_later = StoreReader.reading, store_actor.respond_later
         turns = self.turns = defaultdict(asyncio.Lock)
 
-        def counted(store, kind, *rest):
+        def counted(store, kind, arguments, *rest):
             self.asked[kind] += 1
-            read = reading(store, kind, *rest)
+            self.items[kind] += len(arguments[-1]) if isinstance(arguments[-1], list) else 0
+            read = reading(store, kind, arguments, *rest)
             return lambda: self.reads.update([kind]) or read()
 
         def delayed(connection, request, work):
@@ -117,6 +122,20 @@ async def test_a_retry_that_already_waits_for_its_original_is_not_read_again(sys
     acks, refusals = await sender.submit(RUNS, RUNS, RUNS, [[SESSIONS[0], SENDER, 1, [1], [b"other"]]])
     assert len(acks) == len(RUNS)
     assert [refusal[4] for refusal in refusals] == [Code.CONFLICTING_RETRY]
+
+
+@pytest.mark.parametrize("kind", [MessageType.STATES, MessageType.RECALLS, MessageType.RECORDS], ids=lambda kind: kind.name)
+@in_system
+async def test_a_store_that_has_time_for_one_session_per_request_is_not_asked_for_all_others_each_time(system, stores, kind):
+    with mock.patch("trilogue.actors.store.reader.STATES_SLICE_S", 0.0), mock.patch.object(UncachedNames, "excludes") as is_new:
+        is_new.return_value = False
+        sender = await Sender().open(system)
+        acks, _ = await sender.submit(RUNS)
+        bulk = parts_of(system.client).tables
+        pages = bulk.runs(bulk.stores_of(0), each(SeqRange(session, 0, 1) for session in SESSIONS))
+        assert [run.session async for page in pages for run in page] == SESSIONS
+    assert acks == [[session, SENDER, 1, 1, 1, True] for session in SESSIONS]
+    assert len(SESSIONS) - 1 <= stores.items[kind] <= 6 * len(SESSIONS)
 
 
 @in_system

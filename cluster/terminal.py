@@ -14,6 +14,7 @@ import contextlib
 import io
 import json
 import os
+import re
 import shlex
 import signal
 import sys
@@ -28,6 +29,8 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
 INTERRUPTED: Final = 130
 Result = TypeVar("Result")
+_RAY_PROCESS: Final = re.compile(r"\(pid=\d+, ip=(?P<host>[^,)]+).*\)$", re.MULTILINE)
+_TRACEBACK_FRAME: Final = re.compile(r'^  File ".*\n(?:  .*\n)*', re.MULTILINE)
 Progress = Callable[[str], None]
 """A callback that shows the user the command's current step."""
 
@@ -90,8 +93,15 @@ def size(count: int | None) -> str:
 
 
 def one_line(error: BaseException) -> str:
-    """Return the error's text as one line of at most 300 characters."""
-    return " ".join(str(error).split())[:300] or type(error).__name__
+    """Return the error's text as one line of at most 300 characters.
+
+    Ray puts a remote traceback before the cause, which would be cut off. Of such a text, only the machine and the cause remain.
+    """
+    text = str(error)
+    if processes := [*_RAY_PROCESS.finditer(text)]:
+        innermost = processes[-1]
+        text = f"on {innermost['host']}: {_TRACEBACK_FRAME.split(text[innermost.end() :])[-1]}"
+    return " ".join(text.split())[:300] or type(error).__name__
 
 
 def duration(seconds: float) -> str:

@@ -6,8 +6,9 @@ import sys
 
 PROGRAM = """
 import os, socket, sys, time
-user_timeout = socket.TCP_USER_TIMEOUT
-del os.memfd_create, os.O_TMPFILE, socket.TCP_USER_TIMEOUT, time.CLOCK_BOOTTIME
+user_timeout = vars(socket).pop("TCP_USER_TIMEOUT", 18)
+for module, name in (os, "memfd_create"), (os, "O_TMPFILE"), (time, "CLOCK_BOOTTIME"):
+    vars(module).pop(name, None)
 from trilogue import SyncClient, launch
 from trilogue.gateway.server import bind
 with bind("127.0.0.1", 0) as listener:

@@ -31,6 +31,7 @@ from local_system.waiting import eventually
 PROGRAM = re.search(r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs/jobs.md").read_text(), re.DOTALL)[1]
 RATE, CONCURRENCY = 500, 64
 PATIENCE_S = 900
+TICK_S = 0.05
 
 
 class Service:
@@ -38,6 +39,7 @@ class Service:
 
     def __init__(self):
         self.times_s, self.requests = [], []
+        self.longest_stall_s = 0.0  # Requests bunch during a stall, and a limit allows only for one second of that.
         self._port = unused_port()
         self.url = f"http://127.0.0.1:{self._port}/"
 
@@ -47,7 +49,13 @@ class Service:
         self.requests.append((number, request.headers["Idempotency-Key"]))
         return web.Response(text=f"topic {number % 4}")
 
+    def _tick(self, due_s):
+        now_s = time.monotonic()
+        self.longest_stall_s = max(self.longest_stall_s, now_s - due_s)
+        asyncio.get_running_loop().call_later(TICK_S, self._tick, now_s + TICK_S)
+
     async def _start(self):
+        self._tick(time.monotonic())
         await (runner := web.ServerRunner(web.Server(self._serve))).setup()
         await web.TCPSite(runner, "127.0.0.1", self._port, backlog=1024).start()
         return runner
@@ -124,7 +132,8 @@ def run_job(system, folder, documents, rate=RATE, faults=()):
     assert Counter(number for number, _ in {*service.requests}) == dict.fromkeys(range(documents), 1)
     repeated = len(service.requests) - documents
     assert faults or not repeated
-    assert rate is None or service.most_in_a_second <= rate, service.most_in_a_second
+    report = f"{service.most_in_a_second} in a second; the service itself stalled for up to {service.longest_stall_s:.2f} s"
+    assert rate is None or service.most_in_a_second <= rate, report
     served_per_s = documents / (service.times_s[-1] - service.times_s[0])
     return Figures(round(documents / took_s), round(served_per_s), round(used_s, 1), service.most_in_a_second, repeated)
 

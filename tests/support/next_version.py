@@ -60,9 +60,11 @@ CHANGES = (
 
 def install_today(directory: Path) -> None:
     """Install the current version into `directory`, replacing its contents."""
-    releases.uninstall(directory)
+    staged = directory / "staged"  # A process that starts meanwhile must not import from, or write to, half a copy.
     # The bytecode stays valid, because the copy keeps the files' times. Another process may be writing a temporary file of it.
-    shutil.copytree(Path(trilogue.__file__).parent, directory / "trilogue", ignore=shutil.ignore_patterns("*.pyc.*"))
+    shutil.copytree(Path(trilogue.__file__).parent, staged, ignore=shutil.ignore_patterns("*.pyc.*"))
+    releases.uninstall(directory)
+    staged.rename(directory / "trilogue")
 
 
 def install(directory: Path, *, alone: bool = False) -> Path:

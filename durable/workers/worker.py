@@ -473,7 +473,7 @@ class _PartitionWorker:
                 self._now().consume_feed(above, upto, None)
             else:
                 dispatcher.consume_feed(above, upto, chain.from_iterable(map(unpack_items, pages)), bool(pages))
-                self._context.run(self._run_effects)
+                await asyncio.sleep(0)  # The effects are scheduled. In this task, an inline handler could cancel it.
                 # Send the queued writes now, so that the stores process them while the worker handles other partitions.
                 if not self._access.writes.send(self._access.log):
                     await asyncio.sleep(0)  # Let async handlers commit before the next poll for messages.

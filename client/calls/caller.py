@@ -6,6 +6,7 @@
 3. On a new connection, the client lists the acked calls that it still waits for (AWAIT). It also lists each call once when that
    has waited for `REMIND_S`. It repeats the whole list only if the SessionActor has dropped a wait, or is too old to say so.
 4. A timeout or a cancellation only ends the wait. The call is still stored and run.
+5. Until such a call is acked, a repeat with its key and body takes over its message, so that repeats add no load.
 """
 
 from __future__ import annotations
@@ -384,6 +385,9 @@ class Caller:
                 HeadedBody(body.body, marked(body.headers)) if isinstance(body, HeadedBody) else HeadedBody(body, marked(b""))
             )
         wait = _Wait(self, group, session, timeout_s, waits)
+        if key is not None and (queue := self._outbox.find_queue(session, sender)) and queue.take_over(key, body, wait):
+            wait.queue = queue
+            return wait
         wait.queue = self._outbox.enqueue(session, body, sender, wait, time_ns() // 1000, key, True)
         return wait
 

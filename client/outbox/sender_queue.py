@@ -20,6 +20,7 @@ from trilogue.client.outbox.submit_pacing import Pacer
 
 MESSAGE_OVERHEAD_BYTES = 16
 RUN_OVERHEAD_BYTES = 48
+SEARCHED_MESSAGES_MAX = 256
 
 GIVEN_UP_BEFORE = GivenUp("a previous process gave up this message and already reported it", False)
 """The entry in `refusals` for a number that the outbox file records as given up."""
@@ -186,6 +187,18 @@ class SenderQueue:
     def next_n(self) -> int:
         """The number that the next enqueued message gets."""
         return self.first_n + len(self.bodies)
+
+    def take_over(self, key: str, body: Content, waiter: Waiter) -> bool:
+        """Give `waiter` a recent message with this key and body, for which nobody waits. Return False if there is none."""
+        if self.refusals or self.early or self.conflicted or self.stopped is not None:
+            return False
+        for at in range(len(self.bodies))[-SEARCHED_MESSAGES_MAX:]:
+            if self.keys.get(self.first_n + self.shift + at) == key and self.bodies[at] == body:
+                former = self.futures[at]
+                if type(former) is type(waiter) and former is not None and former.done():
+                    self.futures[at] = waiter
+                    return True
+        return False
 
     def submittable_upto(self) -> int:
         """Return the index below which messages may be submitted now. A run ends before a given-up number."""

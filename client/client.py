@@ -34,7 +34,7 @@ from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client import ownership, tracing
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import ActorId
-from trilogue.client.calls.references import ActorRef
+from trilogue.client.calls.references import ActorRef, new_reference
 from trilogue.client.commits.forgetting import forget
 from trilogue.client.commits.stored_calls import CommittedCalls
 from trilogue.client.connection.discovery import find
@@ -359,7 +359,7 @@ class Client:
         An actor exists from its first call, and a reference costs nothing. Raises `UsageError` if `cls` is not decorated with
         `App.actor`, and `InvalidSession` for an invalid id.
         """
-        return ActorRef(lambda: parts_of(self).caller, cls, id)
+        return new_reference(lambda: parts_of(self).caller, cls, id)
 
     # ------------------------------------------------------------------ reading
 

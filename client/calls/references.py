@@ -6,7 +6,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, overload
+from functools import lru_cache
+from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar, overload
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.call_messages import ActorId, session_of
@@ -19,6 +20,7 @@ A = TypeVar("A")
 C = TypeVar("C", bound=OneWaySender)  # Matches a `Context` parameter, which callers do not pass.
 P = ParamSpec("P")
 R = TypeVar("R")
+CACHED_CLASSES_MAX: Final = 4_096
 
 
 class _UnknownMethod(UsageError, AttributeError):
@@ -77,6 +79,25 @@ class ActorRef(_Reference, Generic[A]):
     def __getitem__(self, method: Any) -> ActorMethod[..., Any]:
         """Return a method with its signature: ``await account[Account.deposit](amount)``."""
         return self.__getattr__(self._interface.method(method).name)
+
+
+def new_reference(caller: Callable[[], Caller], cls: type[A], actor_id: ActorId) -> ActorRef[A]:
+    """Return a reference whose methods are properties. Python creates an exception each time that it needs `__getattr__`."""
+    interface = interface_of(cls)
+    reference = object.__new__(_reference_class(interface))
+    reference._caller = caller
+    reference._interface = interface
+    reference._session = session_of(interface.name, actor_id)
+    return reference
+
+
+@lru_cache(CACHED_CLASSES_MAX)
+def _reference_class(interface: ActorInterface) -> type[ActorRef[Any]]:
+    def property_of(method: MethodInterface) -> property:
+        return property(lambda self: ActorMethod(self._caller, interface.group, self._session, method))
+
+    properties = {name: property_of(method) for name, method in interface.methods.items()}
+    return type(ActorRef.__name__, (ActorRef,), {"__slots__": (), **properties})
 
 
 class SyncActorRef(_Reference, Generic[A]):

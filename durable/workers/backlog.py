@@ -11,14 +11,15 @@ A worker reads its feed much faster than it runs handlers. So it reads ahead, an
    waits while `STARTING_SESSIONS_MAX` sessions are starting, or while it has its share of `calls_at_once_max`. It also leaves
    room in the checkpoint, so that alarms keep firing. A party also waits while too many of its sessions do (``waits``),
    or while `LIMITED_SESSIONS_MAX` of them wait for named limits: more would only take memory and time from the running ones.
-4. A session that begins gets all its queued runs, whoever sent them.
+4. A session that begins gets all its queued runs, whoever sent them. So a sender's queue lists a session only once, and
+   under overload each turn handles more messages, instead of the queue growing.
 5. If memory is full, the runs of senders with long queues are refused. They are read from a store later. Runs from a store have
    memory of their own, so they advance however many new runs arrive.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Hashable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -39,7 +40,7 @@ PROMPT_SESSIONS_MAX: Final = 8
 STARTING_SESSIONS_MAX: Final = 256
 LIMITED_SESSIONS_MAX: Final = 256
 SHORT_QUEUE_RUNS_MAX: Final = 64
-QUEUED_RUN_OVERHEAD_BYTES: Final = 300
+TURN_OVERHEAD_BYTES: Final = 400
 QUEUE_OVERHEAD_BYTES: Final = 1_200
 _AWAITED: Final = pack(CALL)
 
@@ -145,14 +146,15 @@ class Backlog:
     @property
     def oldest_frame(self) -> int | None:
         """A frame that precedes all queued runs, or None if there are none."""
-        heads = (queue[0] for party in self._waiting for queue in party.queues.values())
-        return min((above for _, _, above in heads), default=None)
+        heads = (next(iter(queue.values())) for party in self._waiting for queue in party.queues.values())
+        return min((above for above, _ in heads), default=None)
 
     def add(self, party: PartyQueues, run: Run, headers: Sequence[bytes], arrival: Arrival, *, may_refuse: bool) -> bool:
         """Queue a run. Return False if it is refused (rule 5)."""
-        queue = party.queues.get(run.sender_id)
+        session, queue = run.session, party.queues.get(run.sender_id)
+        above, runs = (queue and queue.get(session)) or (arrival.above, 0)
         if may_refuse and self.is_full:
-            is_long = queue is not None and len(queue) >= SHORT_QUEUE_RUNS_MAX
+            is_long = queue is not None and len(queue) * (runs or 1) >= SHORT_QUEUE_RUNS_MAX
             is_crowded = queue is None and len(party.queues) >= SHORT_QUEUE_RUNS_MAX
             if self._new_bytes > self._bytes_max * (1 if is_long else 1.5 if is_crowded else 2):
                 self.release(party)
@@ -160,13 +162,13 @@ class Backlog:
         if arrival.is_old:
             run, headers = run._replace(bodies=[b""] * len(run.bodies)), ()
         packed = pack((run, headers, arrival))
-        self.queued.setdefault(run.session, bytearray()).extend(packed)
-        size = len(packed) + len(run.session) + QUEUED_RUN_OVERHEAD_BYTES
+        self.queued.setdefault(session, bytearray()).extend(packed)
+        size = len(packed) if runs else len(packed) + len(session) + TURN_OVERHEAD_BYTES
         if queue is None:
-            queue = party.queues[run.sender_id] = deque()
+            queue = party.queues[run.sender_id] = OrderedDict()
             self._waiting[party] = None
-            self._count(party, QUEUE_OVERHEAD_BYTES)
-        queue.append((run.session, size, arrival.above))
+            size += QUEUE_OVERHEAD_BYTES
+        queue[session] = above, runs + 1
         self._count(party, size)
         return True
 
@@ -176,7 +178,8 @@ class Backlog:
         The session is no longer in `queued` if it has begun for another reason (rule 4).
         """
         sender_id, queue = next(iter(party.queues.items()))
-        session, size, _ = queue.popleft()
+        session, _ = queue.popitem(last=False)
+        size = len(session) + TURN_OVERHEAD_BYTES
         if queue:
             party.queues.move_to_end(sender_id)
         else:
@@ -198,8 +201,12 @@ class Backlog:
         """Remove a queued session, and yield its runs with their headers."""
         unpacker = msgpack.Unpacker(max_buffer_size=0, read_size=len(packed := self.queued.pop(session)))
         unpacker.feed(packed)
-        for run, headers, arrival in unpacker:
-            yield tuple.__new__(Run, run), headers, tuple.__new__(Arrival, arrival)
+        end = 0
+        for run, headers, fields in unpacker:
+            arrival = tuple.__new__(Arrival, fields)
+            start, end = end, unpacker.tell()
+            self._count(arrival, start - end)
+            yield tuple.__new__(Run, run), headers, arrival
 
     def clear(self) -> None:
         """Drop all queued runs."""
@@ -210,8 +217,8 @@ class Backlog:
         self.queued.clear()
         self._new_bytes = self._old_bytes = 0
 
-    def _count(self, party: PartyQueues, size_bytes: int) -> None:
-        if party.is_old:
+    def _count(self, source: PartyQueues | Arrival, size_bytes: int) -> None:
+        if source.is_old:
             self._old_bytes += size_bytes
         else:
             self._new_bytes += size_bytes

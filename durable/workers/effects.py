@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -108,8 +108,8 @@ class PartyQueues:
         self.is_old = is_old
         self.active = 0
         self.limited: dict[HandledSession, int] = {}  # Its active sessions that wait for named limits, and for how many uses.
-        # By sender, in the order of their turns: (session, size in bytes, `Arrival.above`) for each run.
-        self.queues: OrderedDict[str, deque[tuple[str, int, int]]] = OrderedDict()
+        # By sender, in the order of their turns: {session: (`Arrival.above` of its first run, its number of runs)}.
+        self.queues: OrderedDict[str, OrderedDict[str, tuple[int, int]]] = OrderedDict()
 
 
 class ForeignClaims(NamedTuple):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Coroutine
 from datetime import datetime
 from typing import Any, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast
@@ -76,7 +75,8 @@ class ActorMethod(Generic[P, R]):
             timeout_s: How long to wait, or None for no limit. The default is 60 s.
         """
         self._use()
-        changed = copy.copy(self)
+        changed = object.__new__(type(self))  # This is much faster than `copy.copy`.
+        changed.__dict__.update(self.__dict__)
         if key is not _UNCHANGED:
             changed._key = None if key is None else check_key(key)
         if timeout_s is not _UNCHANGED:

@@ -41,13 +41,18 @@ _NESTED: Final[list[tuple[int, Any]]] = [
 def pack_commit(commit: HandlerCommit) -> bytes:
     """Serialize a commit. Its record logs must be up to date (`LogsWrite`)."""
     if not commit.sends and commit.parked is None and commit[COMMON_FIELDS:] == RARE_DEFAULTS:
-        short: bytes = pack(commit[:COMMON_FIELDS])  # Every release gives missing fields their defaults.
-        return short
+        return pack_common(commit)
     if commit.sends or commit.parked is not None:
         commit = _with_grant_numbers(commit, +1)
     if commit.logs is not None or commit.signals or commit.suspension is not None:
         commit = _guarded(commit)
     body: bytes = pack(commit[:_STORED_FIELDS])
+    return body
+
+
+def pack_common(commit: HandlerCommit) -> bytes:
+    """Serialize a commit that is not parked, and has no sends and no rare field. Missing fields get their defaults."""
+    body: bytes = pack(commit[:COMMON_FIELDS])
     return body
 
 

@@ -9,11 +9,21 @@ from __future__ import annotations
 import decimal
 from contextvars import Context, copy_context
 
+_probe = Context()
+_probe.run(decimal.getcontext)
+_ARITHMETIC = next(iter(_probe), None)  # The variable of `decimal`. A build of Python can use thread-local storage instead.
+
 
 def isolate(arithmetic: decimal.Context) -> Context:
     """Begin an event, and return its variables. It gets a copy of `arithmetic`, because programs change that in place."""
     decimal.setcontext(arithmetic.copy())
     return copy_context()
+
+
+def isolate_arithmetic() -> None:
+    """Give the current variables their own `decimal` context. If they have none, `decimal` creates one on first use."""
+    if _ARITHMETIC is None or _ARITHMETIC.get(None) is not None:
+        decimal.setcontext(decimal.getcontext().copy())
 
 
 def have_changed(variables: Context) -> bool:

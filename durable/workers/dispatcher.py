@@ -62,7 +62,7 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, RunOutcome
 from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
 from trilogue.client.commits.chunked_log import MANIFEST
-from trilogue.client.commits.commit_codec import commit_of, pack_commit
+from trilogue.client.commits.commit_codec import commit_of, pack_commit, pack_common
 from trilogue.client.commits.commits import AT_ONCE, SIGNALLED, SPAN_US, Claim, GroupSessionNames, HandlerCommit, Parked, pack
 from trilogue.client.commits.record_logs import LogsWrite, unread_log, without_records
 from trilogue.client.commits.signals import Timeouts, remaining
@@ -274,7 +274,7 @@ class Dispatcher:
             touched[handled] = None
             self._give(handled, run, headers, arrival)
         for handled in touched:
-            self._advance(handled)
+            self._begin(handled)
         return is_whole
 
     def _give(self, handled: HandledSession, run: Run, headers: Sequence[bytes], arrival: Arrival) -> None:
@@ -299,7 +299,7 @@ class Dispatcher:
                 handler = self._handler_for(session)
                 assert handler is not None
                 backlog.begin(handled := self._wake(session, handler), party)
-                self._advance(handled)
+                self._begin(handled)
             else:
                 backlog.release(party)
 
@@ -407,6 +407,21 @@ class Dispatcher:
             elif commit is None or not is_own or not self._begin_next(handled, commit):
                 self._make_idle(handled)
                 return
+
+    def _begin(self, handled: HandledSession) -> None:
+        """Like `_advance`, after new messages. A session that was idle after a plain commit can only have to handle them."""
+        commit, runs = handled.commit, handled.waiting
+        is_plain = commit is handled.plain_commit and handled.phase is READY and not self._is_careful
+        if not (is_plain and commit and runs and runs[0].first_seq - 1 == commit.cursor >= handled.claims.singly_upto):
+            self._advance(handled)
+            return
+        state, machine = commit.state, CallMachine()
+        splits, may_log = self.states.splits(state), self._may_log_records()
+        handled.has_had_call = True
+        handled.enter(RUNNING)
+        handled.machine, handled.called_us = machine, self.now_us
+        call = handled, commit, "", runs[:], machine, _ON_DEMAND, 0, state, splits, (), may_log
+        self.effects.append(_new(CallHandlerEffect, call))
 
     def _block(self, handled: HandledSession, phase: Phase, effect: Effect) -> None:
         handled.enter(phase)
@@ -517,6 +532,7 @@ class Dispatcher:
         """
         handled.unblock(Phase.LOADING)
         before = handled.commit
+        handled.plain_commit = None
         handled.number = number
         handled.commit_bytes = len(body or b"")
         commit = _NO_COMMIT if body is None else commit_of(body).renamed(self._names)
@@ -774,15 +790,24 @@ class Dispatcher:
             if handled.party is not None:
                 self.backlog.starting.add(handled)
         if result is not None:
+            if handled.phase is READY and not handled.delay_ms and self._commit_if_plain(handled, result):
+                return
             handled.results.append(result)
         self._advance(handled)
 
+    def _commit_if_plain(self, handled: HandledSession, result: CallResult) -> bool:
+        """Write the commit of a call that has only changed a small state and returned. Return False for any other call."""
+        last = handled.commit
+        if last is None or handled.stored is not None or (plain := plain_commit_after(last, result, handled)) is None:
+            return False
+        handled.tries, handled.timed_out = 0, _NO_TIMEOUTS
+        handled.plain_commit = plain
+        handled.enter(COMMITTING)
+        self.effects.append(_new(WriteCommitEffect, (handled, handled.number + 1, pack_common(plain), plain, None)))
+        return True
+
     def _take_result(self, handled: HandledSession, result: CallResult) -> None:
         last = handled.commit
-        if last is not None and handled.stored is None and (plain := plain_commit_after(last, result, handled)) is not None:
-            handled.tries, handled.timed_out = 0, _NO_TIMEOUTS
-            self._write_commit(handled, plain, None)
-            return
         cursor, sends, waiter = result.cursor, result.sends, result.waiter
         if last is not None and last.cancelled and has_run_cancelled(last, result):
             last = handled.commit = None
@@ -909,6 +934,7 @@ class Dispatcher:
         self._write_commit(handled, commit, waiter)
 
     def _write_commit(self, handled: HandledSession, commit: HandlerCommit, waiter: CommitWaiter | None) -> None:
+        handled.plain_commit = None
         handled.enter(COMMITTING)
         self.effects.append(_new(WriteCommitEffect, (handled, handled.number + 1, pack_commit(commit), commit, waiter)))
 
@@ -960,6 +986,10 @@ class Dispatcher:
             handled.commit_bytes, handled.is_new = len(body), False
             if waiter is not None:
                 self.effects.append(ResumeCallEffect(waiter, True))
+            is_done = commit is handled.plain_commit and handled.head == commit.cursor
+            if is_done and not (handled.unsent or handled.delay_ms or handled.is_stale):
+                self._make_idle(handled)
+                return
         else:
             self._supersede(handled, commit, waiter)
         self._advance(handled)

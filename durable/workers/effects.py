@@ -139,6 +139,7 @@ class HandledSession:
     commit: HandlerCommit | None = None  # Message `number` of session `name`, or None if it is not loaded.
     number: int = 0
     commit_bytes: int = 0
+    plain_commit: HandlerCommit | None = None  # The last one written, if it is from `plain_commit_after`. It needs no checks.
     # While the session is busy: the state of a commit that has a manifest, and that of the commit being written.
     stored: StoredState | None = None
     next_stored: StoredState | None = None

@@ -61,7 +61,9 @@ def plain_commit_after(last: HandlerCommit, result: CallResult, handled: Handled
 
     Most calls do, and comparing whole ranges of fields is much faster than testing each.
     """
-    if result[_RESULT_FIELDS:] != RESULT_DEFAULTS or last[COMMON_FIELDS:] != RARE_DEFAULTS or last.parked is not None:
+    if result[_RESULT_FIELDS:] != RESULT_DEFAULTS:
+        return None
+    if last is not handled.plain_commit and (last[COMMON_FIELDS:] != RARE_DEFAULTS or last.parked is not None):
         return None
     cursor, state, timers, steps, steps_timer, sends, new_results = result[:_RESULT_FIELDS]
     if type(timers) is not dict or timers or steps or steps_timer or sends or not new_results:

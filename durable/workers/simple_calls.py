@@ -6,14 +6,13 @@ its commit is large, a `HandlerCall` concludes it. The rules of ``handler_call``
 
 from __future__ import annotations
 
-import decimal
-
 from trilogue.actors.protocol.ids import has_epochs
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import CALL, unpack_call
 from trilogue.durable.states import StateCodec
 from trilogue.durable.workers.call_tasks import CallHost
+from trilogue.durable.workers.call_variables import isolate_arithmetic
 from trilogue.durable.workers.effects import RESULT_DEFAULTS, CallHandlerEffect, CallResult
 
 _new = tuple.__new__
@@ -35,7 +34,7 @@ def run_if_simple(effect: CallHandlerEffect, host: CallHost) -> CallResult | Non
         return None
     codec, is_loaded = StateCodec(handled.handler.state, host.warn, effect.splits), False
     try:
-        decimal.setcontext(decimal.getcontext().copy())  # See ``call_variables``.
+        isolate_arithmetic()
         actor = codec.load(commit.state if effect.state is None else effect.state)
         is_loaded = True
         outcome = runner.run_simple(actor, method, call)

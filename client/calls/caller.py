@@ -129,7 +129,7 @@ class Caller:
         self._outbox = outbox
         self._sender = sender
         self._groups: dict[str, str] = {}  # {actor class: group}, as declared to the SessionActors.
-        self._waits: set[_Wait] = set()
+        self._waits: dict[_Wait, None] = {}  # Scanning in the order of allocation is faster than scanning a set.
         self._expected: dict[tuple[str, int], list[_Wait]] = {}  # The acked calls, by (session, seq).
         self._outdated: set[PartitionLink] = set()  # Links that were opened to a SessionActor that is too old for calls.
         # The calls for the next AWAIT. A SessionActor needs one lookup for all calls to an actor that arrive together.
@@ -392,7 +392,7 @@ class Caller:
         return wait
 
     async def _wait(self, wait: _Wait) -> Any:
-        self._waits.add(wait)
+        self._waits[wait] = None
         if (due_s := wait.began_s + (wait.timeout_s if wait.timeout_s < REMIND_S else REMIND_S)) < self._sweep_at_s:
             self._sweep_at_s = due_s
             self._timer.at(due_s)
@@ -405,7 +405,7 @@ class Caller:
                     del self._expected[wait.session, wait.seq]
             raise
         finally:
-            self._waits.remove(wait)
+            del self._waits[wait]
 
     def _sweep(self) -> None:
         """Fail the waits that have timed out, and repeat AWAIT (rule 3). One shared timer is cheaper than one per call."""
@@ -416,7 +416,8 @@ class Caller:
         next_s = self._reminded_s + REMIND_S if self._waits else math.inf
         for wait in self._waits:
             if (due_s := wait.began_s + wait.timeout_s) > now_s:
-                next_s = min(next_s, due_s)
+                if due_s < next_s:
+                    next_s = due_s
             elif not wait.done():
                 wait.set_exception(self._timeout(wait))
         self._sweep_at_s = max(next_s, now_s + max(SWEEP_GAP_S, SCAN_GAP_S_EACH * len(self._waits)))

@@ -338,6 +338,7 @@ class PartitionFlow:
         next_due = inf
         is_limited = False
         still: list[SenderQueue] = []
+        patient_at = inf  # The time of a submission that is not due. Thousands of queues can share it.
         acks = [*self._acks]
         patience_s = self.response_time.patience_s(0.0)
         for queue in self._watched:
@@ -347,6 +348,9 @@ class PartitionFlow:
             still.append(queue)
             if self._resubmits_at > now and not queue.held:
                 is_limited = True
+                continue
+            is_first_try = not (queue.tries or queue.held)
+            if is_first_try and queue.tried_at == patient_at:
                 continue
             wait_s = max(retry_after_s(queue.tries, self.jitter), patience_s)
             due = queue.tried_at + wait_s
@@ -365,6 +369,8 @@ class PartitionFlow:
                 self._rewind(queue, queue.first_n)
                 self.ready(queue, first=True)
                 due = now + retry_after_s(queue.tries, self.jitter)
+            elif is_first_try:
+                patient_at = queue.tried_at
             if due < next_due:
                 next_due = due
         self._watched = still

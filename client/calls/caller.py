@@ -308,7 +308,7 @@ class Caller:
                 if outcome is not None:
                     wait.future.set_result(outcome)
                 else:
-                    why = "it was one-way, was skipped or does not exist, or its result has expired or was forgotten"
+                    why = "it was one-way, was skipped or trimmed or does not exist, or its result has expired or was forgotten"
                     wait.future.set_exception(NoResult(f"call {seq} to {session!r} has no result: {why}"))
                 if wait.queue is not None and (flow := wait.queue.flow) is not None:
                     flow.pacer.got_result(wait.round, has_waiting=bool(flow.waiting))
@@ -385,11 +385,23 @@ class Caller:
                 HeadedBody(body.body, marked(body.headers)) if isinstance(body, HeadedBody) else HeadedBody(body, marked(b""))
             )
         wait = _Wait(self, group, session, timeout_s, waits)
-        if key is not None and (queue := self._outbox.find_queue(session, sender)) and queue.take_over(key, body, wait):
-            wait.queue = queue
+        if key is not None and waits and self._takes_over(wait, sender, key, body):
             return wait
         wait.queue = self._outbox.enqueue(session, body, sender, wait, time_ns() // 1000, key, True)
         return wait
+
+    def _takes_over(self, wait: _Wait, sender: str | None, key: str, body: Content) -> bool:
+        """Apply rule 5, and return whether there was such a call."""
+        queue = self._outbox.find_queue(wait.session, sender)
+        if queue is None or queue.first_n + queue.shift >= queue.abandoned_below:
+            return False
+        for at in queue.positions_of(key, body):
+            former = queue.futures[at]
+            if isinstance(former, _Wait) and former.wants_outcome and former.group == wait.group and former.done():
+                queue.futures[at] = wait
+                wait.queue = queue
+                return True
+        return False
 
     async def _wait(self, wait: _Wait) -> Any:
         self._waits[wait] = None
@@ -399,6 +411,8 @@ class Caller:
         try:
             return await wait.future
         except BaseException:
+            if not wait.seq and wait.queue is not None:
+                wait.queue.abandoned_below = wait.queue.next_n + wait.queue.shift
             if wait in (others := self._expected.get((wait.session, wait.seq), [])):
                 others.remove(wait)
                 if not others:
@@ -431,7 +445,7 @@ class Caller:
             why = "its SessionActor is too old for calls, so upgrade trilogue there" if link in self._outdated else ADVICE
             return CallTimeout(f"{text}: {why}", wait.seq)
         text = f"a call to {wait.session!r} was not acked within {wait.timeout_s:g} s, and may still run"
-        return CallTimeout(f"{text}: {self._links.trouble or 'repeat a call only with the same key'}")
+        return CallTimeout(f"{text}: {self._links.trouble or 'repeat a call only with the same key, and a longer timeout'}")
 
     def _remind(self, links: list[PartitionLink], began_before_s: float) -> None:
         calls = {link.log: list[Any]() for link in links}

@@ -99,6 +99,7 @@ class SenderQueue:
     """
 
     __slots__ = (
+        "abandoned_below",
         "back_to",
         "batches",
         "bodies",
@@ -162,6 +163,7 @@ class SenderQueue:
         self.back_to = 0  # The message number that resending last restarted from, or 0 after progress.
         self.tried_at = 0.0
         self.tries = 0
+        self.abandoned_below = 0  # No unacked call has lost its caller from this `n + shift` on.
         self.conflicted = False
         self.stopped: TrilogueError | None = None
         self.refusals: dict[int, TrilogueError] = {}  # Given-up numbers, with the errors for their waiters.
@@ -188,17 +190,12 @@ class SenderQueue:
         """The number that the next enqueued message gets."""
         return self.first_n + len(self.bodies)
 
-    def take_over(self, key: str, body: Content, waiter: Waiter) -> bool:
-        """Give `waiter` a recent message with this key and body, for which nobody waits. Return False if there is none."""
+    def positions_of(self, key: str, content: Content) -> list[int]:
+        """Return the indexes of the recent messages with this key and body. There are none while any message is refused."""
         if self.refusals or self.early or self.conflicted or self.stopped is not None:
-            return False
-        for at in range(len(self.bodies))[-SEARCHED_MESSAGES_MAX:]:
-            if self.keys.get(self.first_n + self.shift + at) == key and self.bodies[at] == body:
-                former = self.futures[at]
-                if type(former) is type(waiter) and former is not None and former.done():
-                    self.futures[at] = waiter
-                    return True
-        return False
+            return []
+        first, recent = self.first_n + self.shift, range(len(self.bodies))[-SEARCHED_MESSAGES_MAX:]
+        return [at for at in recent if self.keys.get(first + at) == key and _body_of(self.bodies[at]) == _body_of(content)]
 
     def submittable_upto(self) -> int:
         """Return the index below which messages may be submitted now. A run ends before a given-up number."""
@@ -337,3 +334,7 @@ class SenderQueue:
                 break
             del self.flushes[0]
             flush.passed()
+
+
+def _body_of(content: Content) -> bytes:
+    return content if isinstance(content, bytes) else content.body

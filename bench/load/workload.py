@@ -180,7 +180,7 @@ def _parsed(line: str, where: str) -> Line:
     except ValidationError as error:
         first = error.errors(include_url=False)[0]
         named = "".join(f"{name!r}: " for name in first["loc"])
-        raise UsageError(f"{where}: {named}{first['msg']}") from None
+        raise UsageError(f"{where}: {named}{first['msg'].removeprefix('Value error, ')}") from None
 
 
 def conversation_workload(lines: Sequence[Line], prefix: str = "") -> Workload:

@@ -95,6 +95,7 @@ from trilogue.durable.workers.effects import (
     SignalCallEffect,
     TrimLogsEffect,
     TrimSessionEffect,
+    WarnEffect,
     WriteCheckpointEffect,
     WriteChunksEffect,
     WriteCommitEffect,
@@ -577,6 +578,9 @@ class Dispatcher:
             self._read_after(handled, effect.upto)
         elif handled.is_new:
             handled.commit = starting_after(last_gone, commit)
+            if handled.handler.runner is not None and not handled.number and last_gone > max(commit.cursor, deleted_upto):
+                text = f"the calls to {handled.session!r} up to seq {last_gone} were trimmed before they ran"
+                self.effects.append(WarnEffect("trimmed calls", f"{text}: keep them longer, or add workers"))
         elif last_gone > commit.cursor and (kept := kept_message(commit)) is not None:
             handled.waiting, handled.waiting_bytes = [], 0
             run = Run(RUN, handled.session, kept.sender_id, 0, commit.cursor + 1, kept.stored_at_us, [], [kept.body])

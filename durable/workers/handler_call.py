@@ -373,7 +373,7 @@ class HandlerCall:
         size, sends = state_bytes + other_bytes, len(self._done_sends) + len(self.sends)
         is_full = 2 * size > limits.commit_bytes_max or 2 * sends > limits.commit_sends_max
         if is_full:
-            self._check_room(size, sends)
+            self._check_room(size, state_bytes, sends)
             if 2 * state_bytes > limits.commit_bytes_max:
                 self._warn_of_size(state)
         return is_full
@@ -626,11 +626,13 @@ class HandlerCall:
                 yield EventWithHeaders.of(fields, packed) if packed else _new(Event, fields)
                 seq += 1
 
-    def _check_room(self, size_bytes: int, sends: int) -> None:
+    def _check_room(self, size_bytes: int, state_bytes: int, sends: int) -> None:
         limits = self.limits
         if size_bytes > limits.commit_bytes_max and sends <= limits.commit_sends_max:
             text = f"state, timers, steps, sends and results take {size_bytes:,} bytes"
             advice = f"{self._advice_on_size}, and keep other large things in a session, or elsewhere"
+            if size_bytes - state_bytes > limits.commit_bytes_max:
+                advice = "keep large values in a session or elsewhere, and return or send only a reference"
             if sends > 1 and 2 * sum(map(bytes_of_send, self.sends)) > size_bytes:
                 advice = "send less in one event, or await the calls with asyncio.gather, which sends them in turns"
             raise MessageTooLarge(f"{text}, but a commit holds {limits.commit_bytes_max:,}: {advice}")

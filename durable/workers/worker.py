@@ -864,7 +864,7 @@ class _PartitionWorker:
         self._finished.append((handled, result))
         if (took_s := self._loop.time() - began_s) > self.limits.feed_tick_ms / 1000:
             text = f"the handler of session {effect.handled.session!r} has blocked its worker for {took_s:.1f} s"
-            self.warn("slow", f"{text}: make the handler async, and do slow work in ctx.once")
+            self.warn("slow", f"{text}: unless the machine is overloaded, make the handler async, and do slow work in ctx.once")
 
     def _plain_call_spawned(self, task: asyncio.Task[Any], module: str) -> bool:
         if self._plain_handled is not None:

@@ -242,3 +242,18 @@ def test_the_queued_runs_stay_within_their_memory(senders: int) -> None:
         run = Run(RUN, f"s{k}", f"alice/{k % senders:032x}", 1, 1, 0, [0], [bytes(KIB)])
         accepted += backlog.add(backlog.party_of(run, handler, is_old=False), run, (), arrival, may_refuse=True)
     assert 100 < accepted < 512
+
+
+def test_a_worker_that_serves_several_runs_in_a_turn_keeps_up_with_them():
+    backlog, [handler] = Backlog(Limits(busy_bytes_max=MIB)), recording([]).group.handlers
+    served = Counter()
+    for k in range(20_000):
+        run = Run(RUN, f"s{k % 100}", f"alice/{0:032x}", 1, k // 100 + 1, 0, [0], [b""])
+        party = backlog.party_of(run, handler, is_old=False)
+        assert backlog.add(party, run, (), Arrival(k, is_old=False, is_unseen=True), may_refuse=True)
+        if k % 5 == 4:
+            for taken, _, _ in backlog.take(backlog.pop(party)):
+                served[taken.session] += 1
+                assert taken.first_seq == served[taken.session]
+    assert served.total() > 19_000
+    assert backlog.oldest_frame > 19_000

@@ -3,7 +3,10 @@
 import asyncio
 from dataclasses import dataclass
 
+import pytest
+
 from in_process_system import in_system
+from trilogue.client import CallFailed
 from trilogue.cluster import App
 
 app = App("inline")
@@ -20,8 +23,28 @@ class Canceller:
         self.calls += 1
         return self.calls
 
+    def zeros(self, count: int) -> bytes:
+        return bytes(count)
+
 
 @in_system
 async def test_a_method_that_cancels_the_current_task_does_not_stop_its_worker(system):
     async with system.working(app):
         assert [await system.client.actor(Canceller, "a").cancel() for _ in range(5)] == [1, 2, 3, 4, 5]
+
+
+@in_system
+async def test_a_result_that_is_too_large_gets_no_advice_about_the_state(system):
+    async with system.working(app):
+        with pytest.raises(CallFailed, match="return or send only a reference"):
+            await system.client.actor(Canceller, "a").zeros(20_000_000)
+
+
+@in_system
+async def test_a_worker_warns_if_the_first_calls_of_an_actor_were_trimmed(system, caplog):
+    actor = system.client.actor(Canceller, "a")
+    await actor.cancel.send()
+    await system.client.trim("Canceller/a", before=2)
+    async with system.working(app):
+        assert await actor.cancel() == 1
+    assert "'Canceller/a' up to seq 1 were trimmed before they ran" in caplog.text

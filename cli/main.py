@@ -145,4 +145,5 @@ def _print_usage_error(error: Exception) -> int:
     hint = f"; see `{context.command_path} --help`" if context is not None else ""
     if type(error).__name__ == "NoSuchOption" and context is not None and context.command.name == "send":
         hint = f"; put -- before a text that starts with a dash{hint}"
-    return _print_error(f"{message().rstrip('.')}{hint}", int(getattr(error, "exit_code", USAGE_ERROR)))
+    text = message().replace(": Value error, ", ": ", 1).rstrip(".")  # Newer versions of Typer pass on pydantic's prefix.
+    return _print_error(f"{text}{hint}", int(getattr(error, "exit_code", USAGE_ERROR)))

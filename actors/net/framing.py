@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+import threading
 from bisect import bisect_left
 from collections.abc import Callable
 from functools import cache
@@ -38,6 +39,23 @@ def pack(message: list[Any]) -> bytes:
     """Serialize a message as a wire frame, which `Connection.send_packed` can send to several peers."""
     payload = pack_item(message)
     return pack_prefix(MARK, len(payload), crc32(payload)) + payload
+
+
+class _Buffer(threading.local):
+    def __init__(self) -> None:
+        self.packer = msgpack.Packer(use_bin_type=True, autoreset=False)
+
+
+_buffer = _Buffer()
+
+
+def pack_large(message: list[Any]) -> bytes:
+    """Like `pack`, with one copy less. After two large copies, `malloc` returns their pages, and the next ones fault again."""
+    packer = _buffer.packer
+    packer.reset()
+    packer.pack(message)
+    with packer.getbuffer() as payload:
+        return b"".join((pack_prefix(MARK, len(payload), crc32(payload)), payload))
 
 
 def pack_items(*items: bytes) -> bytes:

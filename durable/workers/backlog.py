@@ -11,7 +11,7 @@ A worker reads its feed much faster than it runs handlers. So it reads ahead, an
    waits while `STARTING_SESSIONS_MAX` sessions are starting, or while it has its share of `calls_at_once_max`. It also leaves
    room in the checkpoint, so that alarms keep firing. A party also waits while too many of its sessions do (``waits``),
    or while `LIMITED_SESSIONS_MAX` of them wait for named limits: more would only take memory and time from the running ones.
-4. A session that begins gets all its queued runs, whoever sent them. So a sender's queue lists a session only once, and
+4. A session that begins gets all its queued runs, from every sender. So a sender's queue lists a session only once, and
    under overload each turn handles more messages, instead of the queue growing.
 5. If memory is full, the runs of senders with long queues are refused. They are read from a store later. Runs from a store have
    memory of their own, so they advance however many new runs arrive.

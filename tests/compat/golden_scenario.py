@@ -7,9 +7,10 @@ acks, never by reading the data back. Where `expected.json` has no record of a f
 import json
 import os
 import socket
+import sqlite3
 import subprocess
 import sys
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from itertools import islice
 from pathlib import Path
 
@@ -31,7 +32,9 @@ HAS_ACTORS = hasattr(SyncClient, "actor")
 HAS_CHANGE_LOGS = "DurableList" in trilogue.client.__all__
 HAS_LONG_CALLS = hasattr(getattr(trilogue.cluster, "Context", None), "receive")
 HAS_LIMITS = HAS_HANDLERS and hasattr(trilogue.cluster.App, "limit")
+HAS_BUNDLES = (Path(trilogue.client.__file__).parents[1] / "actors/index/bundles.py").exists()
 FOLDED_WRITES = 2_000
+SMALL_SESSIONS = 120
 
 
 class Scenario:
@@ -75,6 +78,22 @@ class Scenario:
             self.send(f"room-{k}", b"first in room %d" % k)
         self.send("payments", b"10 EUR", "till", key="payment-1")
         self.send("payments", b"20 EUR", "till", key="Überweisung 2")
+
+    def bundles(self):
+        """The index keeps sessions with one sender and few messages in shared rows. These fill several in each partition."""
+        for k in range(SMALL_SESSIONS):
+            for n in range(1, 2 + k % 4):
+                body = b"entry %d of %d" % (n, k)
+                self.note(f"small-{k}", self.client.write(f"small-{k}", body, sender="ann", n=n).seq, "ann", body)
+
+    def until_bundled(self):
+        def has_bundles(path):
+            with closing(sqlite3.connect(f"{path.as_uri()}?mode=ro", uri=True)) as index:
+                has_table = index.execute("SELECT 1 FROM sqlite_master WHERE name = 'bundles'").fetchall()
+                return has_table and index.execute("SELECT 1 FROM bundles WHERE last LIKE 'small-%'").fetchall()
+
+        paths = [*self.root.glob("data/store-*/index.db")]
+        eventually(lambda: len([*filter(has_bundles, paths)]) >= 3, DEADLINE_S, "three stores have bundles")
 
     def folded_writes(self):
         """Two senders alternate. The records of their trimmed messages are folded once their segment is closed."""
@@ -354,6 +373,8 @@ def store(root):
             scenario.messages()
             if HAS_ACTORS:
                 scenario.add("headers", "batches")
+            if HAS_BUNDLES:
+                scenario.add("bundles")
             if HAS_LONG_CALLS:
                 scenario.add("folded_writes")
             scenario.compacted_segment()
@@ -372,6 +393,8 @@ def store(root):
                 scenario.add("repeated_backup", "travels")
             if HAS_LIMITS:
                 scenario.add("earlier_state", "payments")
+            if HAS_BUNDLES:
+                scenario.until_bundled()
             if HAS_HANDLERS:
                 scenario.add("backup")
     finally:

@@ -82,7 +82,7 @@ def main():
         shutil.copytree(packed, target)
     finally:
         shutil.rmtree(scratch)
-    print(f"Wrote {target}. Commit it: `make test` opens it from now on.")
+    print(f"Wrote {target}. Commit it: the gate opens it from now on.")
     write_storages(commit)
 
 

@@ -240,6 +240,13 @@ def test_folded_numbers_stay_taken_and_continue_with_the_next_one(opened):
     assert opened.client.write("folded", b"today", sender="odd", n=1001).seq == 2002
 
 
+@stored("bundles")
+def test_bundled_sessions_are_listed_and_continue_with_the_next_number(opened):
+    assert {one.session for one in opened.client.sessions("small-*", limit=1000)} == {f"small-{k}" for k in range(120)}
+    assert opened.client.write("small-7", b"entry 4 of 7", sender="ann", n=4).duplicate
+    assert opened.client.write("small-7", b"today", sender="ann", n=5).seq == 5
+
+
 @stored("headers")
 def test_headers_are_kept_in_the_log_and_in_the_export(opened):
     sent = opened.files.facts["headers"]

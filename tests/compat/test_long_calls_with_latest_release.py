@@ -44,8 +44,9 @@ with SyncClient(connect_timeout_s=300) as client:
 
 
 @pytest.mark.guarantee("G20")
-def test_waiting_and_stopped_calls_survive_a_rollback_and_the_next_deploy(tmp_path, monkeypatch):
-    released = releases.install(releases.LATEST, tmp_path / "code")
+@pytest.mark.parametrize("release", [releases.V0_4, releases.LATEST])
+def test_waiting_and_stopped_calls_survive_a_rollback_and_the_next_deploy(release, tmp_path, monkeypatch):
+    released = releases.install(release, tmp_path / "code")
     with BareSystem(tmp_path, stores=1, sessions=1, record=NEW._replace(copies=1, min_copies=1)) as system:
         system.start("store-1", "session-0")
         system.take("session-0")

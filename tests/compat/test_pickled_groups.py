@@ -14,6 +14,7 @@ import pytest
 import releases
 from local_system.system import COMMAND_TIMEOUT_S
 
+RELEASES = (releases.V0_3, releases.V0_4, releases.LATEST)
 DIRECTIONS = pytest.mark.parametrize("is_upgrade", [True, False], ids=["from the release", "to the release"])
 SHOP = {
     "result": "Basket/ann paid 1.10",
@@ -27,7 +28,7 @@ LONG_CALL = {"events": ["waiting"], "refund": "refunded 2", "tool": "UsageError"
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory):
-    return {one: releases.install(one, tmp_path_factory.mktemp("released")) for one in (releases.V0_3, releases.LATEST)}
+    return {one: releases.install(one, tmp_path_factory.mktemp("released")) for one in RELEASES}
 
 
 def run(code, *arguments):
@@ -43,7 +44,7 @@ def run(code, *arguments):
 
 
 @DIRECTIONS
-@pytest.mark.parametrize("release", [releases.V0_3, releases.LATEST])
+@pytest.mark.parametrize("release", RELEASES)
 def test_a_pickled_group_with_actor_classes_runs_in_the_other_release(installed, release, tmp_path, is_upgrade):
     writer, reader = (installed[release], None) if is_upgrade else (None, installed[release])
     has_long_calls = release != releases.V0_3
@@ -52,9 +53,10 @@ def test_a_pickled_group_with_actor_classes_runs_in_the_other_release(installed,
 
 
 @DIRECTIONS
-def test_each_public_name_in_a_pickle_is_the_same_name_in_the_other_release(installed, tmp_path, is_upgrade):
+@pytest.mark.parametrize("release", [releases.V0_4, releases.LATEST])
+def test_each_public_name_in_a_pickle_is_the_same_name_in_the_other_release(installed, release, tmp_path, is_upgrade):
     """A pickle names a class or a function by the module that defines it, however the user's program has imported it."""
-    writer, reader = (installed[releases.LATEST], None) if is_upgrade else (None, installed[releases.LATEST])
+    writer, reader = (installed[release], None) if is_upgrade else (None, installed[release])
     run(writer, "dump-names", tmp_path / "names")
     report = run(reader, "use-names", tmp_path / "names")
     assert report["wrong"] == {}

@@ -18,9 +18,11 @@ V0_3 = "59baefb"
 """The commit that wrote the golden files of version 0.3.0."""
 V0_4 = "3c221a7"
 """Version 0.4.0. Its ancestor f3e58c6, which has the same stored formats, wrote the golden files in `golden.FOLDER`."""
-V0_5 = "a61e637"
-"""The commit that wrote the golden files of version 0.5.0."""
-LATEST = V0_4
+V0_5_WITHOUT_BUNDLES = "a61e637"
+"""An ancestor of version 0.5.0 with index format 9, which has golden files of its own."""
+V0_5 = "da7c7e2"
+"""Version 0.5.0, with index format 10."""
+LATEST = V0_5
 """The newest release before the current code, from which the upgrade tests start."""
 PROGRAMS = {
     FIRST: ("golden_scenario", "make_eventful_stores"),
@@ -63,7 +65,7 @@ PROGRAMS = {
 
 `tests/compat/test_release_programs.py` checks this, because an editable install supplies current modules that a release lacks.
 """
-PROGRAMS[V0_5] = (*PROGRAMS[V0_4], "golden_payments")
+PROGRAMS[V0_5] = PROGRAMS[V0_5_WITHOUT_BUNDLES] = (*PROGRAMS[V0_4], "golden_payments")
 
 
 def git(*arguments: str) -> bytes:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import Counter
 from dataclasses import dataclass
 from types import SimpleNamespace
@@ -15,6 +16,7 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.session.router import MessageRouter
 from trilogue.client import Limits
 from trilogue.client.client import parts_of
+from trilogue.client.commits.commits import SPAN_US
 from trilogue.client.commits.partition_io import all_partitions
 from trilogue.cluster import App, Context, RetryPolicy, retried
 from trilogue.durable.management import group_status
@@ -178,6 +180,10 @@ async def test_a_wait_that_the_session_actor_had_no_room_for_still_ends(system, 
 
 @pytest.fixture
 def requests(monkeypatch):
+    """Count the requests by type. Workers write a checkpoint at the end of each span, so the wall clock begins a new one."""
+    real_ns = time.time_ns
+    behind_ns = real_ns() % (1000 * SPAN_US)
+    monkeypatch.setattr(time, "time_ns", lambda: real_ns() - behind_ns)
     counts, route = Counter(), MessageRouter.route
 
     def counting(self, connection, message):

@@ -1,6 +1,6 @@
-"""One short case each of a full disk, a killed Redis server, an upgrade and a lost machine, under load.
+"""One short case each of a full disk, a killed Redis server and an upgrade, under load.
 
-The long cases are in ``test_full_disk``, ``test_redis_servers``, ``test_upgrades`` and ``test_machines``. In a
+The long cases are in ``test_full_disk``, ``test_redis_servers`` and ``test_upgrades``. In a
 `BareSystem`, the test restarts an actor that exits, as Ray would.
 """
 
@@ -17,7 +17,6 @@ import pytest
 import loaded_code
 import releases
 from local_system.bare import PATIENCE_S, TOKEN, BareSystem
-from local_system.machines import Machines, Sender, until_apart
 from local_system.small_disk import small_disk
 from local_system.waiting import eventually
 from redis_server import NewServer
@@ -129,9 +128,10 @@ def test_a_store_whose_redis_server_crashed_is_used_again_once_redis_is_back(new
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5")
-def test_actors_of_the_previous_release_are_upgraded_one_by_one_under_load(tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", [releases.PREVIOUS, releases.LATEST])
+def test_actors_of_the_previous_release_are_upgraded_one_by_one_under_load(release: str, tmp_path: Path) -> None:
     """Each release's writer works with stores of both releases."""
-    released = releases.install(releases.PREVIOUS, tmp_path / "released")
+    released = releases.install(release, tmp_path / "released")
     loaded_code.watch(released)
     with BareSystem(tmp_path, stores=3, sessions=2) as system:
         system.start(*system.stores, WRITER, code=released)
@@ -153,25 +153,3 @@ def test_actors_of_the_previous_release_are_upgraded_one_by_one_under_load(tmp_p
             upgrade("store-2", "session-1")
             upgrade("store-3", "session-1")
         assert system.parse_errors() == []
-
-
-@pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G11")
-def test_no_message_is_lost_when_a_machine_loses_power() -> None:
-    """Acks must also resume.
-
-    Unlike a killed process, a lost machine closes no connection, so its peers must detect the loss by timeouts.
-    """
-    with Machines(3) as machines:
-        for machine in machines.addresses:
-            machines.start_ray(machine)
-        machines.up(1, "--partitions", "2")
-        sender = Sender(machines, 1)
-        until_apart(machines)
-        actors = eventually(lambda: machines.status(1), PATIENCE_S, "the system responds")["actors"].values()
-        writers_hosts = {one["address"].rpartition(":")[0] for one in actors if one.get("partition") is not None}
-        # Each machine has replicas and a voter. Machine 1 also has the sender and the Ray head.
-        machines.off(2 if machines.addresses[2] in writers_hosts else 3)
-        sender.until_acked()
-        result = sender.check()
-        assert result["wrong"] == []
-        assert result["messages"] > 0

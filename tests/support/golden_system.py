@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
+from functools import cached_property
 
 import golden
 from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
@@ -18,6 +19,17 @@ with launch(in_process=True, data=sys.argv[1], timeout_s=float(sys.argv[2])):
     print("up", flush=True)
     sys.stdin.read()
 """
+COMMANDS = """
+import contextlib, io, json, sys
+from trilogue.cli.main import run
+
+for line in sys.stdin:
+    out, err = (io.TextIOWrapper(io.BytesIO(), "utf-8", write_through=True) for _ in range(2))
+    with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
+        code = run(json.loads(line))
+    print(json.dumps([code, out.buffer.getvalue().decode(), err.buffer.getvalue().decode()]), flush=True)
+"""
+"""Runs all commands of a system in one process, because most of a command's time goes to its imports."""
 
 
 class Opened:
@@ -33,15 +45,27 @@ class Opened:
         address = ",".join(self.system.run_file()["addresses"])
         return SyncClient(sender, address=address, token=token, connect_timeout_s=COMMAND_TIMEOUT_S, **options)
 
+    @cached_property
+    def _commands(self):
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+        process = subprocess.Popen([sys.executable, "-c", COMMANDS], env=self.system.environment, **pipes)
+        self._cleanup.callback(self._cleanup.enter_context(process).kill)
+        return process
+
+    def _run(self, *arguments):
+        words = [*map(str, arguments), "--data", str(self.system.data)]
+        print(json.dumps(words), file=self._commands.stdin, flush=True)
+        return subprocess.CompletedProcess(words, *json.loads(self._commands.stdout.readline()))
+
     def command(self, *arguments):
         """Run a `trilogue` command that must succeed, and return its output."""
-        done = self.system.run(*map(str, arguments))
+        done = self._run(*arguments)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
     def report(self, *arguments):
         """Run a `trilogue` command with `--json`, and return its report whatever the exit code."""
-        done = self.system.run(*map(str, arguments), "--json")
+        done = self._run(*arguments, "--json")
         assert done.stdout, done.stderr
         return json.loads(done.stdout)
 

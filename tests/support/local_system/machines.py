@@ -28,7 +28,7 @@ SCRIPT = Path(__file__).parents[1] / "machines.sh"
 RAY_PORT = 6379
 RAY_TRIES = 5
 COPIES = 3
-POLL_S = 5.0
+POLL_S = 2.0
 REDIS_PORT = 6390
 JOBS_PORT = 8265
 OBJECT_STORE_BYTES = 78_643_200
@@ -51,6 +51,7 @@ class Machines:
     def __init__(self, count: int, redis: Path | None = None, *, jobs: bool = False) -> None:
         need_namespaces()
         self.count, self._redis, self._jobs = count, redis, jobs
+        self._next_poll_s = 0.0
         self.root = directory_on_disk("m-")
         self.data = self.root / "disk" / "data"  # The same path on each machine, backed by a different disk.
         self.addresses = {k: f"10.99.0.{k}" for k in range(1, count + 1)}
@@ -237,8 +238,10 @@ class Machines:
 
     def status(self, machine: int) -> dict[str, Any]:
         """Return the output of `trilogue status` on a machine, or an empty dict if the system does not respond."""
-        time.sleep(POLL_S)  # Each poll starts a process, so polling without a pause would use a whole core.
+        # Each poll starts a process, so polling without a pause would use a whole core.
+        time.sleep(max(0.0, self._next_poll_s - time.monotonic()))
         done = self.run(machine, "-m", "trilogue.cluster", "status", "--json", "--data", str(self.data))
+        self._next_poll_s = time.monotonic() + POLL_S
         return dict(json.loads(done.stdout)) if done.stdout.startswith("{") else {}
 
 

@@ -17,6 +17,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -191,7 +192,7 @@ class LocalSystem:
     def sessions_of(self, partition: int, count: int) -> list[str]:
         """Return `count` session names that map to this partition."""
         names = (f"room-{k}" for k in range(1_000_000))
-        return [name for name in names if partition_of(name, self.partitions) == partition][:count] if count else []
+        return [*islice((name for name in names if partition_of(name, self.partitions) == partition), count)]
 
     def processes(self) -> list[psutil.Process]:
         """Return all processes in the POSIX sessions that `up` started for this system."""

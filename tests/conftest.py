@@ -16,8 +16,9 @@ from typing import Any, NoReturn
 import pytest
 from hypothesis import HealthCheck, settings
 
-from gate import is_in_gate
+from fixed_list import is_fixed
 from guarantees import GUARANTEES
+from parts import PARTS, may_have_tests, part_of
 from ray_home import quiet_home
 from redis_server import new_server, redis_binary  # noqa: F401  (fixtures for all test levels)
 from selection import is_selected
@@ -32,13 +33,15 @@ settings.register_profile(
 settings.register_profile("trilogue", settings.get_profile("full"), max_examples=CI_EXAMPLES)
 settings.load_profile("trilogue")
 
-WITHOUT_RAY = [Path(__file__).parent / level for level in ("unit", "model", "simulation")]
+TESTS = Path(__file__).parent
+WITHOUT_RAY = [TESTS / level for level in ("unit", "model", "simulation")]
 WHERE = "Ray is not allowed on this test level: move the test to tests/integration (see tests/README.md)"
 
 SLOWEST_GROUPS = [
-    "compat/test_golden", "fault/test_kills", "e2e/test_cli", "e2e/test_page", "e2e/test_console",
-    "e2e/test_gateway", "integration/test_folding", "e2e/test_readme", "e2e/test_guarded_system", "integration/test_backups",
-    "integration/test_agents", "fault/test_one_copy_under_kills", "fault/test_long_campaigns", "ray",
+    "compat/test_golden", "e2e/test_tutorial", "fault/test_kills", "e2e/test_cli", "e2e/test_readme", "e2e/test_guarded_system",
+    "fault/test_gateway_under_kills", "e2e/test_page", "e2e/test_console", "e2e/test_gateway", "fault/test_batch_job",
+    "integration/test_folding", "compat/test_golden_division", "integration/test_backups", "integration/test_agents",
+    "fault/test_one_copy_under_kills", "fault/test_long_campaigns", "ray",
 ]  # fmt: skip
 """With `--dist loadgroup`, these start first, so that no process is left with a slow group at the end.
 
@@ -50,6 +53,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--guarantee", action="append", choices=GUARANTEES, help="run only the tests of this guarantee; may be repeated"
     )
+    parser.addoption("--part", choices=[*PARTS], help="run only the tests of the gate, or of this part of the release check")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    part = config.getoption("part")
+    if part and collection_path.match("test_*.py") and not may_have_tests(part, str(collection_path.relative_to(TESTS))):
+        return True
+    return None
 
 
 def pytest_configure() -> None:
@@ -82,18 +93,26 @@ def guarantees_of(item: pytest.Item) -> set[str]:
     return {name for mark in item.iter_markers("guarantee") for name in mark.args}
 
 
+def is_wanted(item: pytest.Item) -> bool:
+    """Apply `--guarantee` and `--part`."""
+    guarantees, part = item.config.getoption("guarantee"), item.config.getoption("part")
+    if guarantees and guarantees_of(item).isdisjoint(guarantees):
+        return False
+    return not part or (part_of(item.nodeid) == part and (is_fixed(item.nodeid) or not item.get_closest_marker("long")))
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None, None, None]:
-    """Mark the `quick`, `gate` and `alone` tests, apply `--guarantee`, and group and order the tests for `--dist loadgroup`."""
-    if wanted := set(config.getoption("guarantee") or ()):
-        config.hook.pytest_deselected(items=[item for item in items if not wanted & guarantees_of(item)])
-        items[:] = [item for item in items if wanted & guarantees_of(item)]
+    """Mark the `quick`, `fixed` and `alone` tests, apply the options, and group and order the tests for `--dist loadgroup`."""
+    if unwanted := {item for item in items if not is_wanted(item)}:
+        config.hook.pytest_deselected(items=[*unwanted])
+        items[:] = [item for item in items if item not in unwanted]
     for item in items:
         item.add_marker(pytest.mark.xdist_group(group_of(item)))
         if is_selected(item.nodeid) and not item.get_closest_marker("long"):
             item.add_marker(pytest.mark.quick)
-        if is_in_gate(item.nodeid):
-            item.add_marker(pytest.mark.gate)
+        if is_fixed(item.nodeid):
+            item.add_marker(pytest.mark.fixed)
         if starts_several_nodes(item):
             item.add_marker(pytest.mark.alone)
     yield

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Runs the README's quick start and the documents' programs in fresh environments with other versions than .venv has.
-# Usage: check_versions.sh [lowest] [lowest-extras] [newest-python]. `make versions` runs all three.
+# Runs tests in fresh environments with other versions than .venv has. `make versions` runs all of them.
+# Usage: check_versions.sh [3.12] [3.13] [3.14] [lowest] [lowest-extras] [newest]
 set -eu
 cd "$(dirname "$0")/../.."
 uv=.venv/bin/uv
@@ -8,34 +8,57 @@ export UV_PYTHON_DOWNLOADS=never OPENAI_AGENTS_DISABLE_TRACING=1
 # uv installs no bytecode. If Python may not write any either, each actor compiles Ray again, and a start can time out.
 unset PYTHONDONTWRITEBYTECODE
 
-# check NAME PYTHON RESOLUTION EXTRAS TESTS...
-check() {
-    environment=.venv/versions/$1
-    echo "== $1: $2, $3 versions, extras: ${4:-none}"
-    rm -rf "$environment"
-    $uv venv --quiet --python "$2" "$environment"
+create() { # PYTHON_VERSION
+    environment=.venv/versions/$name
+    python=$(tests/support/find_python.sh "$1")
+    echo "== $name: $python"
+    $uv venv --quiet --clear --python "$python" "$environment"
+}
+
+run_tests() { # REPORT OPTIONS...
+    report=$1
+    shift
+    PYTHONHASHSEED=0 "$environment/bin/python" -m pytest -q --junit-xml="build/junit/$report.xml" "$@"
+}
+
+# The code that depends on the version of Python: hints, values, the replay and shipping. Then the manual's programs, on Ray.
+check_python() {
+    create "$name"
+    $uv pip install --quiet --python "$environment" --constraints constraints.txt --build-constraints constraints.txt \
+        --editable . pytest pytest-timeout pytest-xdist hypothesis aiohttp httpx openai requests
+    run_tests "python-$name" -p repeatable -n auto --dist worksteal -m "not long" \
+        tests/unit/client/values tests/unit/client/calls/test_call_errors.py tests/unit/durable/lost_attributes \
+        $(printf 'tests/unit/durable/handlers/test_%s.py ' actor_classes context_parameter steps) \
+        $(printf 'tests/unit/testing/test_%s.py ' exceptions kinds_of_hints kinds_of_tasks compensation concurrent_waits later_attempts) \
+        tests/model/test_random_methods.py tests/integration/test_shipped_hints.py
+    run_tests "manual-$name" -m "not long" tests/e2e/test_readme.py::TestWhileTheSystemIsUp
+}
+
+check_dependencies() { # PYTHON_VERSION RESOLUTION EXTRAS TESTS...
+    create "$1"
     # Serve in the lowest version of Ray fails with protobuf 7, although Ray allows it.
-    if [ "$3" = lowest-direct ]; then echo "protobuf<7"; fi > "$environment/limits.txt"
-    $uv pip install --quiet --python "$environment" --resolution "$3" --constraint "$environment/limits.txt" --editable ".$4"
+    if [ "$2" = lowest-direct ]; then echo "protobuf<7"; fi > "$environment/limits.txt"
+    $uv pip install --quiet --python "$environment" --resolution "$2" --constraint "$environment/limits.txt" --editable ".$3"
     # The test tools come second, so that they cannot raise a version of the product's dependencies.
     $uv pip freeze --quiet --python "$environment" --exclude-editable > "$environment/versions.txt"
     $uv pip install --quiet --python "$environment" --constraint "$environment/versions.txt" \
-        pytest pytest-timeout pytest-xdist hypothesis ${4:+fastapi httpx langgraph-checkpoint-conformance==0.0.2}
-    shift 4
-    "$environment/bin/python" -m pytest -q tests/e2e/test_readme.py tests/unit/cluster/test_typed_input.py "$@"
+        pytest pytest-timeout pytest-xdist hypothesis ${3:+fastapi httpx langgraph-checkpoint-conformance==0.0.2}
+    shift 3
+    run_tests "$name" tests/e2e/test_readme.py tests/unit/cluster/test_typed_input.py "$@"
 }
 
-test $# -gt 0 || set -- lowest lowest-extras newest-python
+test $# -gt 0 || set -- 3.12 3.13 3.14 lowest lowest-extras newest
 for name; do
     case $name in
-        # Extras raise the minimums of shared packages such as pydantic, so the first environment has none.
-        lowest) check "$name" "${OLDEST_PYTHON:-python3.11}" lowest-direct "" -m "not long" \
+        3.12 | 3.13 | 3.14) check_python ;;
+        # Extras raise the minimums of shared packages such as pydantic, so this environment has none.
+        lowest) check_dependencies 3.11 lowest-direct "" -m "not long" \
             tests/integration/test_handlers_on_ray.py tests/integration/test_launch.py tests/integration/test_ray_jobs.py \
             tests/integration/test_in_process.py ;;
-        lowest-extras) check "$name" "${OLDEST_PYTHON:-python3.11}" lowest-direct "[http,agents,data]" \
+        lowest-extras) check_dependencies 3.11 lowest-direct "[http,agents,data]" \
             tests/unit/gateway/test_gateway.py tests/integration/test_agents.py ;;
-        newest-python) check "$name" "$(tests/support/newest_python.sh)" highest "[http,agents,data]" \
+        newest) check_dependencies 3.14 highest "[http,agents,data]" \
             tests/unit/gateway/test_gateway.py tests/integration/test_agents.py ;;
-        *) echo "unknown environment $name: give lowest, lowest-extras or newest-python" >&2; exit 2 ;;
+        *) echo "unknown environment $name: give 3.12, 3.13, 3.14, lowest, lowest-extras or newest" >&2; exit 2 ;;
     esac
 done

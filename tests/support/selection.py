@@ -1,4 +1,4 @@
-"""Which tests `make test` runs: the core's rules, each guarantee, and a real system. `make moretests` runs the others.
+"""Which tests `make test` runs: the core's rules, each guarantee, and a real system. It is the gate's first stage.
 
 An entry is a folder, a file or the start of a test's id, relative to `tests/`. No selected test needs a server or a browser.
 As a program, this prints the selected paths within the given levels, because collecting all tests takes too long.

@@ -61,7 +61,7 @@ def test_short():
     assert False
 
 @pytest.mark.long
-@pytest.mark.gate
+@pytest.mark.fixed
 def test_in_ci():
     assert False
 
@@ -82,7 +82,7 @@ def test_passes():
 @pytest.fixture
 def suite(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
-    (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers =\n long\n gate\n")
+    (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers =\n long\n fixed\n")
     (tmp_path / "tests/simulation").mkdir(parents=True)
     (tmp_path / "tests/simulation/simulations.py").write_text(TABLE % "")
     (tmp_path / "tests/simulation/regressions.txt").touch()
@@ -155,7 +155,7 @@ def test_each_failure_is_reported_with_its_command_and_its_fixed_case(suite):
         "test_short_campaign": "passed",
     }
     assert "the listing of the tests" in done.stdout
-    assert 'GATE |= {"test_mixed.py::test_fails"}' in done.stdout
+    assert 'FIXED |= {"test_mixed.py::test_fails"}' in done.stdout
 
     rows = [line.split()[:2] for line in (suite / "tests/simulation/regressions.txt").read_text().splitlines()]
     assert sorted(name for name, _ in rows) == ["dying", "losing"]

@@ -1,4 +1,4 @@
-"""CI runs a test of each fault in ARCHITECTURE.md and of each simulation. `test_guarantee_coverage` checks the guarantees."""
+"""Each test has one place, the gate keeps what it must, and each fault in ARCHITECTURE.md is injected before a release."""
 
 from __future__ import annotations
 
@@ -10,9 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from gate import FAULTS, GATE
+import selection
+from fixed_list import FAULTS, FIRST_STEPS, FIXED
+from parts import GATE, PARTS, part_of
 
 TESTS = Path(__file__).parents[1]
+ENTRIES = [entry for entries in PARTS.values() for entry in entries]
 OF_THE_ROW_ABOVE = "the same"
 SIMULATION_FILE = "simulation/test_table.py"
 SIMULATION_TEST = f"{SIMULATION_FILE}::test_each_simulation_of_the_table_passes_a_fixed_seed"
@@ -31,15 +34,20 @@ def table() -> dict[str, list[str]]:
     return paths_by_fault
 
 
-@pytest.fixture(scope="module")
-def run_in_ci() -> set[str]:
-    """The ids of the tests that CI runs in the relevant files. Only a collection shows the ids of parametrised tests."""
-    files = sorted({SIMULATION_FILE, *(entry.partition("::")[0] for entry in GATE)})
-    marked = "(not long or gate) and not skip and not xfail"
-    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", marked, *(TESTS / file for file in files)]
-    done = subprocess.run(command, cwd=TESTS.parent, capture_output=True, text=True, timeout=600)
+def collected(files, *options) -> set[str]:
+    """Return the ids of the tests that would run. Only a collection shows the ids of parametrised tests."""
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", *options]
+    paths = [TESTS / file for file in sorted(files)]
+    done = subprocess.run([*command, *paths], cwd=TESTS.parent, capture_output=True, text=True, timeout=600)
     assert done.returncode == 0, done.stdout + done.stderr
     return {line.removeprefix("tests/") for line in done.stdout.splitlines() if "::" in line}
+
+
+@pytest.fixture(scope="module")
+def scheduled() -> set[str]:
+    """The tests of the gate and of the release check, in the files of which a list names single tests."""
+    files = {SIMULATION_FILE, *(entry.partition("::")[0] for entry in (*FIXED, *ENTRIES) if "::" in entry)}
+    return collected(files, "-m", "(not long or fixed) and not skip and not xfail")
 
 
 def test_the_fixed_list_has_a_test_for_each_row_of_the_fault_table(table):
@@ -58,12 +66,35 @@ def test_each_row_of_the_fault_table_names_the_files_of_its_entries(table):
     assert [(fault, entry) for fault, entries in FAULTS.items() for entry in entries if not is_named(fault, entry)] == []
 
 
-def test_each_entry_of_the_fixed_list_is_a_test_that_ci_runs(run_in_ci):
-    assert GATE - run_in_ci == set()
+def test_each_entry_of_the_fixed_list_is_a_test_that_ci_runs(scheduled):
+    assert FIXED - scheduled == set()
 
 
-def test_ci_runs_each_simulation(run_in_ci, monkeypatch):
+def test_ci_runs_each_simulation(scheduled, monkeypatch):
     monkeypatch.syspath_prepend(TESTS / "simulation")
-    names = importlib.import_module("simulations").SIMULATIONS
-    assert names
-    assert [name for name in names if f"{SIMULATION_TEST}[{name}]" not in run_in_ci] == []
+    tests = {f"{SIMULATION_TEST}[{name}]" for name in importlib.import_module("simulations").SIMULATIONS}
+    assert (tests - scheduled, {*map(part_of, tests)}) == (set(), {GATE})
+
+
+def test_each_entry_of_the_parts_stands_once_and_matches_a_test(scheduled):
+    known = [*scheduled, *(str(path.relative_to(TESTS)) for path in TESTS.rglob("test_*.py"))]
+    assert [entry for entry in ENTRIES if ENTRIES.count(entry) > 1 or not any(one.startswith(entry) for one in known)] == []
+
+
+def test_the_gate_has_the_first_steps_of_a_user_the_unit_tests_and_the_golden_files():
+    files = [
+        str(path.relative_to(TESTS)) for glob in ("unit/**/test_*.py", "compat/test_golden.py") for path in TESTS.glob(glob)
+    ]
+    assert {*map(part_of, (*FIRST_STEPS, *selection.ENTRIES, *files))} == {GATE}
+
+
+def test_the_part_option_divides_the_short_tests_of_a_folder():
+    selected = [test for part in (GATE, "core", "programs") for test in collected(["model"], "--part", part)]
+    assert sorted(selected) == sorted(collected(["model"], "-m", "not long"))
+
+
+@pytest.mark.parametrize(("options", "outcomes"), [("-e", ["passed", "FAILED"]), ("+e", ["passed", "FAILED", "passed"])])
+def test_a_failed_stage_fails_the_run_and_each_stage_has_its_time(options, outcomes):
+    script = ". support/stages.sh; stage true; stage false; stage true"
+    done = subprocess.run(["bash", options, "-c", script], cwd=TESTS, capture_output=True, text=True)
+    assert (done.returncode, re.findall(r"^ +\d+:\d\d  (\w+)", done.stdout, re.MULTILINE)) == (1, outcomes)

@@ -1,4 +1,4 @@
-"""CI tests each guarantee of docs/guarantees.md on two levels.
+"""The gate tests each guarantee of docs/guarantees.md on two levels.
 
 The markers are read from the source, because collecting all tests would import every dependency.
 """
@@ -16,6 +16,7 @@ from typing import NamedTuple
 import pytest
 
 from guarantees import GUARANTEES
+from parts import GATE, part_of
 from selection import ENTRIES
 
 ROOT = Path(__file__).parents[2]
@@ -63,7 +64,9 @@ def test_markers_name_only_documented_guarantees(marked: list[tuple[Path, Marked
 
 
 def test_ci_tests_each_guarantee_on_at_least_two_test_levels(marked: list[tuple[Path, MarkedTest]]) -> None:
-    in_ci = [(path.parts[0], test.guarantees) for path, test in marked if test.runs_in_ci]
+    in_ci = [
+        (path.parts[0], test.guarantees) for path, test in marked if test.runs_in_ci and part_of(f"{path}::{test.name}") == GATE
+    ]
     levels = {name: {level for level, names in in_ci if name in names} for name in GUARANTEES}
     assert {name: found for name, found in levels.items() if len(found) < 2} == {}
 

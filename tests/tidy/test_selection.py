@@ -1,4 +1,4 @@
-"""The selection of `make test` names existing tests, and CI's other target runs the other short tests and the fixed list."""
+"""The selection of `make test` names existing tests, and the other targets together run every level and every part."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ import subprocess
 from pathlib import Path
 
 import pytest
+import yaml
 
+from fixed_list import FIXED
+from parts import GATE, PARTS, part_of
 from selection import ENTRIES
 
 TESTS = Path(__file__).parents[1]
@@ -22,24 +25,46 @@ def test_each_entry_of_the_selection_names_an_existing_test(entry):
     assert any(re.search(definition, file.read_text(), re.MULTILINE) for file in files)
 
 
-def test_the_two_targets_of_ci_together_run_every_level_and_the_fixed_list():
+def files_that_start_nodes():
+    starts_nodes = re.compile(r"^from local_system\S* import .*\b(Machines|SystemOnNodes)\b", re.MULTILINE)
+    return [path.relative_to(TESTS) for path in TESTS.rglob("test_*.py") if starts_nodes.search(path.read_text())]
+
+
+def test_the_stages_of_the_gate_together_run_every_level():
     levels = {f"tests/{path.relative_to(TESTS).parts[0]}" for path in TESTS.rglob("test_*.py")}
-    assert re.findall(r"^make (\w+)$", (TESTS.parent / ".ci" / "run").read_text(), re.MULTILINE) == ["test", "moretests"]
-    quick, rest = (commands_of(target) for target in ("test", "moretests"))
+    first, *others = re.findall(r"^stage make ([\w-]+)$", (TESTS.parent / ".ci" / "run").read_text(), re.MULTILINE)
+    assert first == "test"
+    quick, rest = commands_of(first), commands_of(*others)
     assert {*re.findall(r"tests/\w+(?![\w/.])", "".join(line for line in quick if "-m quick" in line))} == levels
 
     def levels_of(condition):
-        marked = f'-m "not quick and (not long or gate){condition}" tests'
+        marked = f'--part gate -m "not quick{condition}" tests'
         return {*re.findall(r"tests/\w+", "".join(line for line in rest if marked in line))}
 
     assert levels_of("") | levels_of(" and not alone") == levels
-    starts_nodes = re.compile(r"^from local_system\S* import .*\b(Machines|SystemOnNodes)\b", re.MULTILINE)
-    files = [path.relative_to(TESTS) for path in TESTS.rglob("test_*.py") if starts_nodes.search(path.read_text())]
-    assert levels_of(" and alone") == {f"tests/{path.parts[0]}" for path in files}
+    assert levels_of(" and alone") == {f"tests/{path.parts[0]}" for path in files_that_start_nodes()}
     assert not any("fetch_servers" in line for line in quick)
 
 
-def commands_of(target):
-    """Return the commands that the target would run in a fresh clone."""
-    command = ["make", "--dry-run", "--always-make", target]
+def test_the_release_check_runs_each_part_whole_and_all_environments_of_versions():
+    commands = "".join(commands_of("release-check"))
+    options = {part: before for before, part in re.findall(r"pytest (.*) --part (\w+) tests$", commands, re.MULTILINE)}
+    assert options.keys() == PARTS.keys() - {GATE}
+    files = files_that_start_nodes()
+    with_nodes = {part_of(test) for test in FIXED if Path(test.partition("::")[0]) in files} - {GATE}
+    assert [part for part in with_nodes if " -n " in options[part]] == []
+    environments = re.search(r"set -- (.*)", (TESTS / "support/check_versions.sh").read_text())[1].split()
+    assert sorted(" ".join(re.findall(r"check_versions.sh (.*)", commands)).split()) == sorted(environments)
+
+
+def test_the_nightly_workflow_and_the_guide_for_contributors_have_each_part():
+    parts = re.search(r"^ALL_PARTS := (.*)", (TESTS.parent / "Makefile").read_text(), re.MULTILINE)[1].split()
+    workflow = yaml.safe_load((TESTS.parent / ".github/workflows/nightly.yml").read_text())
+    assert workflow["jobs"]["release-check"]["strategy"]["matrix"]["part"] == parts
+    assert re.findall(r"^\| `(\w+)` \|", (TESTS.parent / "CONTRIBUTING.md").read_text(), re.MULTILINE) == parts
+
+
+def commands_of(*targets):
+    """Return the commands that the targets would run in a fresh clone."""
+    command = ["make", "--dry-run", "--always-make", *targets]
     return subprocess.check_output(command, cwd=TESTS.parent, text=True, env={"PATH": os.environ["PATH"]}).splitlines(True)

@@ -19,7 +19,7 @@ SUPPORT = Path(__file__).parents[1]
 FOLDER = Path(".exploration")
 SIMULATION_FOLDER = Path("tests/simulation")
 REGRESSIONS = SIMULATION_FOLDER / "regressions.txt"
-SELECTION = "(long and not gate) or hypothesis or campaign"
+SELECTION = "(long and not fixed) or hypothesis or campaign"
 NO_TESTS_COLLECTED = 5
 
 

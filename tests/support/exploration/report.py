@@ -80,6 +80,6 @@ def _fixed_case(test_id: str, test: LongTest) -> list[str]:
         return ["  fixed case: add the falsifying example in the output to the test, as @example(...)"]
     entry = json.dumps(test_id.removeprefix("tests/"))
     return [
-        f"  fixed case: add this line below GATE in tests/support/gate.py: GATE |= {{{entry}}}",
+        f"  fixed case: add this line below FIXED in tests/support/fixed_list.py: FIXED |= {{{entry}}}",
         f"    If the output names a seed, add with_seed({test.failure.seed}, ...) to the test's cases, and list that case.",
     ]

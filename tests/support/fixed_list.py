@@ -1,10 +1,12 @@
-"""The fixed list of tests that CI runs, even if they are `long`. `tests/conftest.py` marks them `gate`.
+"""The fixed list of tests that the gate or the release check runs, even if they are `long`. They get the marker `fixed`.
 
 An entry is a test's whole id, relative to `tests/`. Most are short tests: add a long one only for a fault that no short test
 injects. The guarantees and the simulations need no entries, because short tests cover each of them, as `tests/tidy` checks.
 """
 
 from __future__ import annotations
+
+import releases
 
 
 def in_file(file: str, *names: str) -> tuple[str, ...]:
@@ -34,7 +36,10 @@ FAULTS = {
         "fault/test_kills", "test_killing_all_processes_under_load_causes_no_loss_duplicates_or_reordering[files]"
     ),
     "A Ray node is lost": in_file("fault/test_lost_node", "test_the_store_and_the_session_actor_of_a_lost_node_are_replaced"),
-    "A machine loses power, even Ray's head": LOST_HEAD,
+    "A machine loses power, even Ray's head": (
+        *LOST_HEAD,
+        *in_file("fault/test_lost_machine", "test_no_message_is_lost_when_a_machine_loses_power"),
+    ),
     "A machine is disconnected, even Ray's head": LOST_HEAD,
     "A machine is drained": in_file(
         "fault/test_machines", "test_any_machine_can_be_drained_under_load_even_if_it_runs_a_supervisor[the first]"
@@ -129,11 +134,19 @@ FAULTS = {
 }
 """The tests that inject each fault, by the first column of the table "What fails" in ARCHITECTURE.md."""
 
-UPGRADES = in_file("fault/test_upgrades", "test_a_system_with_ray_workers_and_a_gateway_is_upgraded_machine_by_machine")
-"""The rolling upgrade from the latest release."""
+UPGRADE = "test_a_system_with_ray_workers_and_a_gateway_is_upgraded_machine_by_machine"
+UPGRADES = in_file("fault/test_upgrades", f"{UPGRADE}[{releases.V0_4}]", f"{UPGRADE}[{releases.LATEST}]")
+"""The rolling upgrades of a cluster."""
 
-GATE = frozenset(UPGRADES).union(*FAULTS.values())
+FIRST_STEPS = (
+    *in_file("e2e/test_tutorial", "test_each_step_of_the_tutorial_gives_the_output_that_it_shows"),
+    *in_file("e2e/test_readme", "test_the_http_example_stores_a_message_and_follows_it"),
+    *in_file("fault/test_gateway_under_kills", "test_conformance_tests_pass_unless_they_are_listed_as_refused"),
+)
+"""What a new user meets first."""
+
+FIXED = frozenset(UPGRADES).union(FIRST_STEPS, *FAULTS.values())
 
 
-def is_in_gate(test_id: str) -> bool:
-    return test_id.removeprefix("tests/") in GATE
+def is_fixed(test_id: str) -> bool:
+    return test_id.removeprefix("tests/") in FIXED

@@ -1,0 +1,68 @@
+"""Where each test runs: in the gate (`.ci/run`), or in one part of `make release-check`. `pytest --part NAME` selects by this.
+
+An entry is the start of a test's id, relative to `tests/`, and the longest matching entry decides. A `long` test runs only if
+it is in ``fixed_list``. The parts that test other versions of Python and of the dependencies are in the Makefile.
+"""
+
+from __future__ import annotations
+
+GATE = "gate"
+
+
+def files(folder: str, names: str) -> tuple[str, ...]:
+    return tuple(f"{folder}/test_{name}.py" for name in names.split())
+
+
+PARTS = {
+    GATE: (
+        *files("simulation", "table"),
+        *files("model", "call_machine data_lifecycle"),
+        *files("compat", "golden golden_division golden_forms golden_index golden_javascript stored_states store_migration"),
+        *files("compat", "surface released_surfaces deprecated former_paths long_calls_with_latest_release"),
+        *files("integration", "batches finding headers_under_kills keys two_versions"),
+        *files("e2e", "readme tutorial guarded_system"),
+        *files("fault", "kills lost_machine handlers_under_kills long_calls_under_kills"),
+        "simulation/test_simulation.py::test_no_seeded_run_violates_a_guarantee",
+        "simulation/test_real_shells.py::test_real_calls_keep_their_guarantees",
+        "simulation/test_real_shells.py::test_real_gateways_behave_like_the_reference_model",
+        "e2e/test_page.py::test_messages_written_offline",
+        "e2e/test_page.py::test_a_message_whose_ack_is_lost",
+        "fault/test_bank_under_kills.py::test_a_small_bank_survives_a_kill_of_each_kind_of_process[awaited credits]",
+        "fault/test_gateway_under_kills.py::test_conformance_tests_pass",
+        "fault/test_infrastructure_faults.py::test_actors_of_the_previous_release",
+    ),
+    "core": ("simulation/", "model/", "integration/", "fault/"),
+    "programs": (
+        "compat/",
+        "e2e/",
+        *files("tidy", "exploration_runs type_checkers"),
+        *files("model", "random_methods"),
+        *files("simulation", "calls_simulation growth_simulation handlers_simulation long_calls_simulation"),
+        *files("integration", "agent_streams agents durable_agents blocking_actor cancelling_blocked_calls stuck_sessions"),
+        *files("integration", "operating_sleeping_calls timeline_command stop_signal test_system recipe_bench bench_timer"),
+        *files("integration", "call_errors_in_ray handlers_on_ray launch ray_errors ray_jobs ray_start shipped_hints"),
+        *files("integration", "cursor restarts tables writing_datasets in_process state_outlives_retention"),
+        *files("fault", "bank_under_kills batch_job in_process_under_kills"),
+    ),
+    "web": (
+        "integration/javascript/",
+        *files("integration", "gateway_https gateway_refusals lasting_grants sync_stream"),
+        *files("e2e", "console gateway messenger_example page page_with_many_rooms web_server"),
+        *files("fault", "gateway_under_kills"),
+    ),
+    "clusters": files("fault", "any_machine division_under_kills lost_node machines upgrades"),
+}
+
+_PART_OF_ENTRY = {entry: part for part, entries in PARTS.items() for entry in entries}
+_LONGEST_FIRST = sorted(_PART_OF_ENTRY, key=len, reverse=True)
+
+
+def part_of(test_id: str) -> str:
+    """Return the part of a test. One that no entry matches is in the gate."""
+    test_id = test_id.removeprefix("tests/")
+    return next((_PART_OF_ENTRY[entry] for entry in _LONGEST_FIRST if test_id.startswith(entry)), GATE)
+
+
+def may_have_tests(part: str, file: str) -> bool:
+    """Return whether the part needs this file. Importing all others would take a quarter of a minute in each process."""
+    return part_of(f"{file}::") == part or any(entry.startswith(f"{file}::") for entry in PARTS[part])

@@ -14,6 +14,7 @@ from time import monotonic
 from typing import Any, Final
 
 from trilogue.actors.net.tls import CERTIFICATE, read_pem
+from trilogue.actors.runtime import system_calls
 
 SYNCS: Final = 30
 SYNCS_S_MAX: Final = 2.0
@@ -58,6 +59,6 @@ def time_syncs_s(directory: str, count: int) -> list[float]:
         while len(waits_s) < count and sum(waits_s) < SYNCS_S_MAX:
             began_s = monotonic()
             os.pwrite(file.fileno(), os.urandom(4096), 0)
-            os.fdatasync(file.fileno())
+            system_calls.sync_data(file.fileno())
             waits_s.append(monotonic() - began_s)
     return waits_s

@@ -27,6 +27,7 @@ import pyarrow as pa
 from pyarrow import fs
 
 from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.runtime import system_calls
 from trilogue.cluster.files import sync
 from trilogue.cluster.object_stores import ObjectStoreRequests, file_system_at
 from trilogue.cluster.urls import has_unescaped_secret, shown_url, without_secrets
@@ -123,7 +124,7 @@ class FileTree:
             try:
                 with self.system.open_output_stream(_path_of(descriptor)) as stream:
                     yield stream
-                os.fsync(descriptor)
+                system_calls.sync_file(descriptor)
                 self._check(_path_of(descriptor), verify)
                 _link(descriptor, self._at(temporary), self._at(path))
             finally:

@@ -42,6 +42,7 @@ from trilogue.actors.protocol.layout import Layouts
 from trilogue.actors.protocol.limits import STORES_MAX
 from trilogue.actors.protocol.retention_policy import GracePeriod, RetentionPolicy, RetentionRule, grace_of, rules_of
 from trilogue.actors.release import RELEASE
+from trilogue.actors.runtime import system_calls
 from trilogue.actors.text_files import TextFileError, read_text
 from trilogue.client.connection.discovery import SUPERVISORS, namespace_of
 from trilogue.client.connection.projects import all_projects, default_run_file, enclosing
@@ -513,7 +514,7 @@ def write_whole(path: Path, content: bytes, mode: int = 0o644) -> None:
             with open(descriptor, "wb") as file:
                 file.write(content)
                 file.flush()
-                os.fsync(file.fileno())
+                system_calls.sync_file(file.fileno())
             temporary.rename(path)
         except BaseException:
             temporary.unlink(missing_ok=True)
@@ -528,7 +529,7 @@ def sync(path: str | os.PathLike[str]) -> None:
     """Call `fsync` on a file or directory. Raises `OSError`."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
-        os.fsync(descriptor)
+        system_calls.sync_file(descriptor)
     finally:
         os.close(descriptor)
 

@@ -32,7 +32,7 @@ from trilogue.actors.net.addresses import join_address
 from trilogue.actors.protocol.errors import InvalidSettings, LaunchError, ProtocolError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.runtime.forks import keep_from_children
-from trilogue.actors.runtime.linux import TCP_USER_TIMEOUT
+from trilogue.actors.runtime.system_calls import TCP_USER_TIMEOUT
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.gateway.https import Certificate, TlsLayer
 from trilogue.gateway.responses import WRITE_NOW, problem

@@ -25,3 +25,16 @@ jobs:
         with:
           command: .ci/run
           results: gate
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: python -m pip install --constraint constraints.txt '.[http]' pytest pytest-timeout pytest-xdist hypothesis
+      - run: pytest tests/e2e/test_system_on_macos.py

@@ -39,6 +39,7 @@ from pyarrow import fs
 
 from trilogue.actors.migrations.steps import MigrationStep, steps_between
 from trilogue.actors.protocol.errors import DirectoryInUse, TrilogueError, UsageError
+from trilogue.actors.runtime import system_calls
 
 logger = logging.getLogger(__name__)
 
@@ -320,6 +321,6 @@ def _sync(location: Location, directory: str) -> None:
     if location.is_local:
         descriptor = os.open(directory, os.O_RDONLY)
         try:
-            os.fsync(descriptor)
+            system_calls.sync_file(descriptor)
         finally:
             os.close(descriptor)

@@ -22,7 +22,7 @@ from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.wire_messages import GOODBYE
 from trilogue.actors.protocol.limits import MIB, Limits
 from trilogue.actors.runtime.forks import keep_from_children
-from trilogue.actors.runtime.linux import TCP_USER_TIMEOUT
+from trilogue.actors.runtime.system_calls import TCP_USER_TIMEOUT
 
 WRITE_BUFFER_BYTES_HIGH: Final = 4 * MIB
 TLS_PREAMBLE: Final = pack([GOODBYE, TLS_ONLY])

@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from trilogue.actors.runtime.linux import CLOCK_BOOTTIME
+from trilogue.actors.runtime.system_calls import BOOT_CLOCK
 
 
 class _ThreadClock(threading.local):
@@ -28,4 +28,4 @@ def wall_us() -> int:
 
 def boot_us() -> int:
     """Return the machine's uptime in µs, including time spent suspended. It never jumps."""
-    return time.clock_gettime_ns(CLOCK_BOOTTIME) // 1000 if _thread.now_us is None else _thread.now_us()
+    return time.clock_gettime_ns(BOOT_CLOCK) // 1000 if _thread.now_us is None else _thread.now_us()

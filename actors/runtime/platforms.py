@@ -1,4 +1,4 @@
-"""What a machine needs to run a trilogue system. Clients need less: they also run on macOS and with an older SQLite."""
+"""What a machine needs to run a trilogue system. Clients need less: they also run with an older SQLite."""
 
 from __future__ import annotations
 
@@ -12,12 +12,14 @@ OLDEST_SQLITE: Final = (3, 37)
 """The first version with STRICT tables, which the register and the index use."""
 
 
-def platform_problem() -> str:
-    """Return one line that says why stores cannot run on this machine; empty if they can."""
+def platform_problem(*, on_ray: bool = True) -> str:
+    """Return one line that says why a system cannot run on this machine; empty if it can."""
     system: str = sys.platform
-    if system != "linux":
-        name = "macOS" if system == "darwin" else system
-        return f"a trilogue system needs Linux, and this is {name}: run it in a Linux VM or container; clients work here"
+    if system == "darwin" and on_ray:
+        advice = "use `trilogue dev` or launch(in_process=True), or a Linux VM or container"
+        return f"a trilogue system on Ray needs Linux, and this is macOS: {advice}"
+    if system not in ("linux", "darwin"):
+        return f"a trilogue system needs Linux, and this is {system}: run it in a Linux VM or container; clients work here"
     if sqlite3.sqlite_version_info < OLDEST_SQLITE:
         return (
             f"a trilogue system needs SQLite {OLDEST_SQLITE[0]}.{OLDEST_SQLITE[1]} or newer, and this Python has "
@@ -26,7 +28,7 @@ def platform_problem() -> str:
     return ""
 
 
-def check_platform() -> None:
-    """Raise `LaunchError` if stores cannot run on this machine."""
-    if problem := platform_problem():
+def check_platform(*, on_ray: bool = True) -> None:
+    """Raise `LaunchError` if a system cannot run on this machine."""
+    if problem := platform_problem(on_ray=on_ray):
         raise LaunchError(problem)

@@ -103,7 +103,7 @@ class Acceptor:
             database = open_sqlite(None, _KIND, first_row)
             return cls(Path(FILE), database, *_load(Path(FILE), database, cluster), limits)
         path = directory / FILE
-        if problem := platform_problem():
+        if problem := platform_problem(on_ray=False):
             raise DirectoryUnusable(problem)
         try:
             if path.exists() and path.stat().st_size and path.read_bytes()[: len(_HEAD)] != _HEAD:

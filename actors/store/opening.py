@@ -54,7 +54,7 @@ class Watched(Protocol):
 
 async def lock_when_free(config: StoreConfig) -> DirectoryLock:
     """Lock the store's directory. Raises `DirectoryInUse` after `directory_lock_wait_ms`, or `DirectoryUnusable`."""
-    if problem := platform_problem():
+    if problem := platform_problem(on_ray=False):
         raise DirectoryUnusable(problem)
     ReserveFile(Path(config.directory)).make_room()  # Opening writes small files, and the disk may be full.
     loop = asyncio.get_running_loop()

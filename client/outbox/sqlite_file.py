@@ -58,6 +58,7 @@ from zlib_ng.zlib_ng import crc32
 from trilogue.actors.protocol.errors import NewerFormat, OutboxDiskFull, OutboxInUse, OutboxUnusable, TrilogueError, counted
 from trilogue.actors.protocol.limits import OUTBOX_LOCK_AGAIN_S, OUTBOX_LOCK_TRIES, Limits
 from trilogue.actors.protocol.timing.backoff import retry_after_s
+from trilogue.actors.runtime import system_calls
 from trilogue.actors.runtime.green_threads import require_running_threads
 from trilogue.actors.runtime.locks import holder_of
 from trilogue.actors.runtime.sqlite import FileKind, OlderFormat, OtherFile, open_sqlite
@@ -223,7 +224,7 @@ class OutboxFile:
                 os.unlink(rest)
         self._database.execute("VACUUM INTO ?", (copy,))
         with open(copy, "rb") as file:
-            os.fsync(file.fileno())
+            system_calls.sync_file(file.fileno())
         os.link(copy, self.path)  # Unlike a rename, this fails if the path exists by now.
         os.unlink(copy)
         # Keep the old connection open: closing it would remove the new WAL.

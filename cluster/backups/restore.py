@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from trilogue.actors.protocol.errors import Corrupt, DataError, DirectoryInUse, DirectoryUnusable, UsageError
+from trilogue.actors.runtime import system_calls
 from trilogue.cluster.backups.checking import verify_backup
 from trilogue.cluster.backups.first_start import retention_warning
 from trilogue.cluster.backups.manifest import APPS, FOLDER, RECORD, TOKEN, BackupManifest, manifests_in, time_of
@@ -182,4 +183,4 @@ def _copy_file(place: BackupPlace, path: str, data: Path) -> None:
     with open(os.open(data / path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
         file.writelines(place.blocks(path))
         file.flush()
-        os.fsync(file.fileno())
+        system_calls.sync_file(file.fileno())

@@ -32,6 +32,7 @@ from trilogue.actors.protocol.errors import DirectoryUnusable, InvalidSettings, 
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.limits import COPIES_MAX, STORES_MAX
 from trilogue.actors.protocol.retention_policy import RetentionRule, rules_of
+from trilogue.actors.runtime import system_calls
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.text_files import read_text
 from trilogue.client.addresses import host_problem, shown_address
@@ -309,7 +310,7 @@ def _create(settings: Settings) -> ClusterRecord:
     record = ClusterRecord(
         cluster=secrets.token_hex(16),
         log_id=secrets.randbits(63) | 1,
-        partitions=settings.partitions or partitions_for(1, len(os.sched_getaffinity(0))),
+        partitions=settings.partitions or partitions_for(1, system_calls.usable_cores()),
         copies=copies,
         stores=stores,
         created=time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),

@@ -286,7 +286,7 @@ def launch(
     if spread is not None:
         warn_deprecated(f"launch(spread={spread})", spread_advice(spread))
     require_real_threads("launch()")
-    check_platform()
+    check_platform(on_ray=not in_process)
     if in_process and ray_address is not None:
         raise InvalidSettings("ray_address= applies to Ray, which in_process=True does not use: leave one of them out")
     if in_process:

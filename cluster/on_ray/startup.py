@@ -72,7 +72,7 @@ class NeedsRescue(LaunchError):
 def start_lock(data: Path) -> Iterator[None]:
     """Serialize starts on one data directory: a second start waits, and then finds the running system. Raises `DirectoryInUse`
     on timeout, `DirectoryUnusable` if the directory is not writable, and `LaunchError` on an unsupported platform."""
-    check_platform()
+    check_platform(on_ray=False)
     lock = _lock_when_free(data, True, DEFAULT_LIMITS.start_lock_wait_ms)
     try:
         yield

@@ -27,6 +27,7 @@ from trilogue.actors.journal.medium import BLOCK_BYTES, Buffer, Identity, Journa
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.replication.disk_space import lacks_inodes
+from trilogue.actors.runtime import system_calls
 from trilogue.actors.runtime.locks import filesystem_of
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.actors.status import MediumStatus
@@ -57,7 +58,7 @@ class FilesMedium:
     def __init__(
         self, directory: Path, segment_bytes: int = DEFAULT_LIMITS.journal_file_bytes, reserve: ReserveFile | None = None
     ) -> None:
-        check_platform()
+        check_platform(on_ray=False)
         self.reserve = reserve
         self.name = str(directory)
         self.directory = directory
@@ -95,7 +96,7 @@ class FilesMedium:
             with open(temporary, "wb") as file:
                 file.write(encode_identity(identity) + b"\n")
                 file.flush()
-                os.fsync(file.fileno())
+                system_calls.sync_file(file.fileno())
             os.rename(temporary, self.directory / IDENTITY)
             sync_directory(self.directory)
         except OSError as error:
@@ -116,8 +117,8 @@ class FilesMedium:
         path = segment_path(self.directory, segment)
         fd = self._open(path, 0)
         try:
-            os.fsync(fd)
-            os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+            system_calls.sync_file(fd)
+            system_calls.drop_cached(fd)
             return os.fstat(fd).st_size
         except OSError as error:
             raise JournalBroken(f"cannot sync {path}: {error.strerror}; start the store again") from error
@@ -186,14 +187,14 @@ class FilesMedium:
     def _extend(self) -> int:
         if self.reserve is not None:
             return self.reserve.extend(self._fd, self.segment_bytes)
-        os.posix_fallocate(self._fd, self.capacity, self.segment_bytes - self.capacity)
+        system_calls.allocate(self._fd, self.capacity, self.segment_bytes - self.capacity)
         return self.segment_bytes
 
     def _preallocate(self, fd: int, needed_bytes: int) -> int:
         size = max(self.segment_bytes, needed_bytes)
         if self.reserve is not None:
             return self.reserve.preallocate(fd, needed_bytes, size)
-        os.posix_fallocate(fd, 0, size)
+        system_calls.allocate(fd, 0, size)
         return size
 
     def append(self, segment: int, offset: int, buffers: Sequence[Buffer], total: int, following: int = 0) -> None:
@@ -228,7 +229,7 @@ class FilesMedium:
 
     def _fdatasync(self) -> None:
         try:
-            os.fdatasync(self._fd)
+            system_calls.sync_data(self._fd)
         except OSError as error:
             failure = disk_error(error, f"cannot sync {self._path}")
             failure.final = True  # A failed sync may mark unwritten pages as clean, even if the error is ENOSPC.
@@ -255,7 +256,7 @@ class FilesMedium:
             fd = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
             capacity = self._preallocate(fd, needed_bytes)
             _write_all(fd, buffers, total, 0)
-            os.fsync(fd)
+            system_calls.sync_file(fd)
             os.rename(temporary, path)
         except OSError as error:
             if fd >= 0:
@@ -332,12 +333,12 @@ class FileDraft:
         self._file.seek(0)
         self._file.write(head)
         self._file.flush()
-        os.fsync(self._file.fileno())
+        system_calls.sync_file(self._file.fileno())
 
     def sync(self, segment: int) -> int:
         """Drop the file's cached pages and return its size in bytes."""
         fd = self._file.fileno()
-        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+        system_calls.drop_cached(fd)
         return os.fstat(fd).st_size
 
     def read(self, segment: int, offset: int, size: int, *, cached: bool = True) -> bytes:
@@ -385,7 +386,7 @@ def sync_directory(directory: Path) -> None:
     """Sync a directory, making its entries durable. Raises `OSError`."""
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(fd)
+        system_calls.sync_file(fd)
     finally:
         os.close(fd)
 
@@ -411,7 +412,7 @@ def _unreadable(error: OSError, path: Path, offset: int) -> Exception:
 def _write_all(fd: int, buffers: Sequence[Buffer], left: int, offset: int) -> None:
     """Write all buffers (`left` bytes) at `offset` with `pwritev`, continuing after short writes. Raises `OSError`."""
     while left:
-        done = os.pwritev(fd, buffers if len(buffers) <= IOVECS_MAX else buffers[:IOVECS_MAX], offset)
+        done = system_calls.write_at(fd, buffers if len(buffers) <= IOVECS_MAX else buffers[:IOVECS_MAX], offset)
         if done == 0:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         left -= done
@@ -445,4 +446,4 @@ def _drop_cached(fd: int, offset: int, size: int) -> None:
     first = offset - offset % mmap.PAGESIZE
     last = offset + size + -(offset + size) % mmap.PAGESIZE
     with contextlib.suppress(OSError):
-        os.posix_fadvise(fd, first, last - first, os.POSIX_FADV_DONTNEED)
+        system_calls.drop_cached(fd, first, last - first)

@@ -54,6 +54,7 @@ from trilogue.actors.journal.media.redis_server import (
 from trilogue.actors.journal.medium import Buffer, Identity, JournalBroken, JournalFull
 from trilogue.actors.protocol.errors import Corrupt, ServerUnusable, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
+from trilogue.actors.runtime import system_calls
 from trilogue.actors.status import MediumStatus
 
 logger = logging.getLogger(__name__)
@@ -160,7 +161,7 @@ def write_witness(directory: Path, witness: Witness, *, durably: bool) -> None:
         file.write(b"%b\n%08x" % (line, crc32(line)))
         if durably:
             file.flush()
-            os.fsync(file.fileno())
+            system_calls.sync_file(file.fileno())
     os.rename(temporary, directory / WITNESS)
     if durably:
         sync_directory(directory)

@@ -21,6 +21,7 @@ from typing import Final
 
 from trilogue.actors.protocol.limits import KIB, MIB
 from trilogue.actors.protocol.replication.disk_space import METADATA_BYTES, RESERVE_INODES, DiskUsage, reserve_bytes
+from trilogue.actors.runtime import system_calls
 
 FILE: Final = "reserve"
 NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
@@ -130,7 +131,7 @@ class ReserveFile:
                     missing_bytes -= released_bytes
                 if _try_to_allocate(fd, offset, size):
                     return
-            os.posix_fallocate(fd, offset, size)
+            system_calls.allocate(fd, offset, size)
 
     def end_draft(self) -> None:
         """Take back the space that a compaction has used, before another program can take it."""
@@ -160,7 +161,7 @@ class ReserveFile:
             try:
                 fd = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600)
                 try:
-                    os.posix_fallocate(fd, self._held_bytes(), size)
+                    system_calls.allocate(fd, self._held_bytes(), size)
                 finally:
                     os.close(fd)
             except OSError as error:
@@ -196,7 +197,7 @@ def _stores_on_disk_of(place: Path, data: Path) -> list[Path]:
 def _try_to_allocate(fd: int, offset: int, size: int) -> bool:
     """Return False if there is no space. Raises any other `OSError`."""
     try:
-        os.posix_fallocate(fd, offset, size)
+        system_calls.allocate(fd, offset, size)
     except OSError as error:
         if error.errno not in NO_SPACE:
             raise

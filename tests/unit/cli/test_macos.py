@@ -1,22 +1,16 @@
 """Without Linux-only APIs the client still works, and commands that need Linux fail with a one-line error."""
 
+import os
 import subprocess
 import sys
 from pathlib import Path
 
-AS_ON_MACOS = f"""
-import asyncio, errno, os, socket, sys, sysconfig, time
-sysconfig.get_config_vars()
-import psutil, typer, uvloop
-del errno.EUCLEAN, os.fdatasync, os.posix_fallocate, os.posix_fadvise, os.O_TMPFILE, time.CLOCK_BOOTTIME
-del socket.TCP_KEEPIDLE, socket.TCP_USER_TIMEOUT
-sys.platform = "darwin"
-sys.path.append({str(Path(__file__).parents[2] / "support")!r})
-"""
+SUPPORT = Path(__file__).parents[2] / "support"
 
 
 def run_as_on_macos(program, *arguments):
-    return subprocess.run([sys.executable, "-c", AS_ON_MACOS + program, *arguments], capture_output=True, text=True)
+    environment = os.environ | {"PYTHONPATH": f"{SUPPORT / 'as_on_macos'}:{SUPPORT}"}
+    return subprocess.run([sys.executable, "-c", program, *arguments], env=environment, capture_output=True, text=True)
 
 
 def test_up_command_reports_in_one_line_that_it_needs_linux(tmp_path):
@@ -27,6 +21,7 @@ def test_up_command_reports_in_one_line_that_it_needs_linux(tmp_path):
 
 def test_a_client_with_an_outbox_sends_and_reads(tmp_path):
     program = """
+import sys
 from fake_session_actor import TOKEN, threaded_actor
 from trilogue.client import SyncClient
 from trilogue.cluster import App

@@ -16,10 +16,10 @@ from trilogue.cluster import launch
 from trilogue.cluster.on_ray import head as ray_head
 
 
-@pytest.fixture(params=["macOS", "SQLite 3.37"])
+@pytest.fixture(params=["macOS", "freebsd14", "SQLite 3.37"])
 def cause(request, monkeypatch):
-    if request.param == "macOS":
-        monkeypatch.setattr(sys, "platform", "darwin")
+    if request.param != "SQLite 3.37":
+        monkeypatch.setattr(sys, "platform", request.param.replace("macOS", "darwin"))
     else:
         monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 36, 0))
     monkeypatch.setattr(ray_head, "ensure_ray_token", None)  # No Ray starts if the check is missing.
@@ -41,6 +41,7 @@ def test_doctor_command_names_the_unsupported_platform(cause, tmp_path, capsys):
     assert cause in capsys.readouterr().out
 
 
+@pytest.mark.parametrize("cause", ["freebsd14", "SQLite 3.37"], indirect=True)
 def test_opening_a_store_on_an_unsupported_platform_gives_an_error_that_names_the_platform(cause, tmp_path):
     with pytest.raises(DirectoryUnusable, match=cause):
         Acceptor.open(tmp_path, cluster="c", fresh_acceptor="0" * 32, limits=DEFAULT_LIMITS)

@@ -1,0 +1,79 @@
+"""The system calls that differ between Linux and macOS. All raise `OSError`.
+
+Some constants are given as numbers, because Python lacks them if it was built with an old C library, as many conda builds were.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import socket
+import struct
+import sys
+import time
+from collections.abc import Sequence
+from typing import Any, Final
+
+_IS_MACOS: Final = str(sys.platform) == "darwin"
+BOOT_CLOCK: Final[int] = time.CLOCK_MONOTONIC if _IS_MACOS else getattr(time, "CLOCK_BOOTTIME", 7)
+"""A clock that never jumps, and keeps running while the machine sleeps."""
+TCP_USER_TIMEOUT: Final[int] = getattr(socket, "TCP_USER_TIMEOUT", 18)  # Only Linux has this option.
+
+# These are defined in macOS's sys/fcntl.h.
+_F_PREALLOCATE: Final = 42
+_F_FULLFSYNC: Final = 51
+_F_ALLOCATEALL: Final = 4
+_F_PEOFPOSMODE: Final = 3
+_FSTORE: Final = struct.Struct("Iiqqq")
+_UNSUPPORTED: Final = frozenset({errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY})
+
+
+def sync_file(fd: int) -> None:
+    """Make a file or a directory durable. On macOS, a plain fsync would leave the data in the drive's cache."""
+    if not (_IS_MACOS and _control(fd, _F_FULLFSYNC, 0)):
+        os.fsync(fd)
+
+
+def sync_data(fd: int) -> None:
+    """Like `sync_file`, but the file's times may be left out."""
+    if _IS_MACOS:
+        sync_file(fd)
+    else:
+        os.fdatasync(fd)
+
+
+def allocate(fd: int, offset: int, size: int) -> None:
+    """Reserve disk space for this range at the end of a file, and extend the file with zeros."""
+    if not _IS_MACOS:
+        os.posix_fallocate(fd, offset, size)
+    elif (missing_bytes := offset + size - os.fstat(fd).st_size) > 0:
+        _control(fd, _F_PREALLOCATE, _FSTORE.pack(_F_ALLOCATEALL, _F_PEOFPOSMODE, 0, missing_bytes, 0))
+        os.ftruncate(fd, offset + size)
+
+
+def write_at(fd: int, buffers: Sequence[Any], offset: int) -> int:
+    """Write the buffers in one call, and return the number of written bytes. A Python for macOS may lack `pwritev`."""
+    return os.pwrite(fd, b"".join(buffers), offset) if _IS_MACOS else os.pwritev(fd, buffers, offset)
+
+
+def drop_cached(fd: int, offset: int = 0, size: int = 0) -> None:
+    """Make the next read of a range, by default the whole file, come from the disk. macOS has no such call."""
+    if not _IS_MACOS:
+        os.posix_fadvise(fd, offset, size, os.POSIX_FADV_DONTNEED)
+
+
+def usable_cores() -> int:
+    """Return the number of cores on which this process may run."""
+    return (os.cpu_count() or 1) if _IS_MACOS else len(os.sched_getaffinity(0))
+
+
+def _control(fd: int, command: int, argument: Any) -> bool:
+    """Call `fcntl`, and return False if the file system lacks the command, as network file systems do."""
+    try:
+        fcntl.fcntl(fd, command, argument)
+    except OSError as error:
+        if error.errno not in _UNSUPPORTED:
+            raise
+        return False
+    return True

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from trilogue.actors.protocol.errors import Forbidden, InvalidArguments, UsageError
 from trilogue.client.calls.call_messages import Arguments, CallMessage
 from trilogue.client.calls.outcomes import JSON, VALUE, error_of_failure, failure_in, unsent_call
-from trilogue.client.values.annotations import UNRESOLVED, method_hints, signature_of
+from trilogue.client.values.annotations import UNRESOLVED, adopt_hints, is_importable, method_hints, signature_of
 
 if TYPE_CHECKING:
     from trilogue.client.values.parameters import Parameter
@@ -196,6 +196,20 @@ class ActorInterface:
         self.group = group
         self.methods = methods
 
+    def __getstate__(self) -> dict[str, Any]:
+        from trilogue.client.values.carried_hints import hints_to_carry
+
+        return {**vars(self), "carried_hints": hints_to_carry(self.cls, self.hints)}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        adopt_hints(state.pop("carried_hints", {}))
+        vars(self).update(state)
+
+    @property
+    def hints(self) -> list[Any]:
+        """The type hints of all parameters and results."""
+        return [hint for method in self.methods.values() for hint in method.hints.values()]
+
     def method(self, wanted: object) -> MethodInterface:
         """Look up a method by its name or by its function. Raises `UsageError` if there is no such method."""
         found = self.methods.get(wanted) if isinstance(wanted, str) else self._method_of(wanted)
@@ -228,7 +242,12 @@ def static_advice(cls: type, names: Iterable[str]) -> str:
 def interface_of(cls: object) -> ActorInterface:
     """Return the interface of an actor class. Raises `UsageError` if the class itself was not decorated."""
     found: ActorInterface | None = getattr(cls, INTERFACE, None)
-    if found is None or found.cls is not cls:
+    if found is None or not (found.cls is cls or _has_replaced(found.cls, cls)):
         what = cls.__name__ if isinstance(cls, type) else repr(cls)
         raise UsageError(f"{what:.100} is not an actor class: pass a class that has @app.actor as its topmost decorator")
     return found
+
+
+def _has_replaced(new: type, old: object) -> bool:
+    """Whether a reload has replaced the class. IPython's `%autoreload` gives the old class the attributes of the new one."""
+    return isinstance(old, type) and INTERFACE in vars(old) and old.__qualname__ == new.__qualname__ and is_importable(new)

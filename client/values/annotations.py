@@ -7,17 +7,23 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import logging
 import sys
 import typing
 from collections.abc import Callable, Container, Mapping
 from dataclasses import InitVar
 from typing import Annotated, Any, Final, TypeVar, get_args, get_origin
+from weakref import WeakKeyDictionary, WeakSet
+
+logger = logging.getLogger("trilogue.client.client")
 
 TAGGED: Final = "stored with its types"
 """Marks a hint that earlier releases read as `Any`. Its values keep that form, and are checked everywhere but in a state."""
 TYPE_ARGUMENT_CHARACTERS_MAX: Final = 1_000  # This ends a recursion such as that of `Tree[T]` with a field `Tree[list[T]]`.
 UNRESOLVED: Final = (NameError, TypeError, AttributeError)
 Variables = Mapping[Any, Any]
+_carried: Final = WeakKeyDictionary[type, dict[str, Any]]()
+_warned: Final = WeakSet[type]()
 
 
 def written_hints(owner: Any) -> dict[str, Any]:
@@ -48,17 +54,53 @@ def annotations_of(cls: type) -> dict[str, Any]:
     """Return the type hints of the class's attributes. A hint that cannot be resolved becomes `Any`."""
     found, inherited = {}, _inherited_variables(cls)
     for base in reversed(cls.__mro__):
-        module = _globals_of(base)
-        classes = {base.__name__: base, **{name: one for name, one in vars(base).items() if isinstance(one, type)}}
-        for name, written in written_hints(base).items():
-            hint = Any
-            with contextlib.suppress(*UNRESOLVED):
-                scope = classes | _types_in(vars(base)) | _type_parameters(base)
-                hint = _tagged(resolved := _resolved(written, module, scope))
-                if scope == classes or _resolved(written, module, classes) == resolved:  # Earlier releases see only classes.
-                    hint = resolved
+        for name, hint in (_carried.get(base) or _own_hints(base)).items():
             found[name] = specialized(hint, inherited.get(base, {}))
     return found
+
+
+def unresolved_in(cls: type) -> set[str]:
+    """Return the attributes whose hints cannot be resolved now."""
+    own = (_own_hints(base, default=None) for base in cls.__mro__ if base not in _carried)
+    return {name for hints in own for name, hint in hints.items() if hint is None}
+
+
+def _own_hints(cls: type, default: Any = Any) -> dict[str, Any]:
+    found, module = dict[str, Any](), _globals_of(cls)
+    classes = {cls.__name__: cls, **{name: one for name, one in vars(cls).items() if isinstance(one, type)}}
+    for name, written in written_hints(cls).items():
+        with contextlib.suppress(*UNRESOLVED):
+            scope = classes | _types_in(vars(cls)) | _type_parameters(cls)
+            found[name] = _tagged(resolved := _resolved(written, module, scope))
+            if scope == classes or _resolved(written, module, classes) == resolved:  # Earlier releases see only classes.
+                found[name] = resolved
+        if name not in found:
+            found[name] = default
+            _warn_if_lost(cls, name)
+    return found
+
+
+def _warn_if_lost(cls: type, name: str) -> None:
+    """Warn about an unresolved hint if the class has left its module, because other processes may then resolve that hint."""
+    functions = (one for one in vars(cls).values() if inspect.isfunction(one))
+    is_at_home = is_importable(cls) or any(one.__globals__ is _globals_of(cls) for one in functions)
+    if not is_at_home and "<locals>" not in cls.__qualname__ and cls not in _warned:
+        _warned.add(cls)
+        text = "the type hint of %s.%s cannot be resolved in this process, so its stored values may arrive as plain data"
+        logger.warning(f"{text}: define the class in a module that each process imports", cls.__qualname__, name)
+
+
+def adopt_hints(carried: Mapping[type, dict[str, Any]]) -> None:
+    """Use these ``carried_hints`` for the classes that have arrived by value."""
+    _carried.update({cls: hints for cls, hints in carried.items() if not is_importable(cls)})
+
+
+def is_importable(cls: type) -> bool:
+    """Whether the class's name leads to it in this process."""
+    found: Any = sys.modules.get(cls.__module__)
+    for part in cls.__qualname__.split("."):
+        found = getattr(found, "__dict__", {}).get(part)
+    return found is cls
 
 
 def method_hints(cls: type, method: Callable[..., Any], names: Container[str]) -> dict[str, Any]:
@@ -108,6 +150,8 @@ def specialized(hint: Any, variables: Variables) -> Any:
 
 def _resolved(written: Any, module: dict[str, Any], scope: dict[str, Any]) -> Any:
     """Evaluate all parts of one hint."""
+    if sys.version_info < (3, 14) and isinstance(written, typing.ForwardRef):  # It would keep its value, and pickle that.
+        written = typing.ForwardRef(written.__forward_arg__, module=written.__forward_module__, is_class=True)
     holder = type("Holder", (), {"__annotations__": {"hint": written}})
     hint = typing.get_type_hints(holder, module, scope, include_extras=True)["hint"]
     waiting, seen = [hint], set()

@@ -359,7 +359,7 @@ class Decoder:
         for name, hint in record.hints.items():
             if name in data:
                 fields[name] = one = data[name]
-                if marks or type(one) not in hint.exact:
+                if marks or type(one) not in hint.exact or record.unresolved:
                     try:
                         fields[name] = self._field(name, data, marks.get(name), record)
                     except BadValue as error:
@@ -369,6 +369,11 @@ class Decoder:
     def _field(self, name: str, data: dict[str, Any], mark: Mark, record: RecordSchema) -> Any:
         if not record.is_declared:
             return self.decode(data[name], mark, ANY)
+        if name in record.unresolved:
+            with contextlib.suppress(BadValue):  # A value that was stored without its hint need not fit that.
+                value = (trial := Decoder(self._memory)).decode(data[name], mark, record.late_hints()[name])
+                if not trial._has_converted:
+                    return value
         return self._or_validated(data[name], mark, record.hints[name], (name, data, record) if record.has_validators else None)
 
     def _or_validated(self, data: Any, mark: Mark, hint: Hint, field: _Field | None) -> Any:

@@ -18,7 +18,15 @@ import pydantic
 from pydantic.fields import FieldInfo
 from pydantic_core import to_jsonable_python
 
-from trilogue.client.values.annotations import TAGGED, Variables, annotations_of, is_alias, specialized, variables_of
+from trilogue.client.values.annotations import (
+    TAGGED,
+    Variables,
+    annotations_of,
+    is_alias,
+    is_importable,
+    specialized,
+    variables_of,
+)
 from trilogue.client.values.arrays import is_array, is_numpy
 from trilogue.client.values.collections.references import DURABLE, DURABLE_CLASSES
 from trilogue.client.values.scalars import SCALARS
@@ -95,7 +103,9 @@ class Hint:
     def option_for(self, cls: type) -> Option | None:
         """Return the union member (`Option`) that accepts instances of `cls`, or None if there is none."""
         found = self.by_class.get(cls) or next((one for one in self.by_class.values() if issubclass(cls, one.cls)), None)
-        return found or (UNDECLARED if self.is_open else None)
+        if found is None and not self.is_open:  # A notebook may have defined the declared class again.
+            return next((one for one in self.options if _full_name(one.cls) == _full_name(cls) and is_importable(cls)), None)
+        return found or UNDECLARED
 
     def serialize(self, value: Any, omits_unset: bool = False) -> Any:
         """Return the data that pydantic's serializers produce."""
@@ -172,6 +182,10 @@ class Hint:
         self.takes_input |= takes_input
         is_checked = bool(classes) and checked == classes
         self.has_validators |= any(_is_rule(one) and not (is_checked and _only_refuses(one)) for one in metadata)
+
+
+def _full_name(cls: type) -> tuple[str, str]:
+    return cls.__module__, cls.__qualname__
 
 
 def lenient_adapter(source: Any) -> pydantic.TypeAdapter[Any]:

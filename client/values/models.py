@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import sys
 from collections.abc import Callable, Iterator
 from enum import Enum
 from functools import cached_property, lru_cache
@@ -12,7 +13,7 @@ from zlib import crc32
 import pydantic
 from pydantic.fields import FieldInfo
 
-from trilogue.client.values.annotations import annotations_of, variables_of
+from trilogue.client.values.annotations import annotations_of, unresolved_in, variables_of
 from trilogue.client.values.classes import attributes_of, set_attributes, slots_of
 from trilogue.client.values.collections.references import DURABLE_CLASSES
 from trilogue.client.values.hints import (
@@ -50,6 +51,11 @@ class RecordSchema:
         self.hints: dict[str, Hint] = {}
         self.excluded: list[str] = []
         self._read_fields(variables_of(source))
+        is_in_script = is_declared and not self.is_model and cls.__module__ == "__main__"
+        self.unresolved = unresolved_in(cls) & self.hints.keys() if is_in_script else set()
+        """The fields whose hints may name what the script defines later. They are stored as if they had no hint."""
+        self._late_hints: dict[str, Hint] = {}
+        self._globals_seen = 0
         decorators = getattr(cls, "__pydantic_decorators__", None) if is_declared else None
         validators = [*decorators.model_validators.values()] if decorators else []
         self.has_serializers = bool(decorators and (decorators.field_serializers or decorators.model_serializers))
@@ -106,6 +112,14 @@ class RecordSchema:
         after = [one.func for one in validators if one.info.mode == "after" and one.func.__code__.co_argcount == 1]
         first = [lambda value: value.model_post_init(None)] if cls.__pydantic_post_init__ else []
         return [*first, *(after if cls.__private_attributes__ else ())]
+
+    def late_hints(self) -> dict[str, Hint]:
+        """Return the hints of the `unresolved` fields as they are now. A Ray worker gets these, and stores values by them."""
+        if self._globals_seen != (count := len(vars(sys.modules["__main__"]))):
+            sources = annotations_of(self.cls)
+            self._late_hints = {name: Hint(sources[name], variables_of(self.whole.source)) for name in self.unresolved}
+            self._globals_seen = count
+        return self._late_hints
 
     def default_of(self, name: str, others: dict[str, Any]) -> Any:
         """Return the default of a field, or `dataclasses.MISSING`."""

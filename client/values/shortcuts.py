@@ -156,7 +156,7 @@ def _dict(option: Option, depth: int) -> Shortcut:
 def _record(option: Option, depth: int) -> Shortcut:
     cls = option.cls
     record = record_of(cls, option.source, True)
-    if not record.is_simple:
+    if not record.is_simple or record.unresolved:
         return _NONE
     shortcuts = {name: shortcut_for(hint, depth + 1) for name, hint in record.hints.items()}
     fields = [(name, record.hints[name].exact, one.dump, one.load) for name, one in shortcuts.items()]

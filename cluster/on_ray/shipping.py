@@ -20,6 +20,7 @@ from ray import cloudpickle
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import MIB
 from trilogue.client.values.annotations import UNRESOLVED, annotations_of, is_alias, substituted, written_bases, written_hints
+from trilogue.client.values.carried_hints import CarriedHints
 from trilogue.durable.handlers.group import Group
 
 SHIPPED_BYTES_MAX: Final = 90 * MIB  # Ray refuses a class of over 95 MiB.
@@ -53,6 +54,8 @@ class _Pickler(_Base):  # type: ignore[misc]
         elif type(value) is _CACHED and (value.__module__ == "__main__" or "<locals>" in getattr(value, "__qualname__", "")):
             parameters = value.cache_parameters()
             return cached, (value.__wrapped__, parameters["maxsize"], parameters["typed"])
+        elif type(value) is CarriedHints:  # `_resolve_hints` puts them into the classes, where earlier releases find them too.
+            return dict, ()
         elif type(value) is NewType and value.__module__ == "__main__":
             return new_type, (value.__name__, value.__supertype__)
         elif isinstance(value, ForwardRef):  # It may hold compiled code, and all globals of its module.
@@ -60,7 +63,7 @@ class _Pickler(_Base):  # type: ignore[misc]
         elif is_alias(value) and not _is_importable(value):
             return self._reduce_alias(value)
         reduced = super().reducer_override(value)
-        if isinstance(value, type) and value.__module__ == "__main__" and reduced is not NotImplemented:
+        if isinstance(value, type) and reduced is not NotImplemented:
             _resolve_hints(value, reduced)
         if reduced is NotImplemented and id(value) in self._in_main and _is_pickled_by_name_in_main(value):
             raise TypeError(f"a {type(value).__name__} is pickled only by its name")

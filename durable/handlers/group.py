@@ -11,6 +11,7 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.pattern_relations import covers
 from trilogue.client.commits.commits import check_group
+from trilogue.client.values.annotations import adopt_hints
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.handlers.event import Event
 from trilogue.durable.handlers.resources import SetUp, check_set_up
@@ -55,6 +56,29 @@ class Group:
         self.name = check_group(name)
         self.begins_now = begins_now
         self.handlers: list[Handler] = []
+
+    def __getstate__(self) -> dict[str, Any]:
+        from trilogue.client.values.carried_hints import hints_to_carry  # This module imports pydantic, which is slow to load.
+
+        return {**vars(self), "carried_hints": [hints_to_carry(one.state, ()) for one in self.handlers if one.runner is None]}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        for carried in state.pop("carried_hints", ()):
+            adopt_hints(carried)
+        vars(self).update(state)
+
+    def snapshot(self) -> Group:
+        """Return a copy that later definitions do not change."""
+        copy = Group(self.name)
+        vars(copy).update(vars(self), handlers=[*self.handlers])
+        return copy
+
+    def declared_classes(self) -> list[type]:
+        """Return the classes that the states, the arguments and the results declare."""
+        from trilogue.client.values.carried_hints import declared_classes
+
+        hints = [hint for one in self.handlers if one.runner is not None for hint in one.runner.interface.hints]
+        return declared_classes([*(one.state for one in self.handlers), *hints])
 
     def add(self, pattern: str, state: type, function: Function, retry: RetryPolicy = DEFAULT_RETRY) -> None:
         """Add a handler, replacing any with the same pattern. Raises `UsageError` if its state cannot be stored."""

@@ -27,7 +27,7 @@ from trilogue.client.values.hints import is_record
 from trilogue.client.values.json_fields import UnknownJsonFields
 from trilogue.client.values.json_marks import may_have_marks, parse_marked
 from trilogue.client.values.json_values import JsonSchemas
-from trilogue.client.values.models import hints_within
+from trilogue.client.values.models import hints_within, record_of
 from trilogue.client.values.scalars import SCALARS
 from trilogue.client.values.shortcuts import Shortcut, shortcut_for
 from trilogue.client.values.typed_value import TypedValue
@@ -95,6 +95,19 @@ class Parameter(TypedValue):
     def may_vary(self, *, is_plain_data: bool) -> bool:
         """Return whether decoding may run the user's code. That includes the code of a class that is built from plain data."""
         return self._has_validators or (is_plain_data and self._has_records)
+
+    @cached_property
+    def has_factories(self) -> bool:
+        """Whether a class in the hint has a field whose default may differ each time."""
+        options = (option for one in hints_within(self.hint, enters_records=True) for option in one.options)
+        return any(is_record(one.cls) and record_of(one.cls, one.source, True).varying for one in options)
+
+    def has_drawn(self, value: Any, encoded: bytes | str) -> bool:
+        """Return whether a factory may have completed the decoded value, because the caller's class lacked a field."""
+        try:
+            return self.has_factories and self.dump(value) != encoded
+        except BadValue:
+            return True
 
     def dump_seen(self, value: Any) -> bytes | None:
         """Serialize a decoded value for `load_seen`, or return None if a validator has returned something unstorable."""

@@ -32,10 +32,12 @@ def with_varying_arguments(
     start: CallStart, method: MethodInterface, call: CallMessage, values: Mapping[str, Any]
 ) -> CallStart:
     """Add the decoded `values` that have come from a validator or a factory."""
-    for name, only_as_default in varying_parameters(method, call.is_json):
-        is_recorded = name in start.arguments and method.values[name].has_seen_types(start.arguments[name])
-        if name in values and not is_recorded and not (only_as_default and name in call.arguments):
-            start = _with_argument(start, name, method.values[name].dump_seen(values[name]))
+    for name, always_varies in varying_parameters(method, call.is_json):
+        parameter = method.values[name]
+        if name not in values or (name in start.arguments and parameter.has_seen_types(start.arguments[name])):
+            continue
+        if always_varies or name not in call.arguments or parameter.has_drawn(values[name], call.arguments[name]):
+            start = _with_argument(start, name, parameter.dump_seen(values[name]))
     return start
 
 
@@ -70,6 +72,6 @@ def _with_argument(start: CallStart, name: str, seen: bytes | None) -> CallStart
 
 @lru_cache(METHODS_CACHED_MAX)
 def varying_parameters(method: MethodInterface, is_json: bool) -> list[tuple[str, bool]]:
-    """Return the parameters whose values may vary, each with whether only its default does."""
-    found = [(name, one.may_vary(is_plain_data=is_json), one.has_computed_default) for name, one in method.values.items()]
-    return [(name, not may_vary) for name, may_vary, has_computed_default in found if may_vary or has_computed_default]
+    """Return the parameters whose values may vary, each with whether they do so even if the message has all their parts."""
+    found = [(name, one, one.may_vary(is_plain_data=is_json)) for name, one in method.values.items()]
+    return [(name, always) for name, one, always in found if always or one.has_computed_default or one.has_factories]

@@ -313,6 +313,40 @@ def test_so_does_a_field_that_is_added_while_a_new_actor_waits(system):
     check_new_field(system, is_stored=False)
 
 
+def orders(release):
+    app = App("orders")
+
+    @dataclass
+    class Basket:
+        item: str
+        if release:
+            reference: UUID = field(default_factory=uuid4)
+
+    @app.actor
+    @dataclass
+    class Order:
+        async def place(self, ctx: Context, baskets: list[Basket]) -> list[UUID]:
+            await ctx.receive("approval")
+            reserved = await ctx.once("reserve", lambda: baskets[0].reference)
+            await ctx.sleep("packing", 30)
+            return [reserved, baskets[0].reference]
+
+    return app, Order, Basket
+
+
+@pytest.mark.parametrize("first_release", [0, 1], ids=["a deploy during the call", "an older caller"])
+def test_a_field_that_an_argument_s_class_has_gained_keeps_its_default(system, first_release):
+    _, order, basket = orders(0)
+    system.start(orders(first_release)[0])
+    handle = system.client.actor(order, "1").place.start([basket("tea")])
+    system.settle()
+    system.start(orders(1)[0])
+    handle.signal("approval")
+    system.advance(minutes=1)
+    reserved, captured = handle.result()
+    assert reserved == captured
+
+
 def check_new_field(system, is_stored):
     older = deploy(system, 0)
     older.touch() if is_stored else older.pay.start(5)

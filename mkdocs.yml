@@ -69,6 +69,7 @@ nav:
       - Examples: examples.md
       - State and steps: state.md
       - Testing: testing.md
+      - Databases, Ray tasks and notebooks: embedding.md
       - From Ray actors: from-ray.md
       - Workers and handlers: handlers.md
       - Listing, rebuilding and forgetting: lifecycle.md

@@ -170,6 +170,7 @@ class Worker:
         import ray
 
         from trilogue.client import Client
+        from trilogue.cluster.ray_steps import own_ray_work
         from trilogue.durable.workers.worker_thread import WorkerThread
 
         # Make any client that a handler opens connect to the worker's own system.
@@ -177,7 +178,7 @@ class Worker:
         for name in ("TRILOGUE_ADDRESS", "TRILOGUE_TOKEN_FILE", "TRILOGUE_TLS_DIR"):
             os.environ.pop(name, None)
         settle_process()
-        self._thread = WorkerThread(group, Client(connect_timeout_s=math.inf), place, places)
+        self._thread = WorkerThread(group, Client(connect_timeout_s=math.inf), place, places, own_ray_work)
         self._moves_because, self._is_stopped = "", False
         spreads = self._may_run_anywhere and 0 < place == places - 1
         spawn(_move_when_due(self, namespace, group.name if spreads else None), "watch of the node")

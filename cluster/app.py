@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import signal
+import sys
 import threading
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
@@ -19,7 +20,9 @@ from trilogue.client import Client, SyncClient
 from trilogue.client.calls.schedules import Duration
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.client.sync import with_client
-from trilogue.cluster.local_workers import replace_older_code
+from trilogue.cluster.local_workers import actors_started, thread_started
+from trilogue.cluster.notebooks import lasting_group
+from trilogue.cluster.ray_steps import own_ray_work
 from trilogue.durable.handlers.actor_classes import add_actor_class
 from trilogue.durable.handlers.group import Function, Group
 from trilogue.durable.handlers.limit import Limit, limit_settings
@@ -53,7 +56,7 @@ class App:
     def __init__(self, name: str, *, begin: Literal["first", "now"] = "first") -> None:
         if begin not in ("first", "now"):
             raise UsageError(f'begin={begin!r}: give "first" or "now"')
-        self.group = Group(name, begins_now=begin == "now")
+        self.group = lasting_group(Group(name, begins_now=begin == "now"), sys._getframe(1))
 
     @overload
     def actor(self, cls: type[A], /) -> type[A]: ...
@@ -160,7 +163,8 @@ class App:
         Ray workers run on the Ray that this program is connected to, or else on the system's. They outlive this program unless
         their Ray ends with it, and Ray restarts them. They replace the group's previous Ray workers one by one, so
         calling `start` again deploys new code or changes the number of workers. A new worker thread stops this program's other
-        threads of the same group if their code differs. That happens, for example, when you rerun a notebook cell.
+        threads of the same group if their code differs. In a notebook, all workers that earlier cells have started stop.
+        A worker keeps the classes, handlers and resources that the app had at its start.
 
         Args:
             workers: The number of Ray actors, or 0 to run one thread in this program.
@@ -314,6 +318,7 @@ class Workers:
     ) -> None:
         self._running = running
         self._block = block
+        self._ended: Callable[[], None] = lambda: None
         self._exits = ExitStack()
 
     def stop(self) -> None:
@@ -329,6 +334,7 @@ class Workers:
         """Wait until the workers exit: after `stop`, `trilogue handlers stop`, `trilogue down`, or when they are replaced."""
         for one in self._running:
             one.wait()
+        self._ended()
 
     def __enter__(self) -> Workers:
         if self._block is None:
@@ -339,6 +345,7 @@ class Workers:
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self._exits.close()
+        self._ended()
 
 
 def start_workers(
@@ -360,15 +367,18 @@ def start_workers(
         from trilogue.cluster.on_ray.workers import holding
 
         actors = deploy(group, workers, ray_options, home)
-        return Workers(actors, partial(holding, home.namespace, group.name, actors))
+        running = Workers(actors, partial(holding, home.namespace, group.name, actors))
+        running._ended = actors_started(group.snapshot(), known.client if known else Client, running.stop)
+        return running
     if ray_options:
         raise UsageError(f"{', '.join(ray_options)}: options are for Ray actors, so give workers=1 or more")
     options: dict[str, Any] = {"connect_timeout_s": math.inf} if waits else {}
-    thread = WorkerThread(group, known.client(**options) if known else Client(**options))
+    group = group.snapshot()
+    thread = WorkerThread(group, known.client(**options) if known else Client(**options), wrap_step=own_ray_work)
     try:
         thread.wait_until_ready()
     except BaseException:
         thread.stop()
         raise
-    replace_older_code(group, thread)
+    thread_started(group, thread)
     return Workers([thread])

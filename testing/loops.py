@@ -164,7 +164,7 @@ class WorkerLoop(asyncio.SelectorEventLoop):
         while frame.f_back is not None and _only_relays(frame):
             frame, is_sleep = frame.f_back, is_sleep or frame.f_code is asyncio.sleep.__code__
         module = frame.f_globals.get("__name__", "")
-        is_step = is_sleep and frame.f_code.co_name == "work"  # The step's function is `asyncio.sleep` itself.
+        is_step = is_sleep and frame.f_code.co_name == "_call_step"  # The step's function is `asyncio.sleep` itself.
         if not is_step and not _belongs_to_handler(module):
             return super().call_at(when, callback, *args, context=context)
         context = context or copy_context()
@@ -180,7 +180,6 @@ class WorkerLoop(asyncio.SelectorEventLoop):
 
         def fire() -> None:
             handle.cancel()
-            self._timers.pop(fire, None)
             context.run(callback, *args)
 
         handle = super().call_at(when, fire, context=Context())

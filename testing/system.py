@@ -148,7 +148,7 @@ class TestSystem:
         for app in apps:
             if not _checked(app).group.handlers:
                 raise UsageError(f"{app.group.name} has no handler: add one with @app.actor or @app.on")
-            self._wait(self._workers.start(app.group, dict(self._resources)))
+            self._wait(self._workers.start(app.group.snapshot(), dict(self._resources)))
             self._apps[app.group.name] = app
 
     def stop(self, app: App) -> None:

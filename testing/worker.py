@@ -7,7 +7,7 @@ import contextlib
 import heapq
 import math
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
@@ -30,6 +30,7 @@ from trilogue.client.commits.commits import SPAN_US, GroupSessionNames, HandlerC
 from trilogue.client.commits.partition_io import PartitionAccess, partition_for, retry_forever
 from trilogue.client.commits.signals import Suspension
 from trilogue.client.parts import ClientParts
+from trilogue.cluster.ray_steps import own_ray_work
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.tracebacks import stack_of
@@ -86,7 +87,7 @@ class ProbedWorker(HandlerWorker):
 
     def __init__(self, group: Group, client: Client, seen: Observations, resources: Resources) -> None:
         # All workers have the same name. A new worker that finds a claim in its own name knows at once that the holder crashed.
-        super().__init__(group, client, WorkerSlot(group.name, "test", 0, 1))
+        super().__init__(group, client, WorkerSlot(group.name, "test", 0, 1), own_ray_work)
         self.seen = seen
         self.replaced_resources = resources
         self.partitions: list[ProbedPartition] = []
@@ -380,11 +381,11 @@ class ProbedPartition(_PartitionWorker):
     async def stop_call(self, call: OutgoingCall, seq: int) -> None:
         await self._job(super().stop_call(call, seq))
 
-    async def _in_thread(self, function: Callable[[], Any], reserve: Hashable) -> Any:
-        return await self._job(super()._in_thread(function, reserve))
+    async def _in_thread(self, function: Callable[[], Any], handled: HandledSession | None) -> Any:
+        return await self._job(super()._in_thread(function, handled))
 
-    async def _join(self, outcome: Future[Any], timeout_s: float) -> bool:
-        return await self._job(super()._join(outcome, timeout_s))
+    async def _join(self, leftovers: set[Future[None]], timeout_s: float) -> bool:
+        return await self._job(super()._join(leftovers, timeout_s))
 
     async def is_newest(self, handled: HandledSession) -> bool:
         return await self._job(super().is_newest(handled))

@@ -36,6 +36,7 @@ from trilogue.client.values.exceptions import (
     packed_objects,
     printable_subclass,
     restore_fields,
+    stand_ins,
     text_of,
     unpacked_args,
 )
@@ -182,7 +183,7 @@ def error_of_failure(failure: Failure) -> CallFailed:
     args = unpacked_args(failure.args, failure.message)
     members = [error_of_failure(one) for one in map(failure_in, failure.group[1] if failure.group else ()) if one]
     error: Any = None
-    for original in (*loaded_classes(_inherited(failure)), CallFailed):
+    for original in (*stand_ins(_inherited(failure)), CallFailed):
         is_group = issubclass(original, BaseExceptionGroup)
         if not issubclass(original, _NEVER_INHERITED) and (members or not is_group):
             with contextlib.suppress(Exception):  # The class cannot be subclassed.

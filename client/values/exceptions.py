@@ -52,8 +52,29 @@ def loaded_classes(lineage: Iterable[str]) -> Iterator[type[Exception]]:
     """Yield those exception classes of a lineage that this process has loaded."""
     for name in lineage:
         with contextlib.suppress(BadValue):
-            if Exception in (cls := class_named(name)).__mro__:
+            if not _is_mixture(name) and Exception in (cls := class_named(name)).__mro__:
                 yield cls
+
+
+def stand_ins(lineage: Iterable[str]) -> list[type[Exception]]:
+    """Return the classes that can stand for an exception's own, best first. The best is a subclass of all its loaded bases."""
+    loaded = [*dict.fromkeys(loaded_classes(lineage))]
+    nearest = tuple(cls for cls in loaded if not any(other is not cls and issubclass(other, cls) for other in loaded))
+    if len(nearest) > 1:
+        with contextlib.suppress(Exception):  # `__init_subclass__` may raise anything.
+            return [_mixture(cast(Any, nearest)), *loaded]
+    return loaded
+
+
+@lru_cache(SUBCLASSES_CACHED_MAX)
+def _mixture(bases: tuple[Any, ...]) -> Any:
+    first, *others = bases
+    return type(f"{first.__name__}({', '.join(one.__name__ for one in others)})", bases, {"__module__": first.__module__})
+
+
+def _is_mixture(name: str) -> bool:
+    """Whether a class only joins its bases, like Ray's ``RayTaskError(ValueError)``. Such a name identifies no class."""
+    return name.endswith(")")
 
 
 def bare_instance(cls: type[Exception], args: tuple[Any, ...], text: str) -> Exception:
@@ -85,12 +106,12 @@ def rebuilt(
     """
     arguments = (text, members) if members else unpacked_args(args, text)
     error = Exception(text)
-    for cls in (*loaded_classes(lineage), Exception):
+    for cls in (*stand_ins(lineage), Exception):
         with contextlib.suppress(TypeError):
             error = bare_instance(cls, arguments, text)
             break
     restore_fields(error, fields)
-    if not _is_intact(error, text):
+    if _is_mixture(type(error).__name__) or not _is_intact(error, text):
         with contextlib.suppress(Exception):  # `__init_subclass__` may raise anything.
             error = bare_instance(_with_stored_text(cast(Any, type(error))), arguments, text)
             vars(error)[_RECORD] = lineage, text, args, fields, members
@@ -160,6 +181,9 @@ def unpacked_args(packed: bytes | None, text: str) -> tuple[Any, ...]:
 def fields_of(error: BaseException) -> dict[str, Any]:
     """Return an exception's attributes, its slots, and the fields of its built-in base class, such as `errno`."""
     fields = attributes_of(error)
+    if _is_mixture(type(error).__name__) and isinstance(cause := fields.get("cause"), Exception):
+        # Ray's error also shows the attributes of the task's own.
+        fields = {name: one for name, one in fields_of(cause).items() if getattr(error, name, None) is one} | fields
     for base in type(error).__mro__:
         if base.__module__ == "builtins":  # An unset field reads as None, but setting it to None changes the error's text.
             fields = {name: one for name, one in fields.items() if one is not None or name not in vars(base)}

@@ -39,7 +39,7 @@ class Mistake(BaseException):
 
 
 class _Work:
-    """A step's work. The step's name identifies it, so `Context.once` need not copy and compare its large inputs."""
+    """A step's work. The step's name identifies it, so `Context.once` need not read its large inputs."""
 
     __slots__ = ("function",)
 
@@ -48,6 +48,9 @@ class _Work:
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, _Work)
+
+    def __hash__(self) -> int:
+        return 0
 
 
 async def _perform(work: _Work) -> Any:

@@ -61,6 +61,7 @@ class Emitter:
         self.is_closed = False
         self._host = host
         self._steps: Steps | None = None
+        self._ended: Attempt | None = None  # The host forgets it before the last actions are applied.
         self._lock = threading.Lock()
         self._actions: list[Action] = []
         self._waiting = self._waiting_bytes = 0  # The events in `_actions`.
@@ -84,9 +85,9 @@ class Emitter:
             self._add(Emitted(value, is_replay, run), len(value))
 
     def _run_without_context(self) -> StepRun | None:
-        if self._steps is None or self._host.is_over or running_session.get() == self._host.session:
+        if (steps := self._steps) is None or self._host.is_over or running_session.get() == self._host.session:
             return None
-        runs = self._steps.runs.copy()
+        runs = steps.runs.copy()
         innermost = runs - {run.outer for run in runs}
         if len(innermost) > 1:
             text = "ctx.emit cannot tell to which of several running steps this thread belongs"
@@ -108,11 +109,12 @@ class Emitter:
 
     def end(self, *, has_returned: bool) -> None:
         """End the attempt."""
-        attempt = self._host.begun_attempt
+        attempt = self._ended = self._host.begun_attempt
         is_replay = not has_returned and attempt is not None and bool(attempt.order.recorded)
         is_stopped = attempt is not None and attempt.journal.get(Kind.STOPPED, "") is not None
         requested = () if self._steps is None else self._steps.requested
         self._add(Ended(is_replay, None if is_stopped else requested))
+        self._steps = None  # They refer to this listener.
 
     def _add(self, action: Action, size_bytes: int = 0) -> None:
         with self._lock:
@@ -124,12 +126,14 @@ class Emitter:
             self._waiting_bytes += size_bytes
             if len(self._actions) == 1:
                 self.wake()
+            if self.is_closed:
+                self.wake = lambda: None  # The writer refers to this emitter.
 
     # ------------------------------------------------------------------ for the worker
 
     def has_result(self, step: str) -> bool:
         """Return whether the journal has the step's result."""
-        attempt = self._host.begun_attempt
+        attempt = self._ended or self._host.begun_attempt
         return attempt is not None and attempt.journal.get(Kind.RETURNED, step) is not None
 
     def take(self) -> list[Action]:

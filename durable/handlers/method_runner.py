@@ -64,6 +64,7 @@ from trilogue.durable.handlers.resources import Resources, resource_in
 from trilogue.durable.handlers.running_call import FailureAnswer, RunningCall
 from trilogue.durable.handlers.tracebacks import traceback_of
 from trilogue.durable.replay.attempt_timeouts import attempt_timeout
+from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.loop_hooks import Scope
 from trilogue.durable.retries import DEFAULT_RETRY, LETTER_START, DeadLetter, RetryPolicy, is_expected, needs_newer_code
 from trilogue.durable.states import StateCodec, has_changed
@@ -317,6 +318,7 @@ class ActorRunner:
             if isinstance(error, asyncio.CancelledError) and (task := asyncio.current_task()) and task.cancelling():
                 raise
             reason = traceback_of(error)
+            release_frames(error)
             if not is_expected(error):
                 logger.warning("a read-only call to %r has failed: %s", session, reason)
             return _failure(error, reason).to_outcome()

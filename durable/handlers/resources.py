@@ -43,7 +43,16 @@ def resource_in(resources: Resources, set_up: object) -> Any:
     try:
         return resources[set_up]  # type: ignore[index]
     except (KeyError, TypeError):
+        for known, value in resources.items():  # The worker keeps its resource if a notebook defines the function again.
+            if callable(set_up) and _has_same_name(known, set_up):
+                return value
         raise UsageError(f"{name_of(set_up)} is not a resource of this app: pass a function that has @app.resource") from None
+
+
+def _has_same_name(first: Any, second: Any) -> bool:
+    """Whether both functions were defined under one global name."""
+    names = [(getattr(one, "__module__", ""), getattr(one, "__qualname__", "<")) for one in (first, second)]
+    return names[0] == names[1] and not any("<" in name for _, name in names) and inspect.isfunction(second)
 
 
 @contextlib.asynccontextmanager

@@ -18,6 +18,8 @@ from typing import Any, Final
 from zlib import crc32
 
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
+from trilogue.durable.replay.frames import release_frames
+from trilogue.durable.replay.step_runs import WithOwnVariables
 
 
 class Waiting(Enum):
@@ -139,6 +141,11 @@ def has_returned(task: asyncio.Task[Any]) -> bool:
     return not task.cancelled() and getattr(task, "_exception", None) is None
 
 
+def release_error(task: asyncio.Task[Any]) -> None:
+    """Release the frames of a finished task's exception or cancellation. This does not count as seeing it either."""
+    release_frames(*gc.get_referents(task))
+
+
 def is_unseen(task: asyncio.Task[Any]) -> bool:
     """Return whether the task has ended with an exception that nothing has retrieved."""
     return bool(getattr(task, "_log_traceback", False))
@@ -154,6 +161,8 @@ def _coroutines_of(task: asyncio.Task[Any] | None) -> Iterator[Any]:
     while getattr(coroutine, "cr_frame", None) is not None:
         yield coroutine
         coroutine = coroutine.cr_await
+        if type(coroutine) is WithOwnVariables:
+            coroutine = coroutine.coroutine
 
 
 def _frames_with_generators(task: asyncio.Task[Any] | None) -> Iterator[FrameType]:

@@ -27,6 +27,7 @@ from trilogue.durable.call_machine import CallMachine, CallPhase
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
 from trilogue.durable.replay.caught import OpenFailure, OpenFailures
 from trilogue.durable.replay.failures import restore
+from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.inputs import Input, are_same
 from trilogue.durable.replay.journal import FAILURES, CallJournal, JournalEntry, Kind, RequestOrigin, Subject
 from trilogue.durable.replay.recorder import Recorder
@@ -69,7 +70,7 @@ class Attempt:
     def __init__(self, host: AttemptHost, recorder: Recorder, branches: Branches, *, may_lag: bool = False) -> None:
         """`may_lag` says that an earlier attempt may have begun work that the journal lacks."""
         self.may_lag = may_lag
-        self.threads: set[StepRun] = set()  # The cancelled steps whose threads may still run.
+        self.threads: set[StepRun] = set()  # The cancelled steps whose threads or Ray work may still run.
         self.before_work: Callable[[Branch], Awaitable[None]] | None = None  # Set once the handler has got its stop.
         self.recorder = recorder
         self.branches = branches
@@ -134,6 +135,16 @@ class Attempt:
             if self._saving is not None:
                 self._saving.cancel()
 
+    def release(self) -> None:
+        """Drop the errors and the reference cycles of a closed attempt whose handler has ended, so that it is freed at once."""
+        if (root := self.branches.root).last_error is not None:
+            release_frames(root.last_error)
+        root.last_error = root.expired = None
+        self._last_caught = self._mistake = self.before_work = None
+        self._by_subject.clear()
+        self._timeouts.clear()
+        self.failures.clear()
+
     # ------------------------------------------------------------------ requests
 
     @contextlib.contextmanager
@@ -142,6 +153,8 @@ class Attempt:
         self.check()
         branch = self.branches.current()
         self._record_caught(branch, name, inputs)
+        if branch.last_error is not None:
+            release_frames(branch.last_error)
         while self._slept:
             self.recorder.add(self._slept.pop())
         request = BranchRequest(branch, self.branches.now_s(), follows_stop=self.machine.phase is CallPhase.STOPPING)
@@ -150,8 +163,10 @@ class Attempt:
         self.order.stir()
         try:
             yield request
-        except asyncio.CancelledError:
-            if branch.task is not None and branch.task.cancelling() and not self.is_closed:
+        except BaseException as error:
+            branch.last_error = None if self.is_closed else error
+            is_cancelled = isinstance(error, asyncio.CancelledError) and branch.task is not None and branch.task.cancelling()
+            if is_cancelled and not self.is_closed:
                 self._cancelled(request, inputs)
             raise
         finally:

@@ -27,6 +27,7 @@ class AttemptTimeout:
     def cancel(self) -> None:
         """Keep the timeout from expiring."""
         self._is_over = True
+        self._expire = _nothing  # It refers to the work, which refers to this timeout.
         if self._handle is not None:
             self._handle.cancel()
             self._handle = None
@@ -56,11 +57,16 @@ class AttemptTimeout:
     def _fire(self, set_s: float) -> None:
         self._handle = None
         if self._resumed_s == set_s:
+            expire = self._expire
             self.cancel()
-            self._expire()
+            expire()
         else:
             self._pause()
             self.count(0, 0)
+
+
+def _nothing() -> None:
+    pass
 
 
 _enclosing: Final = ContextVar[tuple[AttemptTimeout, ...]]("attempt_timeouts", default=())

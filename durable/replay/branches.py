@@ -14,6 +14,7 @@ from hashlib import blake2b
 from random import Random
 from typing import Any, Final, Protocol
 
+from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.journal import Subject
 
 ID_PART_BYTES: Final = 8
@@ -50,6 +51,7 @@ class Branch:
     running: dict[Branch, None] = field(default_factory=dict)  # Its running children, and the orphans of its ended ones.
     timers: list[BranchTimer] = field(default_factory=list)  # The pending ones.
     expired: BranchTimer | asyncio.Timeout | None = None  # The timeout that has just fired: its own, or the attempt's.
+    last_error: BaseException | None = None  # Of a request. Each later request releases its frames, and so does the end.
     children: Counter[str] | None = None
     series: dict[str, Random] = field(default_factory=dict)
     # Its last request, and what it has done since.
@@ -213,9 +215,13 @@ class Branches:
         del self._by_id[branch.id]
         guardian = next(one for one in branch.lineage() if one.task in self.by_task)
         del guardian.running[branch]
+        if not branch.running:
+            branch.expired = None  # The timer refers to its branch.
         guardian.running |= branch.running
         branch.running.clear()
         if branch.parent is not None:
             branch.parent.resumed_s = max(branch.parent.resumed_s, branch.resumed_s)
         if self.listener is not None:
             self.listener.branch_ended(branch)
+        release_frames(branch.last_error)
+        branch.last_error = None

@@ -69,6 +69,11 @@ class OpenFailures:
             del self._all[failure]
             del self._by_holder[failure.holder][failure]
 
+    def clear(self) -> None:
+        """Forget all failures."""
+        self._all.clear()
+        self._by_holder.clear()
+
     def after_stop(self) -> list[OpenFailure]:
         """Return the errors since the handler got its stop, and the timeouts of the requests that it has made since."""
         return [one for one in self._all if one.follows_stop]

@@ -1,7 +1,7 @@
 """Orders the work of a handler that has got its stop, so that no compensation is cut short or overtakes what it undoes. Rules:
 
 1. A branch's new work waits for the cancelled branches that it has created. A cancelled `gather` does not wait for them.
-2. New work also waits for the threads of cancelled steps.
+2. New work also waits for the threads and the Ray work of cancelled steps.
 3. The attempt waits for the branches that outlive the handler, and cancels those that the stop has not reached. It leaves alone
    the background tasks of libraries.
 4. A shielded task is not cancelled. Rules 1 and 3 wait for it while its last request is a step, because a wait may never end.
@@ -91,6 +91,6 @@ class Compensation:
         while attempt.threads:
             run = next(iter(attempt.threads))
             if run.join is not None and not await run.join(end_s - attempt.branches.now_s()):
-                text = f"the thread of step {run.name!r} of {attempt.host.session!r} has run on for {THREADS_S_MAX:g} s"
+                text = f"the work of step {run.name!r} of {attempt.host.session!r} has run on for {THREADS_S_MAX:g} s"
                 attempt.host.warn("thread", f"{text}, so the compensation may overtake it: give the step's work a timeout")
             attempt.threads.discard(run)

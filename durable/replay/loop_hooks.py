@@ -20,6 +20,7 @@ from trilogue.durable.replay.asyncio_internals import (
     intercept_task_factory,
     intercept_timers,
     module_of,
+    release_error,
     task_creator,
 )
 from trilogue.durable.replay.branches import SLEEPS_IN_A_ROW_MAX, Branch, Branches, BranchTimer, current_task
@@ -58,7 +59,7 @@ class Scope:
 
     def leave(self) -> None:
         """Stop following branches."""
-        self._task = self._ordering = self.context = None
+        self._task = self._ordering = self.context = self.branches = None
 
     def own_branches(self) -> Branches:
         """Return the current event's branches."""
@@ -155,6 +156,7 @@ class _TaskFactory:
             scope.note_task(task)
         if parent is not None:
             branch = scope.own_branches().spawn(parent, task, getattr(work, "__name__", ""))
+            task.add_done_callback(release_error)
             branch.is_own = is_own
             branch.is_followed = (context := options.get("context")) is None or context.get(_scope) is scope
         return task

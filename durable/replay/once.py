@@ -4,6 +4,7 @@
    error is committed in its place, and every attempt at the event fails.
 2. If a step has a result or is running, its name may be used again only for the same function with equal arguments.
 3. A step within another step's work is recorded like any other, but has no place in the order.
+4. A replay skips a step, so what the step does to its context variables does not reach the handler.
 """
 
 from __future__ import annotations
@@ -28,10 +29,11 @@ from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.attempt_timeouts import attempt_timeout
 from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.failures import describe, restore
+from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.inputs import Input, Inputs, are_same
 from trilogue.durable.replay.journal import RESULT_BYTES_MAX, JournalEntry, Kind, StepResult
 from trilogue.durable.replay.replay_order import BranchRequest
-from trilogue.durable.replay.step_runs import RunListener, StepRun, current_run
+from trilogue.durable.replay.step_runs import RunListener, StepRun, WithOwnVariables, current_run
 from trilogue.durable.retries import RetryPolicy, attempts_allowed_by
 
 if TYPE_CHECKING:
@@ -77,8 +79,7 @@ class Steps:
     ) -> Awaitable[Any]:
         """Implement `Context.once`."""
         work = partial(function, *arguments, **options)
-        call = partial(self._run_once, name, work)
-        return self._run(name, call if retry is None else partial(_retried, call, retry), self._inputs.observe(work))
+        return self._run(name, partial(self._in_step, name, work, retry), self._inputs.observe(work))
 
     def names(self) -> list[str]:
         """Return the names of the steps that this or an earlier attempt has begun."""
@@ -142,7 +143,7 @@ class Steps:
         await attempt.prepare_work()
         try:
             with self._noting_absorbed(request, name):
-                result = await self._in_step(work, inputs)
+                result = await work()
         except Exception as error:
             if attempt.is_closed:
                 raise
@@ -170,23 +171,24 @@ class Steps:
                 if (count := max(task.cancelling() - before, int(is_stopped and not was_stopping))) > 0:
                     attempt.recorder.add(JournalEntry(Kind.ABSORBED, name, 0, count))
 
-    async def _in_step(self, work: Callable[[], Any], inputs: list[Input]) -> Any:
-        outside = in_step.set(True)
+    async def _in_step(self, name: str, work: partial[Any], retry: RetryPolicy | None) -> Any:
+        def run() -> Awaitable[Any]:
+            return WithOwnVariables(self._run_once(name, work))
+
         self._working += 1
         try:
-            return await work()
+            return await (run() if retry is None else _retried(run, retry))
         finally:
-            with contextlib.suppress(ValueError):  # The reset fails if garbage collection runs this in another context.
-                in_step.reset(outside)
-            self._inputs.accept_changes(inputs)
+            self._inputs.accept_changes(work)
             self._working -= 1
             if self._is_idle is not None and not self._working:
                 self._is_idle.set()
 
     async def _run_once(self, name: str, function: Callable[[], Any]) -> Any:
         run = StepRun(name, current_run.get())
-        outside, arithmetic = current_run.set(run), decimal.getcontext()
-        decimal.setcontext(arithmetic.copy())  # A replay skips the step, so its changes must not reach the handler.
+        current_run.set(run)
+        in_step.set(True)
+        decimal.setcontext(decimal.getcontext().copy())  # Programs change it in place.
         self.runs.add(run)
         if self.listener is not None:
             self.listener.step_began(run)
@@ -203,9 +205,6 @@ class Steps:
             self.runs.discard(run)
             if run.join is not None:
                 self._attempt.threads.add(run)
-            with contextlib.suppress(ValueError):  # As in `_in_step`.
-                current_run.reset(outside)
-                decimal.setcontext(arithmetic)
 
     def _stored(self, result: Any) -> StepResult:
         try:
@@ -246,6 +245,7 @@ async def _retried(attempt: Callable[[], Awaitable[Any]], policy: RetryPolicy) -
                 raise
             if any(most is not None and failures >= most for most in (policy.attempts, attempts_allowed_by(error))):
                 raise
+            release_frames(error)
         await asyncio.sleep(policy.delay_s(failures, random.random()))
 
 

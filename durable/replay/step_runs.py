@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from contextvars import ContextVar
-from typing import Final, Protocol
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from concurrent.futures import Future
+from contextvars import ContextVar, copy_context
+from functools import partial
+from typing import Any, Final, Protocol
 
 
 class StepRun:
     """One execution of a step's work, within the run of the `outer` step, if any."""
 
-    __slots__ = ("has_ended", "has_used_limit", "join", "name", "outer", "steps", "thread_waits")
+    __slots__ = ("has_ended", "has_used_limit", "join", "leftovers", "name", "outer", "steps", "thread_waits")
 
     def __init__(self, name: str, outer: StepRun | None) -> None:
         self.name = name
@@ -20,13 +22,42 @@ class StepRun:
         self.has_ended = False
         self.has_used_limit = False
         self.thread_waits: tuple[asyncio.Task[object], ...] = ()  # They wait for named limits on behalf of its threads.
-        # Set if its thread runs on after a cancellation. It waits for that thread for some seconds, and says if it has ended.
+        self.leftovers: set[Future[None]] = set()  # The ends of its thread and its Ray work, while those outlive it.
+        # Set if it has ended with leftovers. It waits for them for some seconds, and says if they have ended.
         self.join: Callable[[float], Awaitable[bool]] | None = None
+
+    def add_leftover(self, ended: Future[None]) -> None:
+        """Note work that runs on, although the step is cancelled. Any thread may call this."""
+        self.leftovers.add(ended)
+        ended.add_done_callback(self.leftovers.discard)
 
     @property
     def is_abandoned(self) -> bool:
         """Whether nothing waits for this work any more. A thread runs on after its step was cancelled."""
         return self.has_ended or (self.outer is not None and self.outer.is_abandoned)
+
+
+StepWrapper = Callable[[StepRun, Awaitable[Any]], Awaitable[Any]]
+"""Lets a higher layer surround the work of each step."""
+
+
+class WithOwnVariables:
+    """Awaits a coroutine with a copy of the context variables. Unlike a new task, it leaves cancellations as they are."""
+
+    __slots__ = ("close", "coroutine", "send", "throw")
+
+    def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
+        run: Callable[..., Any] = copy_context().run
+        self.coroutine = coroutine
+        self.send = partial(run, coroutine.send)
+        self.throw = partial(run, coroutine.throw)
+        self.close = partial(run, coroutine.close)
+
+    def __await__(self) -> Generator[Any, Any, Any]:
+        return self  # type: ignore[return-value]  # `await` needs only the methods of a generator.
+
+    def __next__(self) -> Any:
+        return self.send(None)
 
 
 class RunListener(Protocol):

@@ -249,13 +249,14 @@ class RunningCalls:
 
     def _look_soon(self, one: _Running, delay_s: float | None = None) -> None:
         """Suspend the call after a delay, unless a branch is busy. Such a branch gives no notice, so the look is repeated."""
+        if one.call.machine.is_over:
+            return
         policy = self._host.suspensions
         if delay_s is None:
             delay_s = min(len(one.call.own_requests().attempt.journal.entries) * policy.linger_s_per_entry, policy.linger_s_max)
         if one.look is not None:
             one.look.cancel()
-        if not one.call.machine.is_over:
-            one.look = self._loop.call_later(delay_s, self._look, one, delay_s, context=Context())
+        one.look = self._loop.call_later(delay_s, self._look, one, delay_s, context=Context())
 
     def _look(self, one: _Running, delay_s: float) -> None:
         one.look = None
@@ -375,7 +376,12 @@ class RunningCalls:
                     raise
         finally:
             self._release_slot(one)
-        if self._finish(one, call.outcome) and call.outcome and (call.outcome.failure is None or call.outcome.is_stopped):
+        self._conclude(one, children)
+
+    def _conclude(self, one: _Running, children: Children) -> None:
+        """Report the outcome. Its error's traceback refers to the call and to the frame of `_run`, so neither may keep it."""
+        outcome, one.call.outcome = one.call.outcome, None
+        if self._finish(one, outcome) and outcome and (outcome.failure is None or outcome.is_stopped):
             children.check_soon()
 
     def _time_out(self, one: _Running) -> None:

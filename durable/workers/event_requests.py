@@ -82,6 +82,11 @@ class EventRequests:
         if has_failed and self.awaited is not None:
             self.awaited.fail()
 
+    def release(self) -> None:
+        """See `Attempt.release`."""
+        self.attempt.release()
+        self.awaited = None
+
     @property
     def must_restart(self) -> bool:
         """Whether an awaited call has taken the wrong record, which the next attempt avoids."""

@@ -52,6 +52,7 @@ from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.awaited_calls import AwaitedCalls, bytes_of_send
 from trilogue.durable.replay.branches import Branch
 from trilogue.durable.replay.compensation import STOP_MESSAGE
+from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.journal import Kind
 from trilogue.durable.replay.loop_hooks import Scope
 from trilogue.durable.replay.once import Steps
@@ -238,19 +239,27 @@ class HandlerCall:
             if self._emitter is not None:
                 self._emitter.end(has_returned=True)
             self.stored_steps = {}
-            self._requests = None
         except InvariantBroken:
             raise
         except BaseException as error:  # Also catches `sys.exit`, `GeneratorExit`, and awaiting a cancelled task.
             if span is not None:
                 span.__exit__(type(error), error, error.__traceback__)
             self.outcome = await self._raised(error)
+            release_frames(error)
+            self._release()
         else:
+            self._release()
             machine.end()
             self.outcome = self._result()
         if self.scope is not None:
             self.scope.leave()
         return self.outcome
+
+    def _release(self) -> None:
+        """Drop what refers back to this call, whose handler has ended, so that it needs no garbage collection."""
+        if self._requests is not None:
+            self._requests.release()
+        self._requests = self._emitter = None
 
     def _prepare_event(self, context: Context, codec: StateCodec) -> None:
         """Prepare an event that may make requests, so that all its attempts start from the same state (``call_start``)."""

@@ -22,9 +22,8 @@ import inspect
 import logging
 import math
 import secrets
-import threading
-from collections import deque
-from collections.abc import Awaitable, Callable, Hashable, Iterable
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import Future
 from contextvars import copy_context
 from dataclasses import replace
@@ -71,7 +70,8 @@ from trilogue.durable.handlers.limit import limit_host, warn_if_held
 from trilogue.durable.handlers.resources import Resources, opened
 from trilogue.durable.replay import loop_hooks
 from trilogue.durable.replay.attempt_timeouts import counted_by_timeouts
-from trilogue.durable.replay.step_runs import current_run
+from trilogue.durable.replay.frames import release_frames
+from trilogue.durable.replay.step_runs import StepWrapper, current_run
 from trilogue.durable.retries import is_expected, needs_newer_code
 from trilogue.durable.workers.call_outcomes import CallOutcomes
 from trilogue.durable.workers.call_tasks import SWEEP_S, Children, Isolation, RunningCalls, SuspensionPolicy
@@ -121,6 +121,7 @@ from trilogue.durable.workers.sends import OnWritten, Sends
 from trilogue.durable.workers.simple_calls import run_if_simple
 from trilogue.durable.workers.slots import Slots
 from trilogue.durable.workers.state_loader import StateLoader
+from trilogue.durable.workers.step_threads import StepThreads, ThreadJob
 from trilogue.durable.workers.turns import BRIEF_COMMIT_BYTES_MAX, SHARED_TURN_MS, PartitionTurns
 
 logger = logging.getLogger("trilogue.client.handlers.worker")  # Programs configure the handlers' loggers by name.
@@ -145,8 +146,10 @@ class HandlerWorker:
     resources: Resources
     turns: PartitionTurns
 
-    def __init__(self, group: Group, client: Client, slot: WorkerSlot) -> None:
+    def __init__(self, group: Group, client: Client, slot: WorkerSlot, wrap_step: StepWrapper | None = None) -> None:
         self.group = group
+        self.wrap_step = wrap_step
+        self.threads = defaultdict[str, StepThreads](StepThreads)  # By the handler's pattern.
         self.client = client
         self.slot = slot
         self.tasks = Tasks(lambda _, error: None if isinstance(error, Divided) else self.stop(error))
@@ -232,6 +235,8 @@ class HandlerWorker:
             ending = asyncio.ensure_future(self.tasks.end(ClientClosed("the worker has stopped")))
             await asyncio.wait([ending], timeout=links.limits.settle_ms / 1000)  # a handler may ignore its cancellation
             self.permits.close()
+            for pool in self.threads.values():
+                pool.close()
 
     def _start_partitions(self, parts: ClientParts, layout: Layout) -> list[_PartitionWorker]:
         self.version.reset(layout.partitions)
@@ -881,6 +886,8 @@ class _PartitionWorker:
             elif result.error is not None and not is_expected(result.error):
                 logger.warning("%s has failed at %s, whose caller gets the error: %s", handled.sender, what, failure.reason)
         dispatcher.call_reported(handled, result)
+        if result is not None and result.error is not None:
+            release_frames(result.error)
 
     def warn(self, key: str, text: str) -> None:
         self._worker.notices.warn(key, text)
@@ -896,10 +903,19 @@ class _PartitionWorker:
 
     async def work(self, session: str, step: str, function: Callable[[], Any]) -> Any:
         handled = self._dispatcher.busy.get(session)
-        reserve = self._calls.reserve_of(handled)
+        run, wrap = current_run.get(), self._worker.wrap_step
+        assert run is not None
         async with self._calls.waiting(handled, is_step=True):
-            result = function() if inspect.iscoroutinefunction(function) else await self._in_thread(function, reserve)
-            return await result if inspect.isawaitable(result) else result
+            work = self._call_step(function, handled)
+            try:
+                return await (work if wrap is None else wrap(run, work))
+            finally:
+                if run.leftovers:
+                    run.join = partial(self._join, run.leftovers)
+
+    async def _call_step(self, function: Callable[[], Any], handled: HandledSession | None) -> Any:
+        result = function() if inspect.iscoroutinefunction(function) else await self._in_thread(function, handled)
+        return await result if inspect.isawaitable(result) else result
 
     async def use_limit(self, settings: LimitSettings, cost: int) -> Callable[[], None]:
         session = running_session.get() or ""
@@ -937,36 +953,27 @@ class _PartitionWorker:
     async def _until_woken(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:
         await asyncio.wait([woken], timeout=max(0, due_us - self.now_us()) / 1e6 + 0.001 if due_us else None)
 
-    async def _in_thread(self, function: Callable[[], Any], reserve: Hashable) -> Any:
-        """Run `function` in a daemon thread.
-
-        `asyncio.to_thread` is unsuitable: a hung step would keep the process from exiting, and a `StopIteration` would be lost.
-        """
-        outcome: Future[tuple[Any, BaseException | None]] = Future()
-        outcome.set_running_or_notify_cancel()
-
-        def run() -> None:
-            try:
-                outcome.set_result((function(), None))
-            except BaseException as error:
-                outcome.set_result((None, error))
-
+    async def _in_thread(self, function: Callable[[], Any], handled: HandledSession | None) -> Any:
+        job, reserve = ThreadJob(function), self._calls.reserve_of(handled)
         with counted_by_timeouts(waits=self._threads.is_full):
             await self._threads.acquire(reserve)
         try:
-            threading.Thread(target=copy_context().run, args=(run,), name="trilogue-step", daemon=True).start()
-            result, error = await asyncio.wrap_future(outcome)
+            self._worker.threads["" if handled is None else handled.handler.pattern].start(job)
+            await asyncio.wrap_future(job.ended)
+        except asyncio.CancelledError:
+            if (step := current_run.get()) is not None:
+                step.add_leftover(job.ended)
+            raise
         finally:
             self._threads.release(reserve)
-            if outcome.running() and (step := current_run.get()) is not None:
-                step.join = partial(self._join, outcome)
-        if error is not None:
-            raise error
-        return result
+        return job.take()
 
-    async def _join(self, outcome: Future[Any], timeout_s: float) -> bool:
-        await asyncio.wait([asyncio.wrap_future(outcome)], timeout=timeout_s)
-        return outcome.done()
+    async def _join(self, leftovers: set[Future[None]], timeout_s: float) -> bool:
+        end_s = self._loop.time() + timeout_s
+        while leftovers and (left_s := end_s - self._loop.time()) > 0:  # A thread may start further work before it ends.
+            for ended in [*leftovers][:1]:
+                await asyncio.wait([asyncio.wrap_future(ended)], timeout=left_s)
+        return not leftovers
 
     async def keep(self, handled: HandledSession, result: CallResult) -> bool:
         stored: asyncio.Future[bool] = self._loop.create_future()

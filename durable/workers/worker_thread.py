@@ -23,6 +23,7 @@ from trilogue.client.client import Client, is_restored, parts_of, successor_of
 from trilogue.client.connection.restores import RESTORED
 from trilogue.client.sync import new_loop
 from trilogue.durable.handlers.group import Group
+from trilogue.durable.replay.step_runs import StepWrapper
 from trilogue.durable.workers.watchdog import Watchdog
 from trilogue.durable.workers.worker import HandlerWorker
 
@@ -38,7 +39,9 @@ class WorkerThread:
     The future `ready` resolves when the worker has started, and `ended` when it has exited. Both futures also report errors.
     """
 
-    def __init__(self, group: Group, client: Client, place: int = 0, places: int = 1) -> None:
+    def __init__(
+        self, group: Group, client: Client, place: int = 0, places: int = 1, wrap_step: StepWrapper | None = None
+    ) -> None:
         """Start the thread, which opens `client`."""
         require_real_threads("a worker")
         self.ready: Future[None] = Future()
@@ -47,7 +50,7 @@ class WorkerThread:
         self._is_stopping = False
         self.cluster: str | None = None  # The system's id, once the worker is ready.
         slot = WorkerSlot(group.name, f"{socket.gethostname()}:{os.getpid()}", place, places)
-        self._worker = HandlerWorker(group, client, slot)
+        self._worker = HandlerWorker(group, client, slot, wrap_step)
         threading.Thread(target=self._run, name="trilogue-worker", daemon=True).start()
 
     def stop(self) -> None:
@@ -111,7 +114,7 @@ class WorkerThread:
             if self._is_stopping or not is_restored(worker.client):
                 return
             logger.warning("%s: the system was restored from a backup, so the worker starts again", worker.group.name)
-            self._worker = HandlerWorker(worker.group, successor_of(worker.client), worker.slot)
+            self._worker = HandlerWorker(worker.group, successor_of(worker.client), worker.slot, worker.wrap_step)
 
     async def _work(self) -> None:
         worker = self._worker

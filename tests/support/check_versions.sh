@@ -30,6 +30,7 @@ check_python() {
         tests/unit/client/values tests/unit/client/calls/test_call_errors.py tests/unit/durable/lost_attributes \
         $(printf 'tests/unit/durable/handlers/test_%s.py ' actor_classes context_parameter steps) \
         $(printf 'tests/unit/testing/test_%s.py ' exceptions kinds_of_hints kinds_of_tasks compensation concurrent_waits later_attempts) \
+        tests/unit/testing/test_call_memory.py tests/unit/testing/test_step_threads.py \
         tests/model/test_random_methods.py tests/integration/test_shipped_hints.py
     run_tests "manual-$name" -m "not long" tests/e2e/test_readme.py::TestWhileTheSystemIsUp
 }
@@ -54,7 +55,7 @@ for name; do
         # Extras raise the minimums of shared packages such as pydantic, so this environment has none.
         lowest) check_dependencies 3.11 lowest-direct "" -m "not long" \
             tests/integration/test_handlers_on_ray.py tests/integration/test_launch.py tests/integration/test_ray_jobs.py \
-            tests/integration/test_in_process.py ;;
+            tests/integration/test_in_process.py tests/integration/test_ray_steps.py ;;
         lowest-extras) check_dependencies 3.11 lowest-direct "[http,agents,data]" \
             tests/unit/gateway/test_gateway.py tests/integration/test_agents.py ;;
         newest) check_dependencies 3.14 highest "[http,agents,data]" \

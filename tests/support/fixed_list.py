@@ -145,7 +145,14 @@ FIRST_STEPS = (
 )
 """What a new user meets first."""
 
-FIXED = frozenset(UPGRADES).union(FIRST_STEPS, *FAULTS.values())
+DATABASE = "test_sixteen_callers_need_few_connections_and_outlast_a_restart"
+EMBEDDING = (
+    *in_file("integration/test_databases", f"{DATABASE}[django]", f"{DATABASE}[sqlalchemy]"),
+    *in_file("e2e/test_notebook", "test_ray_workers_and_a_thread_replace_each_other"),
+)
+"""The recipes of docs/embedding.md."""
+
+FIXED = frozenset(UPGRADES).union(FIRST_STEPS, EMBEDDING, *FAULTS.values())
 
 
 def is_fixed(test_id: str) -> bool:

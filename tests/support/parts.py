@@ -41,7 +41,9 @@ PARTS = {
         *files("integration", "agent_streams agents durable_agents blocking_actor cancelling_blocked_calls stuck_sessions"),
         *files("integration", "operating_sleeping_calls timeline_command stop_signal test_system recipe_bench bench_timer"),
         *files("integration", "call_errors_in_ray handlers_on_ray launch ray_errors ray_jobs ray_start shipped_hints"),
-        *files("integration", "cursor restarts tables writing_datasets in_process state_outlives_retention"),
+        *files(
+            "integration", "cursor restarts tables writing_datasets in_process state_outlives_retention ray_steps databases"
+        ),
         *files("fault", "bank_under_kills batch_job in_process_under_kills"),
     ),
     "web": (

@@ -258,8 +258,8 @@ def system(monkeypatch):
         system.allow_failures()
         yield system
         may_continue.set()
-        while threads:
-            threads.pop().join()
+    while threads:
+        threads.pop().join()
 
 
 def start(system, method, *arguments):

@@ -1,0 +1,260 @@
+"""Reduces a value to a small *fingerprint*, which tells whether a later value is equal, and keeps nothing large alive. Rules:
+
+1. Containers, records and functions count by their contents. Contents that exceed `KEPT_BYTES_MAX` are replaced by their hash.
+2. An array or a buffer counts by its checksum, which is computed in place.
+3. An object whose `==` does not compare values, such as a client or a data frame, counts by its identity.
+4. Any other object is kept for its `==` if it is small. A large one counts by its hash, or by its state if reading
+   that copies nothing, or else by its identity.
+5. For rules 3 and 4, the object's public attributes count too, as far as they are numbers or text.
+
+A collision of hashes can only hide a program's mistake.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import gc
+import sys
+from array import array
+from collections import deque
+from collections.abc import Hashable, Iterable, Iterator
+from contextlib import suppress
+from functools import lru_cache, partial
+from itertools import count, islice
+from numbers import Number
+from types import BuiltinMethodType, CellType, CodeType, FunctionType, MethodType, ModuleType
+from typing import Any, Final, NamedTuple, cast
+from weakref import WeakValueDictionary
+
+from zlib_ng.zlib_ng import crc32
+
+from trilogue.client.values.value_format import PRIMITIVES
+
+KEPT_BYTES_MAX: Final = 4_096
+END_ITEMS: Final = 16
+CACHED_CODE_OBJECTS_MAX: Final = 1_024
+_DEPTH_MAX: Final = 32
+_ITEM_BYTES: Final = 32
+_ARRAY_SLICE_ITEMS: Final = 65_536
+_STATE_METHODS: Final = ("__reduce_ex__", "__reduce__", "__getstate__")
+_MODULES_WITHOUT_COPIES: Final = ("types", "pyarrow.lib")  # The `__reduce_ex__` of their classes only refers to the data.
+_SIGNS_OF_NATIVE_DATA: Final = ("shape", "nbytes", "__array_interface__", "__await__")  # `getsizeof` may not count such data.
+
+
+class Fingerprint(NamedTuple):
+    """The `outline` has only the length and the ends of each long container. `whole` is None if the rest was not read."""
+
+    outline: Hashable
+    whole: Hashable = None
+
+    def matches(self, other: Fingerprint) -> bool:
+        """Whether the two values were equal, as far as both were read."""
+        if self.whole is not None and other.whole is not None:
+            return self.whole == other.whole
+        return self.outline is other.outline or self.outline == other.outline
+
+
+class Fingerprints:
+    """Takes fingerprints that can be compared with each other."""
+
+    def __init__(self) -> None:
+        self._alive: WeakValueDictionary[int, Any] | None = None
+        self._serials: dict[int, int] = {}
+        self._counter = count()
+
+    def of(self, value: Any, *, is_whole: bool) -> Fingerprint:
+        """Return the value's fingerprint. Unless `is_whole`, long containers cost no more time than short ones."""
+        if type(value) is CodeType:
+            return Fingerprint(_code_contents(value))
+        if type(value) in PRIMITIVES and sys.getsizeof(value) <= KEPT_BYTES_MAX:
+            return Fingerprint(value)
+        reading = _Reading(self, is_whole=False)
+        outline = reading.summary(value)
+        return Fingerprint(outline, _Reading(self, is_whole=True).summary(value) if is_whole and reading.has_skipped else None)
+
+    def identity_of(self, value: Any) -> Hashable:
+        """Return what only this object has. Its address does not suffice, because a later object can get the same one."""
+        if self._alive is None:
+            self._alive = WeakValueDictionary()
+        if self._alive.get(address := id(value)) is not value:
+            try:
+                self._alive[address] = value
+            except TypeError:
+                return _Address(address, value if _is_small(value) else None)
+            self._serials[address] = next(self._counter)
+        return object, self._serials.get(address)
+
+
+def parts_of(function: Any) -> Iterator[Any]:
+    """Yield everything that determines what a call of `function` does."""
+    if isinstance(function, partial):
+        yield from parts_of(function.func)
+        yield from (len(function.args), *function.args)
+        for name in sorted(function.keywords):
+            yield from (name, function.keywords[name])
+    elif isinstance(function, MethodType):
+        yield from (*parts_of(function.__func__), function.__self__)
+    elif isinstance(function, FunctionType):
+        yield from (function.__code__, id(function.__globals__), *(function.__defaults__ or ()))
+        yield from (*(function.__kwdefaults__ or {}).values(), *(function.__closure__ or ()))
+    else:
+        yield function
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Address:
+    """The identity of an object that allows no weak reference. While it is `kept`, no other object gets its address."""
+
+    address: int
+    kept: Any = dataclasses.field(compare=False)
+
+
+class _Kept:
+    """A small object. Two such objects count as different if `==` raises or gives no truth value."""
+
+    __slots__ = ("_hash", "value")
+
+    def __init__(self, value: Any, digest: int) -> None:
+        self.value = value
+        self._hash = digest
+
+    def __hash__(self) -> int:
+        return self._hash
+
+    def __eq__(self, other: object) -> bool:
+        try:
+            return isinstance(other, _Kept) and (self.value is other.value or bool(self.value == other.value))
+        except Exception:
+            return False
+
+
+class _Reading:
+    """One pass over a value."""
+
+    def __init__(self, fingerprints: Fingerprints, *, is_whole: bool) -> None:
+        self.has_skipped = False
+        self._identity_of = fingerprints.identity_of
+        self._is_whole = is_whole
+        self._seen: dict[int, tuple[Any, Hashable, int]] = {}  # Each object, its summary, and the size of that.
+        self._bytes = 0  # The size of the summary that is being built.
+        self._depth = 0
+
+    def summary(self, value: Any) -> Hashable:
+        """Return the value's contents, or their hash if they are large (rule 1)."""
+        if type(value) in PRIMITIVES:
+            size_bytes = _ITEM_BYTES + (len(value) if isinstance(value, str | bytes) else 0)
+            self._bytes += size_bytes if size_bytes <= KEPT_BYTES_MAX else _ITEM_BYTES
+            return value if size_bytes <= KEPT_BYTES_MAX else (hash, hash(value))
+        outer_bytes = self._bytes
+        if id(value) not in self._seen:
+            self._seen[id(value)] = value, "cycle", _ITEM_BYTES
+            self._bytes = _ITEM_BYTES
+            self._depth += 1
+            contents: Any = type(value) if self._depth > _DEPTH_MAX else self._contents(value)
+            self._depth -= 1
+            is_small = self._bytes <= KEPT_BYTES_MAX
+            self._seen[id(value)] = (value, contents, self._bytes) if is_small else (value, (hash, hash(contents)), _ITEM_BYTES)
+        _, summary, size_bytes = self._seen[id(value)]
+        self._bytes = outer_bytes + size_bytes
+        return summary
+
+    def _each(self, values: Iterable[Any]) -> tuple[Hashable, ...]:
+        return tuple(map(self.summary, [*values]))
+
+    def _contents(self, value: Any) -> Hashable:
+        cls: Any = type(value)
+        if cls is CellType:
+            try:
+                return self.summary(value.cell_contents)
+            except ValueError:  # The variable is not bound yet.
+                return CellType
+        if cls is CodeType:
+            return _code_contents(value)
+        if cls is BuiltinMethodType:
+            owner = value.__self__
+            return value.__qualname__, self.summary(owner) if type(owner) in PRIMITIVES else self._identity_of(owner)
+        if isinstance(value, partial | MethodType | FunctionType):
+            return FunctionType, self._each(parts_of(value))
+        if isinstance(value, dict | list | tuple | deque | set | frozenset):
+            return self._items(value)
+        if hasattr(cls, "__pydantic_fields_set__") or dataclasses.is_dataclass(cls):
+            names = [one.name for one in dataclasses.fields(value)] if dataclasses.is_dataclass(cls) else sorted(dict(value))
+            return cast(Any, cls), tuple(names), self._each(getattr(value, name, None) for name in names)
+        if cls.__module__ == "numpy" and cls.__name__ == "ndarray":
+            return value.shape, str(value.dtype), self.summary(value.tolist()) if value.dtype.hasobject else _checksum(value)
+        if isinstance(value, bytearray | memoryview | array) or (cls.__module__, cls.__name__) == ("pyarrow.lib", "Buffer"):
+            with suppress(BufferError, ValueError):
+                return bytearray, crc32(value)
+        attributes = getattr(value, "__dict__", None)
+        named = [*attributes.items()] if isinstance(attributes, dict) else []
+        public = ((name, one) for name, one in named if type(one) in PRIMITIVES and not str(name).startswith("_"))
+        return self._other(value), frozenset((name, self.summary(one)) for name, one in public)
+
+    def _items(self, value: Any) -> Hashable:
+        is_set = isinstance(value, set | frozenset)
+        items = value.items() if isinstance(value, dict) else value
+        if len(value) > 2 * END_ITEMS and not self._is_whole:
+            self.has_skipped = True
+            return len(value), self._each(() if is_set else [*islice(items, END_ITEMS), *islice(reversed(items), END_ITEMS)])
+        if isinstance(value, dict):
+            return dict, frozenset((self.summary(key), self.summary(one)) for key, one in [*items])
+        if len(value) * _ITEM_BYTES > KEPT_BYTES_MAX and PRIMITIVES.issuperset(map(type, value)):
+            return hash, hash(frozenset(value) if is_set else (type(value), tuple(value)))
+        return frozenset(self._each(value)) if is_set else (cast(Any, type(value)), self._each(value))
+
+    def _other(self, value: Any) -> Hashable:
+        """Apply rules 3 and 4."""
+        cls: Any = type(value)
+        is_elementwise = hasattr(cls, "shape") and hasattr(cls, "__truediv__") and hasattr(cls, "__len__")
+        if cls.__eq__ is object.__eq__ or _is_mock(value) or (is_elementwise and not isinstance(value, str | bytes)):
+            return self._identity_of(value)
+        try:
+            digest = hash(value)
+        except Exception:
+            digest = None
+        if isinstance(value, Number) or _is_small(value):
+            return _Kept(value, digest or 0)
+        if digest is not None:
+            return hash, digest
+        has_plain_state = all(getattr(cls, name) is getattr(object, name) for name in _STATE_METHODS)
+        if has_plain_state or cls.__module__ in _MODULES_WITHOUT_COPIES:
+            with suppress(Exception):
+                _, *state = value.__reduce_ex__(5)
+                return cls, self._each(state[:2])
+        return self._identity_of(value)
+
+
+def _is_mock(value: Any) -> bool:
+    """A mock would list the reading of its hash or its size among its calls."""
+    return type(value).__module__ == "unittest.mock"
+
+
+def _is_small(value: Any) -> bool:
+    """Whether keeping the object keeps at most `KEPT_BYTES_MAX` alive."""
+    left_bytes, waiting, seen = KEPT_BYTES_MAX, [value], set[int]()
+    while waiting:
+        one = waiting.pop()
+        if type(one) is FunctionType:
+            waiting += one.__closure__ or ()
+        elif id(one) not in seen and not issubclass(type(one), type | ModuleType):  # Those outlive a call anyway.
+            seen.add(id(one))
+            if _is_mock(one) or any(hasattr(type(one), sign) for sign in _SIGNS_OF_NATIVE_DATA):
+                return False
+            if (left_bytes := left_bytes - sys.getsizeof(one, KEPT_BYTES_MAX)) <= 0:
+                return False
+            waiting += gc.get_referents(one)
+    return True
+
+
+def _checksum(numbers: Any) -> int:
+    """Return the CRC of a numpy array's items in row-major order, whatever their layout in memory."""
+    items, crc = numbers.reshape(-1) if numbers.flags.c_contiguous else numbers.flat, 0
+    for start in range(0, numbers.size, _ARRAY_SLICE_ITEMS):
+        crc = crc32(items[start : start + _ARRAY_SLICE_ITEMS].tobytes(), crc)
+    return crc
+
+
+@lru_cache(CACHED_CODE_OBJECTS_MAX)
+def _code_contents(code: CodeType) -> Hashable:
+    constants = repr([one for one in code.co_consts if type(one) is not CodeType])
+    return code.co_code, code.co_names, constants, tuple(_code_contents(one) for one in code.co_consts if type(one) is CodeType)

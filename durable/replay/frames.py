@@ -1,0 +1,32 @@
+"""Frees the local variables that an exception keeps alive.
+
+A traceback's frames often refer back to its exception, as through a task, a future or a timeout. Only a garbage collection
+would free such a cycle, and collections follow the number of new objects, not their size.
+"""
+
+from __future__ import annotations
+
+import gc
+from types import FrameType
+
+
+def release_frames(*objects: object) -> None:
+    """Clear the finished frames of the exceptions among `objects`, and of their causes. The tracebacks can still be printed."""
+    waiting, seen = [*objects], set[int]()
+    while waiting:
+        error = waiting.pop()
+        if isinstance(error, BaseException) and id(error) not in seen:
+            seen.add(id(error))
+            waiting += error.__cause__, error.__context__, *(error.exceptions if isinstance(error, BaseExceptionGroup) else ())
+            entry = error.__traceback__
+            while entry is not None:
+                _clear(entry.tb_frame, seen)
+                entry = entry.tb_next
+
+
+def _clear(frame: FrameType | None, seen: set[int]) -> None:
+    # CPython tracks a frame only once it has finished. `traceback.clear_frames` would also close a suspended coroutine.
+    while frame is not None and gc.is_tracked(frame) and id(frame) not in seen:
+        seen.add(id(frame))
+        frame.clear()
+        frame = frame.f_back

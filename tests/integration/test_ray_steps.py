@@ -1,0 +1,232 @@
+"""A step owns the Ray work that it starts. The tasks write what they do to a file."""
+
+import asyncio
+import contextlib
+import gc
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+import ray
+
+from local_system.waiting import eventually
+from trilogue import App, CallFailed, Context, RetryPolicy, SyncClient, launch
+from trilogue.cluster import ray_steps
+
+DEADLINE_S = 120
+app = App("ray-steps")
+given = {}
+
+
+def remote_code():
+    """Define the code locally, so that Ray sends it by value."""
+
+    def note(path, word):
+        with open(path, "a") as file:
+            print(word, file=file)
+
+    def work(path, pause_s=0.02):
+        try:
+            note(path, "begin")
+            while not Path(f"{path}.go").exists():
+                time.sleep(pause_s)
+        finally:
+            time.sleep(0.3)  # A compensation that did not wait would come first.
+            note(path, "end")
+
+    class Service:
+        async def work(self, path):
+            try:
+                note(path, "begin")
+                await asyncio.Event().wait()
+            finally:
+                note(path, "end")
+
+    class Blocking:
+        def work(self, path):
+            work(path)
+
+    class Refused(LookupError):
+        pass
+
+    def refuse():
+        error = Refused("not a table")
+        error.line = 7
+        raise error
+
+    def count():
+        yield 1
+
+    return note, Refused, *map(ray.remote, (note, work, refuse, count, Service, Blocking))
+
+
+note, Refused, note_task, task, refuse, count, Service, Blocking = remote_code()
+
+
+async def awaited(path):
+    return await task.remote(path)
+
+
+def with_clean_up(path):
+    try:
+        ray.get(task.remote(path))
+    finally:
+        note_task.remote(path, "unlocked")
+
+
+def persistent(path):
+    while True:
+        with contextlib.suppress(Exception):
+            return ray.get(task.remote(path))
+
+
+STEPS = {
+    "task": task.remote,
+    "several results": task.options(num_returns=2).remote,
+    "in a thread": lambda path: [ray.get(task.remote(path)) for _ in range(3)],
+    "in a coroutine": awaited,
+    "actor": lambda path: given["actor"].work.remote(path),
+    "blocked": lambda path: task.remote(path, 3600),
+    "impatient": lambda path: ray.get([task.remote(path), wait_for(Path(path), "begin")][0], timeout=0.1),
+    "persistent": persistent,
+    "clean-up": with_clean_up,
+    "given": lambda path: note(path, "waits") or given["reference"],
+    "pair": lambda _: ray.remote(num_returns=2)(lambda: (1, "two")).remote(),
+    "generator": lambda _: count.remote(),
+    "one fails": lambda path: [task.remote(path), wait_for(Path(path), "begin") or refuse.remote()],
+}
+
+
+@app.actor
+@dataclass
+class Job:
+    async def run(self, ctx: Context, step: str, path: str, width: int = 1) -> list:
+        try:
+            return await asyncio.gather(*(ctx.once(f"work {k}", STEPS[step], path) for k in range(width)))
+        except asyncio.CancelledError:
+            await ctx.once("undo", note, path, "undo")
+            raise
+
+    async def hurry(self, ctx: Context, path: str) -> None:
+        await ctx.once("work", task.options(num_cpus=2).remote, path, retry=RetryPolicy(attempts=2, timeout_s=0.5))
+
+    async def parse(self, ctx: Context) -> None:
+        try:
+            await ctx.once("parse", refuse.remote)
+        except Refused as error:
+            given["seen"].append((error.line, isinstance(error, ray.exceptions.RayTaskError), type(error.cause)))
+            await ctx.receive("correction")
+            raise
+
+
+@pytest.fixture(scope="module")
+def client(users_ray, tmp_path_factory):
+    with launch(in_process=True, data=tmp_path_factory.mktemp("data"), allow_tmpfs=True), app.start(), SyncClient() as client:
+        yield client
+
+
+@pytest.fixture
+def job(client, request):
+    yield client.actor(Job, request.node.name)
+    given.clear()
+
+
+@pytest.fixture
+def trace(tmp_path):
+    (path := tmp_path / "trace").touch()
+    yield path
+    Path(f"{path}.go").touch()
+
+
+def wait_for(trace, word):
+    eventually(lambda: word in trace.read_text(), DEADLINE_S, trace.read_text)
+
+
+def stopped(job, step, trace, width=1, after="begin"):
+    """Stop a call once its work has begun, and return the trace at the call's end."""
+    handle = job.run.start(step, str(trace), width)
+    wait_for(trace, after)
+    assert handle.cancel(running=True)
+    with pytest.raises(CallFailed, match="stopped"):
+        handle.result()
+    return trace.read_text().split()
+
+
+def assert_all_cpus_are_free(trace):
+    ray.get(note_task.options(num_cpus=2).remote(trace, ""), timeout=DEADLINE_S)
+
+
+@pytest.mark.parametrize("step", ["task", "several results", "in a thread", "persistent", "in a coroutine", "actor"])
+def test_a_stop_cancels_the_work_and_the_compensation_waits_for_its_end(job, step, trace):
+    given["actor"] = step == "actor" and Service.remote()
+    assert stopped(job, step, trace) == ["begin", "end", "undo"]
+
+
+def test_a_compensation_waits_for_an_actor_s_method_that_cannot_be_interrupted(job, trace):
+    given["actor"] = Blocking.remote()
+    handle = job.run.start("actor", str(trace))
+    wait_for(trace, "begin")
+    assert handle.cancel(running=True)
+    Path(f"{trace}.go").touch()
+    wait_for(trace, "undo")
+    assert trace.read_text().split() == ["begin", "end", "undo"]
+
+
+def test_no_queued_task_begins_after_the_compensation(job, trace):
+    words = stopped(job, "task", trace, width=12)
+    assert_all_cpus_are_free(trace)
+    assert (words[-1], trace.read_text().split()) == ("undo", words)
+
+
+def test_a_task_that_ignores_its_cancellation_is_killed(job, trace, monkeypatch):
+    monkeypatch.setattr(ray_steps, "GRACE_S", 0.5)
+    assert stopped(job, "blocked", trace) == ["begin", "undo"]
+    assert_all_cpus_are_free(trace)
+
+
+def test_a_step_s_own_clean_up_is_not_cancelled(job, trace):
+    assert stopped(job, "clean-up", trace) == ["begin", "end", "unlocked", "undo"]
+
+
+def test_work_that_the_step_only_awaits_is_not_cancelled(job, trace):
+    given["reference"] = task.remote(str(trace))
+    assert "end" not in stopped(job, "given", trace, after="waits")
+    Path(f"{trace}.go").touch()
+    assert ray.get(given["reference"], timeout=DEADLINE_S) is None
+
+
+def test_a_timeout_cancels_the_task(job, trace):
+    with pytest.raises(TimeoutError):
+        job.hurry(str(trace))
+    assert_all_cpus_are_free(trace)
+
+
+def test_so_does_a_timeout_within_the_step(job, trace):
+    with pytest.raises(TimeoutError):
+        job.run("impatient", str(trace))
+    wait_for(trace, "end")
+
+
+def test_several_results_arrive_as_a_list_and_one_failure_cancels_the_others(job, trace):
+    assert job.run("pair", "") == [[1, "two"]]
+    with pytest.raises(Refused):
+        job.run("one fails", str(trace))
+    wait_for(trace, "end")
+
+
+def test_a_generator_gets_advice(job):
+    with pytest.raises(CallFailed, match=r"'work 0' is a Ray generator.*return a list"):
+        job.run("generator", "")
+
+
+def test_a_task_s_error_keeps_its_classes_and_attributes_in_a_replay_and_for_the_caller(job, client):
+    given["seen"] = []
+    handle = job.parse.start()
+    eventually(lambda: app.calls(client, status="suspended"), DEADLINE_S, "the call is suspended")
+    gc.collect()  # Ray has created a class for this one error, which another worker would lack.
+    handle.signal("correction")
+    with pytest.raises(Refused, match="not a table") as raised:
+        handle.result()
+    assert given["seen"] == [(7, True, Refused)] * 2
+    assert (raised.value.line, isinstance(raised.value, ray.exceptions.RayTaskError)) == (7, True)

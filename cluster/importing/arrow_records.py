@@ -24,6 +24,7 @@ from trilogue.cluster.importing.times import NO_ZONE, Microseconds
 BATCH_ROWS: Final = 16
 """No metadata give the decoded size of the next rows, so a batch must be small even if each row has the largest body."""
 BATCH_ROWS_MAX: Final = 1024
+ORC_BATCH_ROWS: Final = 4  # Its scanner reads many batches ahead, even without `batch_readahead`.
 DICTIONARY_BYTES_PER_ROW: Final = 4 * KIB
 VALIDATED_BYTES_MAX: Final = 16 * MIB
 """Only smaller IPC columns are validated in full, because that brings all of a column into memory."""
@@ -167,7 +168,7 @@ def _orc(file: Any) -> _Table:
         part = dataset.OrcFileFormat().make_fragment(pa.OSFile(copy.name))
 
     def scalars(wanted: list[str]) -> Iterator[tuple[pa.Scalar, ...]]:
-        batches = part.to_batches(columns=wanted, batch_size=BATCH_ROWS, batch_readahead=0, use_threads=False)
+        batches = part.to_batches(columns=wanted, batch_size=ORC_BATCH_ROWS, batch_readahead=0, use_threads=False)
         return chain.from_iterable(_rows(batch, wanted) for batch in batches)
 
     return _Table(part.physical_schema, part.count_rows(), scalars)

@@ -3,7 +3,7 @@
 1. A worker keeps the definitions that its app had when it started.
 2. A new worker thread stops the threads with other code. Those with the same code stay, because a program may want several.
 3. In a notebook, any cell may have changed what the code uses. So a start stops all workers of earlier cells, also on Ray.
-4. After a cell has redefined something that running workers use, a warning says so.
+4. After a cell has redefined something that running workers use, a warning names it.
 """
 
 from __future__ import annotations

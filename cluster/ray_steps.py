@@ -82,7 +82,7 @@ class _StepOnRay:
                 unwanted = [result.completed()] if isinstance(result, ray.ObjectRefGenerator) else []
                 advice = "return a list from the task, or make the step an async function: `[await one async for one in …]`"
                 raise UsageError(f"step {self._run.name!r} is a Ray generator, but a step has one result: {advice}")
-            if isinstance(result, ray.ObjectRef):
+            if isinstance(result, ray.ObjectRef):  # An async function has returned it.
                 return await result
             if type(result) in (list, tuple) and result and all(isinstance(one, ray.ObjectRef) for one in result):
                 unwanted = [*result]

@@ -147,12 +147,15 @@ class _LimitUse:
             release()
 
 
-def warn_if_held(action: str, name: str | None = None) -> None:
-    """Warn if the running code holds a limit with a concurrency, or the one with this name, because `action` can deadlock."""
+def warn_if_held(action: str, name: str | None = None) -> bool:
+    """Return whether the running code holds a limit with a concurrency, or the one with this name, and warn if it does."""
+    is_held = False
     for use in _entered.get():
         if use.release and use.settings.concurrency and name in (None, use.settings.name) and (host := limit_host.get()):
             text = f"a call holds the limit {use.settings.name} while it {action}, which can deadlock"
             host.warn(text, f"{text}: put only the request to the service into the block")
+            is_held = True
+    return is_held
 
 
 def limit_settings(group: str, name: str, rate: float | None, per: Duration, concurrency: int | None) -> LimitSettings:

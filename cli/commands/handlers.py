@@ -201,6 +201,8 @@ def _print_groups(groups: Sequence[GroupStatus], named: Sequence[object]) -> Non
         write(f"  behind  {_behind_in_words(one['behind'])}")
         for limit in one.get("limits", ()):
             write(f"  limit   {limit_in_words(limit)}")
+        for work in one.get("held_back", ()):
+            write(f"  held back: {work}")
         for warning in one["warnings"]:
             write(f"  warning {warning}", "yellow")
         # A call that blocks its worker may be the reason why the others hang.

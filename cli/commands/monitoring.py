@@ -61,6 +61,7 @@ def _print_status(found: SystemStatus, named: Sequence[object]) -> None:
         ("Ray", f"{ray['address']}, {ray['temp_dir'] or 'joined'}" if ray else None),
         ("logs", found["logs"]),
         *(("limit", f"{group}/{limit_in_words(one)}") for group, limits in found.get("limits", {}).items() for one in limits),
+        *(("held back", f"{group}: {work}") for group, some in found.get("held_back", {}).items() for work in some),
     )
     print_lines(*(f"{label:10}{value}" for label, value in facts if value), "")
     headers = (

@@ -60,6 +60,11 @@ class CallMessage(NamedTuple):
     is_json: bool = False
     detail: Any = None
 
+    @property
+    def chain(self) -> list[str]:
+        """The actors that wait for a call which a handler awaits, beginning with the outermost."""
+        return [*map(str, self.detail)] if type(self.detail) is list else []
+
 
 _FIELDS: Final = len(CallMessage._fields)
 

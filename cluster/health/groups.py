@@ -51,6 +51,8 @@ async def with_group_problems(system: LocatedSystem, status: SystemStatus) -> Sy
         found["unexamined"] = unexamined
     if limits := {group: one["limits"] for group, one in groups.items() if one is not None and "limits" in one}:
         found["limits"] = limits
+    if held_back := {group: one["held_back"] for group, one in groups.items() if one is not None and "held_back" in one}:
+        found["held_back"] = held_back
     return found
 
 

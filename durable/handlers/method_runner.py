@@ -175,7 +175,7 @@ class ActorRunner:
         kind = call.kind
         running.is_answered = kind == CALL or restricted or _receivers(call, running.sender_id).on_error is not None
         if call.detail is not None and kind == CALL and is_handler_id(running.sender_id):
-            running.chain = [str(session) for session in call.detail] if type(call.detail) is list else ()
+            running.chain = call.chain
         if kind <= SEND:
             return self._decode(running, call, restricted)
         if event.timer:

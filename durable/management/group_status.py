@@ -87,6 +87,7 @@ class GroupStatus(TypedDict):
     warnings: list[str]
     patterns_differ: bool
     limits: NotRequired[list[LimitStatus]]  # The named limits that are in use. Present only if there are any.
+    held_back: NotRequired[list[str]]  # The work that waits because of a worker's bound. Likewise.
 
 
 async def status(client: Client, group: str, *, parked_max: int | None = None) -> GroupStatus:
@@ -134,6 +135,8 @@ async def _status(group: str, parked_max: int | None, partitions: list[Partition
     )
     if limits:
         found["limits"] = limits
+    if held_back := sorted({text for one in notices.values() for text in one.held_back}):
+        found["held_back"] = held_back
     if more := sum(one.parked_more for one in parts):
         found["parked_more"] = more
     return found

@@ -5,24 +5,26 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Hashable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextvars import Context
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, NoReturn, Protocol
 from weakref import WeakKeyDictionary
 
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.commits.forgetting import running_session
 from trilogue.durable.handlers.tracebacks import stack_of
-from trilogue.durable.replay.attempt_timeouts import AttemptTimeout
+from trilogue.durable.replay.attempt_timeouts import AttemptTimeout, counted_by_timeouts
 from trilogue.durable.replay.loop_hooks import Scope
-from trilogue.durable.replay.step_runs import current_run
-from trilogue.durable.workers.claims import DEATHS_MAX
+from trilogue.durable.replay.step_runs import StepRun, current_run
+from trilogue.durable.workers.call_needs import CallNeeds, QueueWait
 from trilogue.durable.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
 from trilogue.durable.workers.handler_call import HandlerCall, Host
+from trilogue.durable.workers.isolation import Isolation
 from trilogue.durable.workers.permits import Permit
-from trilogue.durable.workers.slots import Slots, reserve_of
+from trilogue.durable.workers.places import Places
+from trilogue.durable.workers.scheduling.parties import NO_PATH, Party, TurnPath
 
 CALL_TASK: Final = "trilogue-call "
 """A task that runs a call has this name, followed by the session."""
@@ -30,10 +32,9 @@ SWEEP_S: Final = 0.5
 """A call that runs longer than this claims its session. A worker that lost the partition renews claims at this interval."""
 HAND_OVER_S: Final = 5.0
 """In a lost share, a call that has only awaited actors for this long continues at the new owner, which then need not poll."""
-SUSPECTS_AT_ONCE_MAX: Final = 32
-ISOLATION_S_MAX: Final = 30.0
+LEND_PERMIT_S: Final = 1.0  # After a shorter wait in a queue, getting the permit back would cost more than it gains.
 STRAY_GRACE_S: Final = 0.1  # If a handler cancels a task without awaiting it, the task gets this long to finish.
-COPY_MESSAGE_S: Final = 5.0  # A call that has awaited actors for this long copies its message to its journal.
+COPY_MESSAGE_S: Final = 5.0  # A call that has run for this long copies its message to its journal.
 UNWINDING_S_MAX: Final = 1.0  # The task of a suspended call is cancelled if it takes longer than this to end.
 LOOK_AGAIN_S_MIN: Final = 0.01
 LOOK_AGAIN_S_MAX: Final = 60.0
@@ -78,6 +79,9 @@ class CallHost(Host, Protocol):
     def call_permitted(self, handled: HandledSession) -> None:
         """Notify the dispatcher that the session's call has got its first permit."""
 
+    def call_queued(self, handled: HandledSession, is_queued: bool) -> None:
+        """Tell the scheduler whether the session's call waits only for a permit, a thread or a named limit."""
+
     def note_yielding(self, call: HandlerCall) -> None:
         """Tell the dispatcher whether the call is still running, one iteration of the event loop after it began."""
 
@@ -88,99 +92,53 @@ class CallHost(Host, Protocol):
         """Wait until the commit for the last result passed to `report` has been written."""
 
 
-class Isolation:
-    """Limits the concurrency of calls that are suspected of killing workers, so that a crash is not blamed on other sessions.
-
-    After `DEATHS_MAX - 2` worker deaths, a few such calls run at a time. After `DEATHS_MAX - 1` deaths, the call runs alone.
-    """
-
-    def __init__(self) -> None:
-        self._few = asyncio.Semaphore(SUSPECTS_AT_ONCE_MAX)
-        self._entrance = asyncio.Lock()
-        self._inside = 0
-        self._is_empty = asyncio.Event()
-        self._is_empty.set()
-
-    @contextlib.asynccontextmanager
-    async def slot(self, deaths: int) -> AsyncIterator[Callable[[], None]]:
-        """Hold a slot during the `async with` block, or until the yielded function is called.
-
-        The slot is released after `ISOLATION_S_MAX` at the latest, so that a hung call does not block other calls.
-        """
-        with contextlib.ExitStack() as held:
-            if deaths == DEATHS_MAX - 2:
-                await self._few.acquire()
-                held.callback(self._few.release)
-            if deaths == DEATHS_MAX - 1:
-                await self._entrance.acquire()
-                held.callback(self._entrance.release)
-                await self._is_empty.wait()
-            else:
-                async with self._entrance:
-                    self._count(1)
-                    held.callback(self._count, -1)
-            held.callback(asyncio.get_running_loop().call_later(ISOLATION_S_MAX, held.close).cancel)
-            yield held.close
-
-    def _count(self, change: int) -> None:
-        self._inside += change
-        if self._inside:
-            self._is_empty.clear()
-        else:
-            self._is_empty.set()
-
-
 @dataclass(slots=True, eq=False)
 class _Running:
     call: HandlerCall
-    reserve: Hashable
+    party: Party
+    needs: CallNeeds
     task: asyncio.Task[None] = field(init=False)
     began_s: float | None = None  # None while the call waits for a slot.
+    queued_s: float = 0.0  # When it last began or ended a wait in a queue.
     timeout: AttemptTimeout | None = None
-    permit: Permit | None = None
-    has_permit: bool = False
-    has_slot: bool = False
-    waits: int = 0  # The number of its sleeps, and of the signals and calls to actors that it awaits.
-    steps: int = 0  # The number of its running steps.
-    limit_waits: int = 0  # How many of those wait for their first use of a named limit.
-    look: asyncio.TimerHandle | None = None  # Set while it may be suspended, or has to copy its message.
-    adjusting: asyncio.Lock | None = None
-    changed_s: float = 0.0  # When a step or a wait last began or ended.
+    look: asyncio.TimerHandle | None = None  # Set while it may be suspended.
+    pins: int = 0  # The number of its waits that must not suspend it.
+    copying: asyncio.TimerHandle | None = None
+    handed_over: asyncio.Event | None = None  # Exists once it has work that this leaving worker will not begin.
     end_isolation: Callable[[], None] | None = None  # Set while the call is suspected of killing workers.
     deaths: int = 0  # How many, until it first waits for a named limit.
-
-    @property
-    def is_queued(self) -> bool:
-        """Whether all its steps still wait for a named limit, so that another worker can take it over at once."""
-        return 0 < self.steps == self.limit_waits
 
 
 class RunningCalls:
     """Runs calls in tasks, and reports each call exactly once, even if its handler ignores a cancellation."""
 
-    def __init__(self, host: CallHost, tasks: Tasks, isolation: Isolation) -> None:
+    def __init__(self, host: CallHost, tasks: Tasks, isolation: Isolation, slots: Places) -> None:
         self._host = host
         self._tasks = tasks
         self._isolation = isolation
         self._loop = asyncio.get_running_loop()
         self._running: dict[HandledSession, _Running] = {}
         self._swept: dict[HandledSession, _Running] = {}  # Those that the next sweep must look at.
-        self._slots = Slots(host.limits.calls_at_once_max)
+        self._slots = slots
+        self._is_leaving = self._has_closed_queues = False
         self._sweep_timer = Timer(self._sweep)
 
-    def start(self, effect: CallHandlerEffect, permit: Permit | None = None) -> None:
+    def start(self, effect: CallHandlerEffect, permit: Permit | None, party: Party) -> None:
         """Start a call in a task. If its actor class has a concurrency cap, the call holds `permit` while it runs."""
-        one = self._running[effect.handled] = _Running(self._host.new_call(effect), reserve_of(effect))
-        one.permit = permit
+        needs = CallNeeds(effect, party, permit, self._slots, self._host.call_queued)
+        one = self._running[effect.handled] = _Running(self._host.new_call(effect), party, needs)
         work = self._work(effect, one) if permit is None else self._run_permitted(effect, one, permit)
         one.task = self._tasks.spawn(work, f"{CALL_TASK}{effect.handled.session}")
         self._watch(one)
 
-    def reserve_of(self, handled: HandledSession | None) -> Hashable:
-        """Return the reserve of ``slots`` that the session's call may use."""
-        return self._running[handled].reserve if handled in self._running else None
+    def path_of(self, handled: HandledSession | None) -> TurnPath:
+        """Return where the session's call takes its turns for threads and named limits."""
+        one = self._running.get(handled) if handled is not None else None
+        return NO_PATH if one is None else one.party.path_through(one.call.chain)
 
     def _watch(self, one: _Running) -> None:
+        if self._running.get(one.call.handled) is not one:
+            return
         self._swept[one.call.handled] = one
         if not self._sweep_timer.is_set:
             self._sweep_timer.after(SWEEP_S)
@@ -197,53 +155,97 @@ class RunningCalls:
             one.call.signalled()
 
     @contextlib.asynccontextmanager
-    async def waiting(self, handled: HandledSession | None, *, is_step: bool) -> AsyncIterator[None]:
-        """Mark a block in which the session's call waits for a step, or else for another actor, a signal or a time.
+    async def waiting(self, handled: HandledSession | None, step: StepRun | None, *, pins: bool = False) -> AsyncIterator[None]:
+        """Mark a block in which the session's call waits for a `step`, or else for another actor, a signal or a time.
 
-        While a call only waits for the latter, it gives up its permit and its slot, because other actors may need them.
+        A wait that `pins` the call keeps it from being suspended.
         """
         if handled is None or (one := self._running.get(handled)) is None:
             yield
             return
-        one.steps += is_step
-        one.waits += not is_step
+        needs, is_step = one.needs, step is not None
+        needs.steps += is_step
+        needs.waits += not is_step
+        one.pins += pins
+        if is_step and needs.permit is not None:
+            needs.step_tasks[step] = asyncio.current_task()
         try:
-            await self._adjust(one)
+            await needs.adjust()
+            if self._is_leaving and step is not None and step.outer is None:
+                needs.unbegun_steps += 1
+                await self._await_hand_over(one)
             if not is_step and one.call.machine.is_waiting:
                 self._look_soon(one)
             yield
         finally:
-            one.steps -= is_step
-            one.waits -= not is_step
+            needs.steps -= is_step
+            needs.waits -= not is_step
+            one.pins -= pins
+            if step in needs.step_tasks:
+                del needs.step_tasks[step]
             if one.call.machine.is_waiting:
                 self._look_soon(one)
-            await self._adjust(one)
+            await needs.adjust()
+            if needs.queue:
+                self._watch(one)
+            if self._is_leaving:
+                self._loop.call_soon(self._hand_over, one)
+
+    @contextlib.asynccontextmanager
+    async def queued(self, handled: HandledSession | None, *, has_worked: bool = False) -> AsyncIterator[None]:
+        """Mark a block in which the session's call waits for its turn, as at a named limit. Its end may wait for the permit.
+
+        `has_worked` says that the running step may have had an effect already.
+        """
+        task, run = asyncio.current_task(), current_run.get()
+        if handled is None or task is None or (one := self._running.get(handled)) is None:
+            yield
+            return
+        wait = QueueWait(task, run, precedes_step=run is not None and run.outer is None and not has_worked)
+        self._count(one, wait, +1)
+        try:
+            if not self._has_closed_queues:
+                try:
+                    yield
+                finally:
+                    if not wait.is_withdrawn:
+                        await one.needs.adjust()
+                return
+        except asyncio.CancelledError:
+            if not wait.is_withdrawn:
+                raise
+        finally:
+            self._count(one, wait, -1)
+        one.needs.unbegun_steps += wait.precedes_step
+        await self._await_hand_over(one)
+
+    def _count(self, one: _Running, wait: QueueWait, change: int) -> None:
+        one.needs.count(wait, change)
+        one.queued_s = self._loop.time()
+        self._watch(one)
 
     async def wait_for_limit(self, handled: HandledSession | None, acquire: Callable[[], Awaitable[Release]]) -> Release:
         """Let the session's call acquire a use of a named limit. A crash during that wait is not the call's fault."""
         if handled is None or (one := self._running.get(handled)) is None:
             return await acquire()
         run = current_run.get()
-        is_first = run is not None and not run.has_used_limit
+        has_worked = run is not None and run.has_used_limit
         if run is not None:
             run.has_used_limit = True
         deaths, one.deaths = one.deaths, 0
         if deaths:
             await one.call.keep(deaths - 1)
-        one.limit_waits += is_first
+        release = None
         try:
-            release = await acquire()
-        finally:
-            one.limit_waits -= is_first
-            if self._running.get(handled) is one:
-                self._watch(one)
-        try:
+            async with self.queued(handled, has_worked=has_worked):
+                release = await acquire()
             if deaths:
                 await one.call.keep(deaths)
                 if one.call.is_over:
                     raise asyncio.CancelledError
         except BaseException:
-            release()
+            if release is not None:
+                release()
             raise
         return release
 
@@ -260,50 +262,58 @@ class RunningCalls:
 
     def _look(self, one: _Running, delay_s: float) -> None:
         one.look = None
-        if one.call.machine.is_waiting:
+        if one.call.machine.is_waiting and not one.pins:
             if (result := one.call.suspend(self._host.suspensions.brief_wait_us)) is None:
                 self._look_soon(one, min(max(2 * delay_s, LOOK_AGAIN_S_MIN), LOOK_AGAIN_S_MAX))
             else:
                 self._finish(one, result)
                 last_resort = self._loop.call_later(UNWINDING_S_MAX, one.task.cancel)
                 one.task.add_done_callback(lambda _: last_resort.cancel())
-        elif delay_s == COPY_MESSAGE_S and one.call.own_requests().copy_message():
-            self._tasks.spawn(one.call.keep(), "trilogue-claim")
 
-    async def _adjust(self, one: _Running) -> None:
-        """Take or give back the call's permit and slot, according to what it waits for."""
-        if one.adjusting is None and not one.waits:
-            return
-        one.changed_s = self._loop.time()
-        one.adjusting = one.adjusting or asyncio.Lock()
-        async with one.adjusting:
-            if one.steps or not one.waits:
-                if one.permit is not None and not one.has_permit and not one.call.machine.is_over:
-                    await one.permit.acquire()
-                    one.has_permit = True
-                if not one.has_slot and not one.call.machine.is_over:
-                    await self._slots.acquire(one.reserve)
-                    one.has_slot = True
-            if one.call.machine.is_over or (one.waits and not one.steps):
-                self._release_slot(one)
-                self._release_permit(one)
+    def _copy_message(self, one: _Running) -> None:
+        """Let a long call survive the retention of its message, unless it could only begin again anyway."""
+        call = one.call
+        if call.machine.is_over or call.scope is None or (call.begun_attempt is None and not one.needs.queue):
+            one.copying = None
+        elif call.own_requests().copy_message():
+            commit = call.handled.commit
+            self._tasks.spawn(call.keep(commit.claim.deaths if commit and commit.claim else 0), "trilogue-claim")
 
-    def _release_slot(self, one: _Running) -> None:
-        if one.has_slot:
-            one.has_slot = False
-            self._slots.release(one.reserve)
+    def leave(self) -> None:
+        """Begin no further step, because the worker ends soon. Each call moves to the next worker once no step of it runs."""
+        self._is_leaving = True
+        for one in self._running.values():
+            for wait in one.needs.queue:
+                if (wait.precedes_step or self._has_closed_queues) and not wait.is_withdrawn:
+                    wait.is_withdrawn = True
+                    wait.task.cancel()
 
-    def _release_permit(self, one: _Running) -> None:
-        if one.has_permit and one.permit is not None:
-            one.has_permit = False
-            one.permit.release()
+    def close_queues(self) -> None:
+        """Let not even the running steps begin a use of a named limit, because too little time is left."""
+        self._has_closed_queues = True
+        self.leave()
+
+    async def _await_hand_over(self, one: _Running) -> NoReturn:
+        """Ignore cancellations meanwhile, because a deploy must not make the call's own timeouts expire."""
+        one.handed_over = one.handed_over or asyncio.Event()
+        self._loop.call_soon(self._hand_over, one)
+        with counted_by_timeouts(waits=1):
+            while self._running.get(one.call.handled) is one:
+                with contextlib.suppress(asyncio.CancelledError):
+                    await one.handed_over.wait()
+        raise asyncio.CancelledError
+
+    def _hand_over(self, one: _Running) -> None:
+        is_running = self._running.get(one.call.handled) is one
+        if is_running and one.handed_over is not None and one.needs.steps <= one.needs.unbegun_steps:
+            self._interrupt(one, one.call.end())
 
     def shares_lost(self) -> None:
         """In the shares that have moved to another worker, cancel the calls that wait to begin, and watch the others."""
         for one in [one for one in self._running.values() if not self._host.owns(one.call.handled)]:
             if one.began_s is None:
                 self._interrupt(one, None)
-            elif one.is_queued:
+            elif one.needs.may_move:
                 self._interrupt(one, one.call.end())
             else:
                 self._watch(one)
@@ -330,13 +340,14 @@ class RunningCalls:
         if not self._host.owns(one.call.handled):
             self._finish(one, None)
             return
+        self._host.call_queued(effect.handled, True)
         await permit.acquire()
-        one.has_permit = True
         try:
+            self._host.call_queued(effect.handled, False)
             self._host.call_permitted(effect.handled)
             await self._work(effect, one)
         finally:
-            self._release_permit(one)
+            permit.release()
 
     async def _run_claimed(self, effect: CallHandlerEffect, one: _Running) -> None:
         async with self._isolation.slot(effect.deaths) as end_isolation:
@@ -347,8 +358,7 @@ class RunningCalls:
 
     async def _run(self, effect: CallHandlerEffect, one: _Running) -> None:
         call, handler = one.call, one.call.handled.handler
-        await self._slots.acquire(one.reserve)
-        one.has_slot = True
+        await self._slots.take(one.needs.slot)
         try:
             if self._host.owns(one.call.handled):
                 one.began_s = self._loop.time()
@@ -375,7 +385,7 @@ class RunningCalls:
                 if call.outcome is None or not self._loop.is_running() or asyncio.current_task(self._loop) is not one.task:
                     raise
         finally:
-            self._release_slot(one)
+            self._slots.release(one.needs.slot)
         self._conclude(one, children)
 
     def _conclude(self, one: _Running, children: Children) -> None:
@@ -410,6 +420,10 @@ class RunningCalls:
             one.timeout.cancel()
         if one.look is not None:
             one.look.cancel()
+        if one.copying is not None:
+            one.copying.cancel()
+        if one.handed_over is not None:
+            one.handed_over.set()
 
     def _sweep(self) -> None:
         """Claim the sessions of slow calls.
@@ -419,8 +433,8 @@ class RunningCalls:
         now_s = self._loop.time()
         for handled, one in [*self._swept.items()]:
             is_owned = self._host.owns(handled)
-            awaited_s = now_s - one.changed_s if one.waits and not one.steps else 0.0
-            if not is_owned and (awaited_s >= HAND_OVER_S or one.is_queued):
+            awaited_s = now_s - one.needs.changed_s if one.needs.waits and not one.needs.steps else 0.0
+            if not is_owned and (awaited_s >= HAND_OVER_S or one.needs.may_move):
                 self._interrupt(one, one.call.end())
             elif one.began_s is not None and one.began_s <= now_s - SWEEP_S and one.call.can_claim:
                 self._tasks.spawn(one.call.claim(), "trilogue-claim")
@@ -431,14 +445,21 @@ class RunningCalls:
                 self._tasks.spawn(one.call.keep(), "trilogue-claim")
             else:
                 self._host.still_running(handled)
-                if is_owned and one.is_queued:
+                if is_owned and self._rests(one, awaited_s):
                     del self._swept[handled]
-                elif is_owned and (one.began_s is None or awaited_s >= SWEEP_S):
-                    del self._swept[handled]
-                    if one.waits and one.look is None:
-                        self._look_soon(one, COPY_MESSAGE_S)
         if self._swept:
             self._sweep_timer.after(SWEEP_S)
+
+    def _rests(self, one: _Running, awaited_s: float) -> bool:
+        """Prepare a slow call for a long wait, and return whether it needs no further sweep."""
+        if one.began_s is None:
+            return True
+        if one.copying is None:
+            one.copying = self._loop.call_later(COPY_MESSAGE_S, self._copy_message, one, context=Context())
+        if one.needs.is_queued and self._loop.time() - one.queued_s >= LEND_PERMIT_S:
+            one.needs.lend_permit(one.task)
+            return True
+        return awaited_s >= SWEEP_S
 
 
 class Children:

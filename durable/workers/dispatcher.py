@@ -28,7 +28,7 @@ and each of them may stop at any point. Work is then duplicated, but takes effec
 9. A commit with timers sends an alarm for the earliest timer, unless an alarm is already set for that time or earlier.
 10. When an alarm fires, the commit is reloaded. If timers remain, the session sets a new alarm before it becomes idle.
 
-Rules 11 to 16, about the partition's alarms and checkpoints, are in ``partition_progress``. The ``backlog`` decides when a
+Rules 11 to 16, about the partition's alarms and checkpoints, are in ``partition_progress``. ``scheduling`` decides when a
 session with new messages begins. Rules 17 to 21 are in ``claims``.
 
 *Actors*
@@ -69,7 +69,6 @@ from trilogue.client.commits.signals import Timeouts, remaining
 from trilogue.client.commits.state_log import INLINE_BYTES_MAX, StoredState
 from trilogue.client.commits.timers import first_due_us
 from trilogue.durable.call_machine import CallMachine
-from trilogue.durable.workers.backlog import Arrival, Backlog
 from trilogue.durable.workers.claims import DEATHS_MAX, deaths_of, guarded, watch_claim
 from trilogue.durable.workers.echoes import count_echo
 from trilogue.durable.workers.effects import (
@@ -130,10 +129,12 @@ from trilogue.durable.workers.pending_events import (
     runs_up_to,
 )
 from trilogue.durable.workers.phases import COMMITTING, IDLE, READY, RUNNING, Phase
+from trilogue.durable.workers.scheduling.backlog import Arrival
+from trilogue.durable.workers.scheduling.parties import Party
+from trilogue.durable.workers.scheduling.scheduler import Alarm, Scheduler
 from trilogue.durable.workers.state_cache import StateCache
 from trilogue.durable.workers.state_keeper import StateKeeper
 from trilogue.durable.workers.validation import validate_sessions
-from trilogue.durable.workers.waits import Alarm
 
 if TYPE_CHECKING:
     from trilogue.durable.handlers.group import Handler
@@ -190,8 +191,8 @@ class Dispatcher:
         self._handler_of = handler_of
         self._limits = limits
         self._unseen_after = NEVER  # No worker has seen the frames after this one (rule 7).
-        self.backlog = Backlog(limits)
-        self._waits = self.backlog.waits
+        self.scheduler = Scheduler(limits)
+        self.backlog = self.scheduler.backlog
         self.states = StateKeeper(names, limits, cache or StateCache(), may_log)
         self._failures = Failures(names.group, limits)
         self.progress = PartitionProgress(self, names, patterns, limits)
@@ -255,7 +256,7 @@ class Dispatcher:
 
     def _receive(self, runs: Iterable[Sequence[Any]], arrival: Arrival) -> bool:
         """Give each run to its session, or queue it until the session's turn. Return False if the backlog has refused any."""
-        busy, backlog, progress = self.busy, self.backlog, self.progress
+        busy, scheduler, progress = self.busy, self.scheduler, self.progress
         touched: dict[HandledSession, None] = {}
         is_whole, working_max, is_old = True, progress.working_max, arrival.is_old
         for item in runs:
@@ -266,12 +267,12 @@ class Dispatcher:
                     if run.session.startswith(self._names.all_alarms):
                         progress.take_alarms(run)
                     continue
-                party = backlog.party_of(run, handler, is_old=is_old)
-                if party.queues or not backlog.has_turn(party, working := progress.working) or working > working_max:
+                party = scheduler.parties.of_message(run.sender_id, run.bodies[0], handler, is_old)
+                if party.source.backlog or not scheduler.has_turn(party, working := progress.working) or working > working_max:
                     may_refuse = progress.may_read_ahead and not is_old
-                    is_whole &= backlog.add(party, run, headers, arrival, may_refuse=may_refuse)
+                    is_whole &= self.backlog.add(party, run, headers, arrival, may_refuse=may_refuse)
                     continue
-                backlog.begin(handled := self._wake(run.session, handler), party)
+                scheduler.begin(handled := self._wake(run.session, handler), party)
             touched[handled] = None
             self._give(handled, run, headers, arrival)
         for handled in touched:
@@ -299,16 +300,14 @@ class Dispatcher:
             if (session := backlog.pop(party)) in backlog.queued:
                 handler = self._handler_for(session)
                 assert handler is not None
-                backlog.begin(handled := self._wake(session, handler), party)
+                self.scheduler.begin(handled := self._wake(session, handler), party)
                 self._begin(handled)
-            else:
-                backlog.release(party)
 
     def defers(self, alarm: Alarm) -> bool:
         """See `Sessions`."""
-        if not self._waits.sessions or alarm.due_us <= SIGNALLED or alarm.session in self.busy:
+        if not self.scheduler.waiting or alarm.due_us <= SIGNALLED or alarm.session in self.busy:
             return False
-        return (handler := self._handler_for(alarm.session)) is not None and self._waits.defers(handler.pattern, alarm)
+        return (handler := self._handler_for(alarm.session)) is not None and self.scheduler.defers(handler.pattern, alarm)
 
     def fire_alarm(self, due_us: int, session: str, begins_after: int | None = None) -> None:
         """See `Sessions`."""
@@ -349,12 +348,13 @@ class Dispatcher:
     def _make_idle(self, handled: HandledSession) -> None:
         handled.enter(IDLE)
         del self.busy[handled.session]
-        if handled in self._waits.sessions:
-            self._waits.remove(handled)
+        if handled in self.scheduler.waiting:
+            self.scheduler.end_wait(handled)
         handled.begun_seq = 0
         handled.begun_timer = handled.begins_above = None
         handled.stored = handled.next_stored = None
-        self.backlog.finish(handled)
+        self.scheduler.end_turn(handled)
+        handled.party = None
         self.progress.has_changed = True
         if not handled.is_new and self.owns(handled.session):
             handled.waiting = []
@@ -392,8 +392,8 @@ class Dispatcher:
         while (phase := handled.phase) is READY or phase is RUNNING:
             commit = handled.commit
             if handled.delay_ms and _may_pause(handled):
-                self.backlog.finish(handled)
-                self._waits.add(handled)
+                self.scheduler.end_turn(handled)
+                self.scheduler.begin_wait(handled)
                 self._block(handled, Phase.DELAYED, DelayEffect(handled, handled.delay_ms))
             elif handled.unsent:
                 self._send(handled)
@@ -508,7 +508,7 @@ class Dispatcher:
                 self._commit(handled, *self._failures.after_deaths(effect, self.now_us))
                 return
         if handled.has_had_call:
-            self.backlog.finish(handled)
+            self.scheduler.end_turn(handled)
         handled.has_had_call = True
         handled.enter(RUNNING)
         handled.machine, handled.called_us = machine, self.now_us
@@ -713,7 +713,7 @@ class Dispatcher:
         """
         if handled.machine is None:
             return
-        self._waits.add(handled)
+        self.scheduler.begin_wait(handled)
         if not self.owns(handled.session):
             handled.machine.commit_doubted(must_renew=True)
             self._advance(handled)
@@ -734,7 +734,7 @@ class Dispatcher:
         elif effect.claim is not None:
             watch_claim(handled, is_alive, self.now_us, self._limits)
             if handled.delay_ms:  # Thousands of claims must not be polled ten times a second each.
-                handled.delay_ms = max(handled.delay_ms, min(len(self._waits.sessions), self._limits.feed_silent_ms))
+                handled.delay_ms = max(handled.delay_ms, min(len(self.scheduler.waiting), self._limits.feed_silent_ms))
         self._advance(handled)
 
     def _watch_call(self, handled: HandledSession) -> None:
@@ -758,17 +758,15 @@ class Dispatcher:
 
     # ------------------------------------------------------------------ calls and their results
 
-    def call_detached(self, handled: HandledSession) -> None:
-        """Note that the session's call runs in a task, where it may wait for a long time."""
-        self.backlog.starting.discard(handled)
-        if not handled.party_key or handled.fired_us:  # No turn limits such calls, so many may queue for a slot.
-            self._waits.add(handled)
+    def call_detached(self, effect: CallHandlerEffect) -> Party:
+        """Note that the call runs in a task, where it may wait for a long time, and return its party."""
+        return self.scheduler.detach(effect)
 
     def call_awaits(self, handled: HandledSession) -> None:
         """Note that the session's call awaits an actor. It gives up its turn, because that actor may need one."""
         if handled.machine is not None:
-            self._waits.add(handled, awaits_actors=True)
-            self.backlog.finish(handled)
+            self.scheduler.begin_wait(handled, awaits_actors=True)
+            self.scheduler.end_turn(handled)
 
     def call_permitted(self, handled: HandledSession, at_us: int) -> None:
         """Note when the session's call got its permit. A claim reports how long the call has run, not how long it waited."""
@@ -789,10 +787,10 @@ class Dispatcher:
             handled.machine = None
             if handled.phase is RUNNING:
                 handled.enter(READY)
-            if handled in self._waits.sessions:
-                self._waits.remove(handled)
-            if handled.party is not None:
-                self.backlog.starting.add(handled)
+            if handled in self.scheduler.waiting:
+                self.scheduler.end_wait(handled)
+            if handled.is_active:
+                self.scheduler.starting.add(handled)
         if result is not None:
             if handled.phase is READY and not handled.delay_ms and self._commit_if_plain(handled, result):
                 return
@@ -858,7 +856,7 @@ class Dispatcher:
     # ------------------------------------------------------------------ chunked logs
 
     def _load_log(self, handled: HandledSession, commit: HandlerCommit, kind: LogKind) -> None:
-        self.backlog.finish(handled)
+        self.scheduler.end_turn(handled)
         self._block(handled, Phase.LOADING_LOG, LoadLogEffect(handled, commit, kind))
 
     def log_loaded(self, effect: LoadLogEffect, loaded: StoredState | HandlerCommit | None) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -21,6 +20,7 @@ from trilogue.client.commits.timers import Timers
 from trilogue.client.values.collections.references import State
 from trilogue.durable.call_machine import CallMachine, WaitReport
 from trilogue.durable.workers.phases import BLOCKED, IDLE, READY, RUNNING, TRANSITIONS, Phase
+from trilogue.durable.workers.scheduling.parties import Party
 
 if TYPE_CHECKING:
     from trilogue.durable.handlers.group import Handler
@@ -96,22 +96,6 @@ class Claiming(Enum):
     NEVER = auto()  # An unresponsive worker holds the claim. Both workers run the call, and the first to commit wins.
 
 
-class PartyQueues:
-    """One party's active sessions and queues (rule 1 of the ``backlog``)."""
-
-    __slots__ = ("active", "is_awaited", "is_old", "key", "limited", "method", "queues")
-
-    def __init__(self, key: Hashable, method: Hashable, is_old: bool, is_awaited: bool) -> None:
-        self.method = method  # Equal for all parties with the same handler, method and kind of call.
-        self.is_awaited = is_awaited  # True if actors or handlers await its calls.
-        self.key = key
-        self.is_old = is_old
-        self.active = 0
-        self.limited: dict[HandledSession, int] = {}  # Its active sessions that wait for named limits, and for how many uses.
-        # By sender, in the order of their turns: {session: (`Arrival.above` of its first run, its number of runs)}.
-        self.queues: OrderedDict[str, OrderedDict[str, tuple[int, int]]] = OrderedDict()
-
-
 class ForeignClaims(NamedTuple):
     """What a worker has found out about other workers' claims on a session. A claim is identified by its commit's number."""
 
@@ -155,10 +139,10 @@ class HandledSession:
     waiting: list[PendingRun] = field(default_factory=list)  # Messages to be handled, as consecutive runs without gaps.
     waiting_bytes: int = 0
 
-    # the turn (``backlog``)
-    party: PartyQueues | None = None  # The party that had the turn, while the session is active.
-    party_key: Hashable = ()  # Of the party that had the last turn. It is empty if only alarms have woken the session.
-    party_method: Hashable = ()  # Of that party too.
+    # the turn (``scheduling``)
+    party: Party | None = None  # The one that had the turn, or whose call runs in a task.
+    source_key: Hashable = ()  # Of the source that had the last turn. It is empty if only alarms have woken the session.
+    is_active: bool = False
     is_prompt: bool = False  # True if the session's work goes before that of others.
     has_had_call: bool = False  # True if the handler was called since the session's turn began.
     yields: bool = False  # True if the last call with several messages let the event loop run.

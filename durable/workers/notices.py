@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -20,6 +20,7 @@ from trilogue.durable.handlers.group import Group
 logger = logging.getLogger("trilogue.client.handlers.notices")  # Programs configure the handlers' loggers by name.
 
 WARNINGS_MAX: Final = 32  # Per worker.
+HELD_BACK_LINES_MAX: Final = 8
 NOTICES_KEPT_MAX: Final = 1_024
 REFRESH_S: Final = 600.0
 COMPARE_AFTER_S: Final = 1.0
@@ -31,6 +32,7 @@ class Notice(NamedTuple):
     worker: str
     patterns: Sequence[str]
     warnings: Sequence[str]
+    held_back: Sequence[str] = ()  # The work that its bounds hold back now.
 
 
 async def read_notices(access: PartitionAccess, names: GroupSessionNames, workers: Collection[str]) -> dict[str, Notice]:
@@ -59,6 +61,7 @@ class Notices:
         self._group = group
         self._worker = worker
         self._warnings = {text: text for text in group.warnings[:WARNINGS_MAX]}
+        self._held_back: list[str] = []
         self._changed = asyncio.Event()
 
     def warn(self, key: str, text: str) -> None:
@@ -66,6 +69,12 @@ class Notices:
         if key not in self._warnings and len(self._warnings) < WARNINGS_MAX:
             logger.warning("%s: %s", self._group.name, text)
             self._warnings[key] = text
+            self._changed.set()
+
+    def hold_back(self, descriptions: Iterable[str]) -> None:
+        """Publish which work the worker holds back now."""
+        if (held_back := sorted({*descriptions})[:HELD_BACK_LINES_MAX]) != self._held_back:
+            self._held_back = held_back
             self._changed.set()
 
     async def publish(self, access: PartitionAccess, names: GroupSessionNames) -> None:
@@ -84,7 +93,7 @@ class Notices:
 
     async def _write(self, access: PartitionAccess, names: GroupSessionNames) -> None:
         self._changed.clear()
-        body = pack(Notice(self._worker, self._group.patterns, [*self._warnings.values()]))
+        body = pack(Notice(self._worker, self._group.patterns, [*self._warnings.values()], self._held_back))
         seq = await retry_forever(partial(access.note, names.workers, body))
         if seq > NOTICES_KEPT_MAX:
             with contextlib.suppress(TrilogueError):

@@ -16,7 +16,7 @@ This continues the rules of the ``dispatcher``:
 14. A span's alarms are trimmed once a checkpoint records that they have fired in all shares. This includes alarms that arrive
     after their span has ended. The checkpoint's frame must have passed them.
 15. If the group has a new pattern, the log is scanned again from the group's starting frame.
-16. A busy session is *working* unless it only ``waits``. While more sessions are working than a checkpoint can list, no
+16. A busy session is *working* unless it is waiting. While more sessions are working than a checkpoint can list, no
     checkpoint is written and no alarm fires. The dispatcher still consumes the feed, because each commit can then cover more
     messages. It pauses the feed once the checkpoint is overdue. Waiting sessions that do not fit into the checkpoint get
     bookmarks (``checkpoints``), once in each span. If they have no commit yet, the checkpoint's frame precedes their
@@ -41,20 +41,20 @@ from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.commits.commits import SPAN_US, GroupSessionNames, pack, unpack
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER, CHECKPOINT_BYTES_MAX, Checkpoint, checkpoint_of
-from trilogue.durable.workers.backlog import Backlog
 from trilogue.durable.workers.effects import (
     Effect,
     HandledSession,
     LoadAlarmsEffect,
     LoadCheckpointEffect,
-    PartyQueues,
     ReadFramesEffect,
     TrimSessionEffect,
     WriteBookmarksEffect,
     WriteCheckpointEffect,
     named_run,
 )
-from trilogue.durable.workers.waits import Alarm
+from trilogue.durable.workers.scheduling.backlog import Backlog
+from trilogue.durable.workers.scheduling.parties import Party
+from trilogue.durable.workers.scheduling.scheduler import Alarm, Scheduler
 
 NEVER: Final = 1 << 62
 # The workers of a partition together write about this many checkpoints in `checkpoint_ms`, until each waits the longest time.
@@ -73,6 +73,7 @@ class Sessions(Protocol):
     shares: int
     effects: list[Effect]
     busy: dict[str, HandledSession]
+    scheduler: Scheduler
     backlog: Backlog
 
     def owns(self, session: str) -> bool:
@@ -82,7 +83,7 @@ class Sessions(Protocol):
         """Begin some of the backlog's sessions, if it is their turn."""
 
     def defers(self, alarm: Alarm) -> bool:
-        """Return whether a due alarm was deferred (``waits``)."""
+        """Return whether a due alarm was deferred (``scheduling``)."""
 
     def fire_alarm(self, due_us: int, session: str, begins_after: int | None = None) -> None:
         """Make the session reload its commit, and do whatever work is due."""
@@ -93,7 +94,7 @@ class PartitionProgress:
 
     def __init__(self, sessions: Sessions, names: GroupSessionNames, patterns: Sequence[str], limits: Limits) -> None:
         self._sessions = sessions
-        self._waits = sessions.backlog.waits
+        self._scheduler = sessions.scheduler
         self._names = names
         self._patterns = patterns
         self._limits = limits
@@ -140,7 +141,7 @@ class PartitionProgress:
     @property
     def working(self) -> int:
         """The number of busy sessions that count towards the pause of rule 16."""
-        return len(self._sessions.busy) - len(self._waits.sessions)
+        return len(self._sessions.busy) - len(self._scheduler.waiting)
 
     @property
     def working_max(self) -> int:
@@ -151,9 +152,9 @@ class PartitionProgress:
         return limits.checkpoint_sessions_max if is_overdue else limits.busy_sessions_max
 
     @property
-    def next_party(self) -> PartyQueues | None:
+    def next_party(self) -> Party | None:
         """The party whose next queued session may begin now."""
-        party = self._sessions.backlog.next_party(working := self.working)
+        party = self._scheduler.next_party(working := self.working)
         return party if party is not None and working <= self.working_max else None
 
     @property
@@ -184,10 +185,10 @@ class PartitionProgress:
         while alarms and alarms[0].due_us <= self._sessions.now_us and self.has_room:
             if not self._sessions.defers(alarm := heappop(alarms)):
                 self._fire(alarm)
-        if self._waits.deferred and self.frame is not None:
-            for alarm in islice(self._waits.released(), max(0, self._limits.checkpoint_sessions_max - self.working)):
+        if self._scheduler.deferred and self.frame is not None:
+            for alarm in islice(self._scheduler.released(), max(0, self._limits.checkpoint_sessions_max - self.working)):
                 self._fire(alarm)
-        if self._sessions.backlog.is_waiting:
+        if self._sessions.backlog.sources:
             self._sessions.begin_queued()
         if self._gap and self._reading is None and self._sessions.backlog.wants_old_runs:
             self._reading = ReadFramesEffect(self._gap.start, min(self._gap.stop, self._gap.start + self._frames_at_once))
@@ -202,7 +203,7 @@ class PartitionProgress:
     @property
     def due_us(self) -> int:
         """The time at which `tick` must be called if no other event occurs."""
-        if self._sessions.backlog.is_waiting and self.next_party is not None:
+        if self._sessions.backlog.sources and self.next_party is not None:
             return 0
         if not self.has_room or self._loading is not None:
             return NEVER
@@ -264,7 +265,7 @@ class PartitionProgress:
         self._loading = None
         self._checkpointing = None
         self._alarms = []
-        self._waits.deferred.clear()
+        self._scheduler.deferred.clear()
         self._passed, self._held = [], []
         self._gap, self._reading = range(0), None
         self._sessions.backlog.clear()
@@ -302,7 +303,7 @@ class PartitionProgress:
         busy = self._unfinished()
         frame = self._begun_frame
         if len(busy) > self._limits.checkpoint_sessions_max:
-            frames = {one.session: one.begins_above for one in self._waits.sessions if one.is_new and one.session in busy}
+            frames = {one.session: one.begins_above for one in self._scheduler.waiting if one.is_new and one.session in busy}
             preceded = {session: above for session, above in frames.items() if above is not None}
             if self._write_bookmarks(busy, len(busy) - len(preceded)):
                 return
@@ -329,7 +330,7 @@ class PartitionProgress:
     def _unfinished(self) -> dict[str, int | None]:
         """Return the entries that a checkpoint needs: those of the busy sessions and deferred alarms without bookmarks."""
         sessions = self._sessions
-        found: dict[str, int | None] = {session: None for alarms in self._waits.deferred.values() for session in alarms}
+        found: dict[str, int | None] = {session: None for alarms in self._scheduler.deferred.values() for session in alarms}
         bookmarked = self._bookmarked
         self._bookmarked = bookmarked.intersection(sessions.busy) | bookmarked.intersection(found)
         found = {session: None for session in found if session not in bookmarked}
@@ -353,7 +354,7 @@ class PartitionProgress:
         """Return whether an alarm is enough to resume the session. It cannot say where a session without a commit begins."""
         if (handled := self._sessions.busy.get(session)) is None:
             return True  # Its alarm is deferred.
-        return handled in self._waits.sessions and handled.commit is not None and not handled.is_new
+        return handled in self._scheduler.waiting and handled.commit is not None and not handled.is_new
 
     def bookmarks_written(self, write: WriteBookmarksEffect, is_stored: bool) -> None:
         """Handle the outcome of writing bookmarks. The checkpoint is still due."""

@@ -1,8 +1,7 @@
 """A worker's side of the caps on concurrent calls. ``protocol.delivery.permits`` describes the table that grants the permits.
 
-1. Each call of an async method waits for its own permit, in order of arrival. The calls of prompt sessions (``backlog``)
-   have a queue of their own, which gets every second permit. The permit is returned when the call ends, and while the call only
-   waits for other actors.
+1. Each call of an async method waits for its own permit, in a pool (``scheduling.pools``) that has only what the table grants.
+   The permit is returned when the call ends, and while the call only waits (``call_needs``).
 2. A non-async method needs no permit. It waits only if an earlier call of the same actor is waiting for a permit.
 3. A running call continues even if the worker loses its connection to the table. After reconnecting, the worker reports that it
    holds the permit.
@@ -13,12 +12,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import OrderedDict
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+from collections.abc import Callable
 from functools import partial
 from itertools import chain, islice, takewhile
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.delivery.named_limits import LimitSettings, UsesGrant
@@ -27,42 +24,62 @@ from trilogue.actors.protocol.errors import ClientClosed, Unavailable, UsageErro
 from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client.calls.call_messages import unpack_call
 from trilogue.client.connection.links import Links, PartitionLink
 from trilogue.client.connection.routes import Divided
 from trilogue.durable.handlers.group import Group, Handler
 from trilogue.durable.workers.effects import CallHandlerEffect
 from trilogue.durable.workers.limit_uses import LimitUses
 from trilogue.durable.workers.pending_events import runs_up_to
+from trilogue.durable.workers.places import Places
+from trilogue.durable.workers.scheduling.parties import NO_PATH, Party, TurnPath
+from trilogue.durable.workers.scheduling.pools import PlacePool, Ticket, TicketState
 
 PLAIN_EVENTS_MAX: Final = 256  # The most non-async method calls in one handler call, if the class has a concurrency cap.
 NAMED_LIMITS_MAX: Final = 10_000
 
 
-@dataclass(slots=True, eq=False)
 class _CappedClass:
-    name: str
-    cap: int
-    held: int = 0
-    received: int = 0  # Permits granted on the current connection.
-    # Indexed by `is_prompt`.
-    queues: list[OrderedDict[asyncio.Future[None], None]] = field(default_factory=lambda: [OrderedDict(), OrderedDict()])
-    was_prompt: bool = False  # Which queue got the last permit.
+    def __init__(self, name: str, cap: int) -> None:
+        self.name = name
+        self.cap = cap
+        self.pool = PlacePool(0, party_max=cap)
+        self.places = Places(self.pool)
+        self.received = 0  # Permits granted on the current connection.
+
+
+class Permit:
+    """One call's permit. As a context manager, it is held during the block."""
+
+    def __init__(self, capped: _CappedClass, path: TurnPath, on_change: Callable[[_CappedClass], None]) -> None:
+        self._places = capped.places
+        self._ticket = Ticket(path)
+        self._on_change = partial(on_change, capped)
 
     @property
-    def waiting(self) -> int:
-        return sum(map(len, self.queues))
+    def is_held(self) -> bool:
+        """Whether the call has the permit."""
+        return self._ticket.state is TicketState.HOLDING
 
-    def pop_waiter(self) -> asyncio.Future[None]:
-        if self.queues[not self.was_prompt]:
-            self.was_prompt = not self.was_prompt
-        return self.queues[self.was_prompt].popitem(last=False)[0]
+    async def acquire(self) -> None:
+        """Wait for the permit."""
+        self._on_change()
+        try:
+            await self._places.take(self._ticket)
+        except asyncio.CancelledError:
+            self._on_change()
+            raise
 
+    def lend(self) -> None:
+        """Return the permit, but not for a further call of the same party, which would only have to wait too."""
+        self._places.lend(self._ticket)
+        self._on_change()
 
-class Permit(NamedTuple):
-    """Waits for a permit of one class, and returns it. As a context manager, it holds the permit during the block."""
-
-    acquire: Callable[[], Awaitable[None]]
-    release: Callable[[], None]
+    def release(self) -> None:
+        """Return the permit, if the call has it."""
+        if self._ticket.state is not TicketState.NOTHING:
+            self._places.release(self._ticket)
+            self._on_change()
 
     async def __aenter__(self) -> None:
         await self.acquire()
@@ -106,14 +123,17 @@ class Permits:
         link.on_granted = self._on_granted
         return link
 
-    def for_body(self, handler: Handler, body: bytes, *, is_prompt: bool = True) -> Permit | None:
-        """Return the permit that the call with this body needs, if any."""
+    def for_body(self, handler: Handler, body: bytes, party: Party | None = None) -> Permit | None:
+        """Return the permit that the call with this body needs, if any. A read-only call has no party."""
         capped = self._by_pattern.get(handler.pattern)
         if capped is None or handler.runner is None or not handler.runner.may_wait(body):
             return None
-        return Permit(partial(self._acquire, capped, is_prompt=is_prompt), partial(self._release, capped))
+        if party is None:
+            return Permit(capped, NO_PATH, self._note_change)
+        call = unpack_call(body) if party.source.is_awaited else None
+        return Permit(capped, party.path_through(() if call is None else call.chain), self._note_change)
 
-    def for_effect(self, effect: CallHandlerEffect) -> tuple[CallHandlerEffect, Permit | None]:
+    def for_effect(self, effect: CallHandlerEffect, party: Party) -> tuple[CallHandlerEffect, Permit | None]:
         """Return the handler call to run, and the permit that it needs.
 
         If the first events call non-async methods, the returned call has only those events, and needs no permit (None).
@@ -122,10 +142,10 @@ class Permits:
         if (runner := handler.runner) is None or runner.concurrency is None:
             return effect, None
         if effect.timer:
-            return effect, self.for_body(handler, effect.timer_body, is_prompt=effect.handled.is_prompt)
+            return effect, self.for_body(handler, effect.timer_body, party)
         done = cursor + 1 - effect.runs[0].first_seq
         bodies = islice(chain.from_iterable(run.bodies for run in effect.runs), done, done + PLAIN_EVENTS_MAX)
-        permit = self.for_body(handler, next(bodies), is_prompt=effect.handled.is_prompt)
+        permit = self.for_body(handler, next(bodies), party)
         if permit is not None:
             return effect, permit
         plain = 1 + sum(1 for _ in takewhile(lambda body: not runner.may_wait(body), bodies))
@@ -172,7 +192,7 @@ class Permits:
             for uses in self._named.values():
                 uses.reconnected()
         for one in changed:
-            declaration = Declaration(one.name, self._token, one.cap, one.held, one.waiting, one.received)
+            declaration = Declaration(one.name, self._token, one.cap, one.pool.held, one.pool.queued, one.received)
             connection.send([MessageType.PERMITS, *declaration])
         if names and connection.version < SINCE[MessageType.USES]:
             self._warn("limits", f"{connection.peer} is too old for app.limit, so its uses wait: upgrade trilogue there")
@@ -180,23 +200,6 @@ class Permits:
         for name in names:
             for declared in self._named[name].declarations(self._token):
                 connection.send([MessageType.USES, *declared])
-
-    async def _acquire(self, capped: _CappedClass, *, is_prompt: bool) -> None:
-        granted: asyncio.Future[None] = self._loop.create_future()
-        capped.queues[is_prompt][granted] = None
-        self._is_wanted.set()
-        self._note_change(capped)
-        try:
-            await granted
-        except BaseException:
-            capped.queues[is_prompt].pop(granted, None)
-            capped.held -= granted.done() and not granted.cancelled()
-            self._note_change(capped)
-            raise
-
-    def _release(self, capped: _CappedClass) -> None:
-        capped.held -= 1
-        self._note_change(capped)
 
     def _on_granted(self, connection: Connection, message: list[Any]) -> None:
         message_type, *items = message
@@ -209,16 +212,16 @@ class Permits:
     def _granted(self, name: str, permits: int) -> None:
         capped = self._by_name[name]
         capped.received += permits
-        while permits and capped.waiting:
-            if not (waiter := capped.pop_waiter()).done():
-                waiter.set_result(None)
-                capped.held, permits = capped.held + 1, permits - 1
-        if permits:  # The calls that requested the remaining permits were cancelled.
+        capped.pool.size = capped.pool.held + permits
+        capped.places.wake()
+        if capped.pool.held < capped.pool.size:  # The calls that requested the remaining permits were cancelled.
             self._note_change(capped)
+        capped.pool.size = 0
 
     def _note_change(self, capped: _CappedClass) -> None:
         self._declare_soon()
         self._changed.add(capped)
+        self._is_wanted.set()
 
     def _note_use(self, name: str) -> None:
         self._declare_soon()
@@ -243,7 +246,7 @@ class Permits:
                 # The link detects a moved partition quickly only while it waits for a response, so send a ping.
                 await link.ask(connection, lambda _: None, MessageType.PING)
                 is_limited = any(uses.is_active for uses in self._named.values())
-                if not is_limited and not any(one.held or one.waiting for one in self._by_name.values()):
+                if not is_limited and not any(one.pool.held or one.pool.queued for one in self._by_name.values()):
                     self._is_wanted.clear()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._limits.feed_tick_ms / 1000):

@@ -2,7 +2,7 @@
 
 1. A step takes the thread that has become idle last, so there are only as many threads as steps have run at once. Each handler
    has its own pool. Otherwise one with few steps would, in time, open a connection in each thread of a busy one.
-2. If none is idle, a new thread starts. ``slots`` bounds the running steps, and the thread of a cancelled step has no slot.
+2. If none is idle, a new thread starts. ``scheduling`` bounds the running steps, without the threads of cancelled ones.
 3. An idle thread stays until the worker ends. Otherwise its thread-local connections would wait for a garbage collection.
 
 `ThreadPoolExecutor` is unsuitable: a hung step would keep its place in the pool, and keep the process from exiting.

@@ -17,7 +17,7 @@ BRIEF_COMMIT_BYTES_MAX: Final = 16_384
 class PartitionTurns:
     """Gives the partitions turns in rotation, one per loop iteration, so that the loop reads its sockets often.
 
-    A turn lasts `turn_s` while the worker serves one party (``backlog``). Once it has served another, turns last
+    A turn lasts `turn_s` while the worker serves one source (``scheduling``). Once it has served another, turns last
     `SHARED_TURN_MS` for the next `SHARED_S`. Short turns cost throughput, because each writes its own commits.
     """
 
@@ -30,7 +30,7 @@ class PartitionTurns:
         self._end_s = 0.0
         self._tasks = 0  # Started in this turn.
         self._tasks_max = TASKS_PER_TURN_MAX
-        self._last_party: Hashable = None
+        self._last_source: Hashable = None
         self._shared_until_s = 0.0
 
     def request(self, work: Callable[[], None]) -> None:
@@ -49,12 +49,12 @@ class PartitionTurns:
         """Count a call that was started in a task, and will therefore use its time after this turn."""
         self._tasks += 1
 
-    def is_shared(self, party: Hashable) -> bool:
-        """Note a call for `party`, and return whether turns are short."""
-        if party != self._last_party:
-            if self._last_party is not None:
+    def is_shared(self, source: Hashable) -> bool:
+        """Note a call for `source`, and return whether turns are short."""
+        if source != self._last_source:
+            if self._last_source is not None:
                 self.turn_s, self._shared_until_s = self._short_turn_s, self._loop.time() + SHARED_S
-            self._last_party = party
+            self._last_source = source
         elif self._shared_until_s and self._loop.time() > self._shared_until_s:
             self.turn_s, self._shared_until_s = self._long_turn_s, 0.0
         return self._shared_until_s > 0

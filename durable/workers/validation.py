@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator, Mapping
 from itertools import pairwise
 
@@ -26,10 +25,7 @@ def validate_sessions(sessions: Sessions, idle: Mapping[str, HandledSession], id
     require(idle_bytes == sum(one.commit_bytes for one in idle.values()), "the cache's size is that of its commits")
     require(sessions.busy.keys().isdisjoint(idle), "a busy session is not cached")
     require(sessions.busy.keys().isdisjoint(sessions.backlog.queued), "a busy session has taken its queued runs")
-    require(all(one.phase is not IDLE for one in sessions.backlog.waits.sessions), "only a busy session waits")
-    require(all(one.party is not None for one in sessions.backlog.starting), "a starting session is active")
-    parties = Counter(one.party for one in busy if one.party is not None)
-    require(all(party.active == count for party, count in parties.items()), "a party counts its active sessions")
+    sessions.scheduler.validate(busy)
 
 
 def _rules_of(handled: HandledSession) -> Iterator[tuple[bool, str]]:
@@ -57,4 +53,4 @@ def _rules_of(handled: HandledSession) -> Iterator[tuple[bool, str]]:
     elif phase in BLOCKED and phase not in (Phase.LOADING, Phase.DELAYED):
         yield commit is not None, "it has a commit"
     if phase is Phase.DELAYED:
-        yield handled.party is None, "it has given up its turn"
+        yield not handled.is_active, "it has given up its turn"

@@ -2,11 +2,11 @@
 Rules:
 
 1. Handlers run in the worker's event loop: plain functions inline, async functions as tasks.
-   The calls of prompt sessions (``backlog``) run at once. Under load, others wait for their partition's turn (``turns``).
+   The calls of prompt sessions (``scheduling``) run at once. Under load, others wait for their partition's turn (``turns``).
 2. Reads are retried until the system responds. Reads of the same kind are batched across sessions. Prompt sessions have
    batches of their own.
-3. A stopping worker starts no new call. It waits up to `worker_end_ms` for running calls and their commits and sends. It then
-   abandons calls that are still running. Its shares move to other workers immediately. Only the sessions that it has
+3. A stopping worker starts no new call or step. It waits up to `worker_end_ms` for running calls and their commits and sends,
+   and then abandons the remaining calls. Its shares move to other workers immediately. Only the sessions that it has
    claimed must wait for it.
 4. Any internal error stops the worker. The next worker resumes from the stored state.
 5. After a division, the worker starts anew on each new partition, under a new claim token. Its former partitions lose all
@@ -71,10 +71,10 @@ from trilogue.durable.handlers.resources import Resources, opened
 from trilogue.durable.replay import loop_hooks
 from trilogue.durable.replay.attempt_timeouts import counted_by_timeouts
 from trilogue.durable.replay.frames import release_frames
-from trilogue.durable.replay.step_runs import StepWrapper, current_run
+from trilogue.durable.replay.step_runs import StepRun, StepWrapper, current_run
 from trilogue.durable.retries import is_expected, needs_newer_code
 from trilogue.durable.workers.call_outcomes import CallOutcomes
-from trilogue.durable.workers.call_tasks import SWEEP_S, Children, Isolation, RunningCalls, SuspensionPolicy
+from trilogue.durable.workers.call_tasks import SWEEP_S, Children, RunningCalls, SuspensionPolicy
 from trilogue.durable.workers.contested import Contested
 from trilogue.durable.workers.dispatcher import Dispatcher
 from trilogue.durable.workers.effects import (
@@ -111,15 +111,17 @@ from trilogue.durable.workers.event_writers import EventWriters
 from trilogue.durable.workers.group_start import begin_group, retention_warnings
 from trilogue.durable.workers.group_version import GroupVersion, shares_and_version
 from trilogue.durable.workers.handler_call import HandlerCall, may_wait
+from trilogue.durable.workers.isolation import Isolation
 from trilogue.durable.workers.log_keeper import RECORD_LOGS_SINCE
 from trilogue.durable.workers.notices import Notices
 from trilogue.durable.workers.partition_progress import NEVER
 from trilogue.durable.workers.permits import Permits
+from trilogue.durable.workers.places import Places
 from trilogue.durable.workers.read_only_calls import ReadOnlyServer
 from trilogue.durable.workers.recovery import recover
+from trilogue.durable.workers.scheduling.pools import Ticket
 from trilogue.durable.workers.sends import OnWritten, Sends
 from trilogue.durable.workers.simple_calls import run_if_simple
-from trilogue.durable.workers.slots import Slots
 from trilogue.durable.workers.state_loader import StateLoader
 from trilogue.durable.workers.step_threads import StepThreads, ThreadJob
 from trilogue.durable.workers.turns import BRIEF_COMMIT_BYTES_MAX, SHARED_TURN_MS, PartitionTurns
@@ -133,6 +135,8 @@ REVIEW_FIRST_S: Final = 15.0
 LONG_AWAIT_US: Final = 60_000_000  # Such an actor may have slept, so its caller's running time begins again.
 REVIEW_S: Final = 600.0
 SUSPENDED_REVIEW_S: Final = 10.0
+HELD_BACK_REPORT_S: Final = 2.0
+LENT_THREADS_MAX: Final = 2_048  # Further threads keep their places while they wait for a named limit.
 _CLAIMS_FIRST: Final = Claiming.FIRST  # A global is faster to read than an enum's attribute.
 _live_tokens: set[bytes] = set()  # The claim tokens of this process's running workers.
 
@@ -223,6 +227,7 @@ class HandlerWorker:
         self.outcomes = self._new_outcomes(parts)
         loop_hooks.install(asyncio.get_running_loop())
         self.tasks.spawn(self._follow_divisions(parts, layout, self._start_partitions(parts, layout)), "trilogue-divisions")
+        self.tasks.spawn(self._report_held_back(), "trilogue-held-back")
         try:
             on_ready()
             await self.stopped.wait()
@@ -258,6 +263,11 @@ class HandlerWorker:
             self.trusts_claims_until_s = asyncio.get_running_loop().time() + parts.links.limits.feed_silent_ms / 1000
             self.tasks.spawn(self._retire(partitions), "trilogue-retire")
             partitions = self._start_partitions(parts, layout)
+
+    async def _report_held_back(self) -> None:
+        while True:
+            await asyncio.sleep(HELD_BACK_REPORT_S)
+            self.notices.hold_back(chain.from_iterable(one.scheduler.held_back() for one in self._partitions))
 
     async def _retire(self, partitions: list[_PartitionWorker]) -> None:
         await asyncio.gather(*(one.retire() for one in partitions))
@@ -380,11 +390,13 @@ class _PartitionWorker:
         self._is_in_loop = False  # True while the loop has a callback that will execute the effects.
         self._progress = asyncio.Event()  # Set whenever effects have been executed.
         self._timer = Timer(self._schedule)
-        self._calls = RunningCalls(self, self.tasks, worker.isolation)
+        self.scheduler = self._dispatcher.scheduler
+        self._calls = RunningCalls(self, self.tasks, worker.isolation, Places(self.scheduler.slots))
         self._owning: asyncio.Task[None] | None = None  # A task that runs while this worker owns any share.
         self._counted = asyncio.Event()  # Set once `recover` has marked the gained shares.
         self._checks = _Batcher(self, self._check, limits.records_sessions_max)
-        self._threads = Slots(limits.step_threads_max)
+        self._threads = Places(self.scheduler.threads)
+        self._thread_tickets: dict[StepRun | None, Ticket] = {}
         # These two are indexed by `HandledSession.is_prompt`.
         self._loads = [_Batcher(self, self._load, limits.records_sessions_max) for _ in (False, True)]
         self._reads = [_Batcher(self, self._read, limits.records_sessions_max) for _ in (False, True)]
@@ -433,7 +445,10 @@ class _PartitionWorker:
         leave = partial(self._access.links.ask, self._access.log, lambda _: None, MessageType.DISMISS, names.group, True)
         self.tasks.spawn(retry_forever(leave), "trilogue-leave")
         self._set_shares(0, 0)
-        await self._until(lambda: not self._dispatcher.busy, self.limits.worker_end_ms)
+        self._calls.leave()
+        await self._until(lambda: not self._dispatcher.busy, self.limits.worker_end_ms // 2)
+        self._calls.close_queues()
+        await self._until(lambda: not self._dispatcher.busy, self.limits.worker_end_ms // 2)
         self._calls.abandon()
         await self._until(lambda: not self._dispatcher.busy, self.limits.settle_ms)
 
@@ -629,8 +644,8 @@ class _PartitionWorker:
             needs_task = (effect.handled.handler.is_async and may_wait(effect)) or effect.claiming is _CLAIMS_FIRST
             if needs_task or not self._dispatcher.begin_call(effect):
                 self._turns.task_started()
-                self._dispatcher.call_detached(effect.handled)
-                self._calls.start(*self._worker.permits.for_effect(effect))
+                party = self._dispatcher.call_detached(effect)
+                self._calls.start(*self._worker.permits.for_effect(effect, party), party)
             else:
                 self._call_at_once(effect)
         elif isinstance(effect, SendEffect):
@@ -822,10 +837,10 @@ class _PartitionWorker:
 
     def new_call(self, effect: CallHandlerEffect) -> HandlerCall:
         call = HandlerCall(effect, self, self._dispatcher.begin_message, self._events)
-        # A call that blocks the loop gets only the time of one turn, unless its party has the worker to itself. A large
+        # A call that blocks the loop gets only the time of one turn, unless its source has the worker to itself. A large
         # commit takes longer than such a turn, so more commits would only add to the delay.
         handled = effect.handled
-        if self._turns.is_shared(handled.party_key) and not handled.yields and handled.commit_bytes <= BRIEF_COMMIT_BYTES_MAX:
+        if self._turns.is_shared(handled.source_key) and not handled.yields and handled.commit_bytes <= BRIEF_COMMIT_BYTES_MAX:
             call.limits = self._brief_limits
         return call
 
@@ -840,6 +855,11 @@ class _PartitionWorker:
 
     def call_permitted(self, handled: HandledSession) -> None:
         self._dispatcher.call_permitted(handled, self.now_us())
+
+    def call_queued(self, handled: HandledSession, is_queued: bool) -> None:
+        self.scheduler.set_queued(handled, is_queued)
+        if self.scheduler.backlog.sources and not self._has_ended:
+            self._now()
 
     def note_yielding(self, call: HandlerCall) -> None:
         self._dispatcher.call_yielded(call.handled, not call.is_over)
@@ -857,7 +877,7 @@ class _PartitionWorker:
         began_s, variables = self._loop.time(), copy_context()
         self._worker.inline_session = handled.session
         if (result := variables.run(run_if_simple, effect, self)) is not None:
-            self._turns.is_shared(handled.party_key)
+            self._turns.is_shared(handled.source_key)
         else:
             try:
                 variables.run(self.new_call(effect).run().send, None)
@@ -905,7 +925,7 @@ class _PartitionWorker:
         handled = self._dispatcher.busy.get(session)
         run, wrap = current_run.get(), self._worker.wrap_step
         assert run is not None
-        async with self._calls.waiting(handled, is_step=True):
+        async with self._calls.waiting(handled, run):
             work = self._call_step(function, handled)
             try:
                 return await (work if wrap is None else wrap(run, work))
@@ -920,22 +940,22 @@ class _PartitionWorker:
     async def use_limit(self, settings: LimitSettings, cost: int) -> Callable[[], None]:
         session = running_session.get() or ""
         handled = self._dispatcher.busy.get(session)
-        party = "" if handled is None else str(handled.party_key or handled.handler.pattern)
-        uses = self._worker.permits.uses_of(settings)
-        run = current_run.get()
-        self._dispatcher.backlog.count_limit_waits(handled, +1)
+        uses, party = self._worker.permits.uses_of(settings), "\n".join(self._calls.path_of(handled))
+        run, threads = current_run.get(), self._threads
+        thread = self._thread_tickets.get(run) if run is not None and run.thread_waits else None
+        if thread is not None and threads.pool.lent < LENT_THREADS_MAX:
+            threads.lend(thread)
         try:
-            with self._threads.lent() if run is not None and run.thread_waits else contextlib.nullcontext():
-                return await self._calls.wait_for_limit(handled, partial(uses.acquire, cost, party, session))
+            return await self._calls.wait_for_limit(handled, partial(uses.acquire, cost, party, session))
         finally:
-            if not self._has_ended:
-                self._now().backlog.count_limit_waits(handled, -1)
+            if thread is not None:
+                threads.pool.reclaim(thread)
 
     async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
         warn_if_held("awaits an actor")
         self._now().call_awaits(handled)
         began_us = self.now_us()
-        async with self._calls.waiting(handled, is_step=False):
+        async with self._calls.waiting(handled, None):
             outcome = await self._worker.outcomes.outcome_of(call, seq)
         if self.now_us() - began_us >= LONG_AWAIT_US:
             self.call_permitted(handled)
@@ -947,25 +967,29 @@ class _PartitionWorker:
     async def wait(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:
         if not woken.done() and not 0 < due_us <= self.now_us():
             self._now().call_awaits(handled)
-            async with self._calls.waiting(handled, is_step=False):
+            async with self._calls.waiting(handled, None, pins=warn_if_held("sleeps or waits for a signal")):
                 await self._until_woken(handled, woken, due_us)
 
     async def _until_woken(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:
         await asyncio.wait([woken], timeout=max(0, due_us - self.now_us()) / 1e6 + 0.001 if due_us else None)
 
     async def _in_thread(self, function: Callable[[], Any], handled: HandledSession | None) -> Any:
-        job, reserve = ThreadJob(function), self._calls.reserve_of(handled)
-        with counted_by_timeouts(waits=self._threads.is_full):
-            await self._threads.acquire(reserve)
+        job, step = ThreadJob(function), current_run.get()
+        ticket = self._thread_tickets[step] = Ticket(self._calls.path_of(handled))
         try:
+            if not self._threads.pool.request(ticket):
+                with counted_by_timeouts(waits=1):
+                    async with self._calls.queued(handled):
+                        await self._threads.wait(ticket)
             self._worker.threads["" if handled is None else handled.handler.pattern].start(job)
-            await asyncio.wrap_future(job.ended)
-        except asyncio.CancelledError:
-            if (step := current_run.get()) is not None:
-                step.add_leftover(job.ended)
-            raise
+            try:
+                await asyncio.wrap_future(job.ended)
+            except asyncio.CancelledError:
+                if step is not None:
+                    step.add_leftover(job.ended)
+                raise
         finally:
-            self._threads.release(reserve)
+            self._threads.release(self._thread_tickets.pop(step))
         return job.take()
 
     async def _join(self, leftovers: set[Future[None]], timeout_s: float) -> bool:

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from handled.seeded_run import HandlerRun
-from trilogue.durable.workers.backlog import Backlog
+from trilogue.durable.workers.scheduling.scheduler import Scheduler
 
 
 class BacklogRun(HandlerRun):
@@ -15,7 +15,7 @@ class BacklogRun(HandlerRun):
 
     def play(self) -> list[str]:
         with pytest.MonkeyPatch.context() as monkeypatch:
-            monkeypatch.setattr(Backlog, "has_turn", lambda backlog, *_: not backlog.starting)
+            monkeypatch.setattr(Scheduler, "_has_room", lambda scheduler, *_: not scheduler.starting)
             return super().play()
 
 

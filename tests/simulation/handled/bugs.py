@@ -126,7 +126,7 @@ BUGS = {
         10, Dispatcher, "_watch_call", "self.effects.append(CancelCallEffect(handled))", "pass"
     ),
     "an operator's alarm checks no call": Bug(10, Dispatcher, "fire_alarm", "machine.commit_doubted()", "pass"),
-    "a slow call holds up the alarms": Bug(61, Dispatcher, "still_running", "self._waits.add(handled)", "pass"),
+    "a slow call holds up the alarms": Bug(61, Dispatcher, "still_running", "self.scheduler.begin_wait(handled)", "pass"),
     "a retry never becomes due": Bug(1, Dispatcher, "_begin_next", "not 0 < parked.retry_us <= self.now_us", "True"),
     "stored attempts are forgotten": Bug(1, Failures, "after_failure", "before.attempts,", "0,"),
     "a dead letter is not sent": Bug(1, Failures, "_give_up", "[*sends, (target, encoded)]", "sends"),

@@ -347,7 +347,7 @@ class Shell:
             case rules.SendEffect():
                 self.happen(dispatcher.sent, effect, await self._world.write(*effect[:4]))
             case rules.CallHandlerEffect():
-                self.happen(dispatcher.call_detached, effect.handled)
+                self.happen(dispatcher.call_detached, effect)
                 if effect.claiming is rules.Claiming.FIRST:
                     await call.claim()
                 self._end(call, None if call.is_over else await call.run())

@@ -16,7 +16,8 @@ from trilogue.actors.protocol.limits import KIB, MIB, Limits
 from trilogue.client.direct.write_requests import Writes
 from trilogue.cluster import App, Context, Event
 from trilogue.durable.workers import worker
-from trilogue.durable.workers.backlog import Arrival, Backlog
+from trilogue.durable.workers.scheduling.backlog import Arrival, Backlog
+from trilogue.durable.workers.scheduling.parties import Parties
 
 
 async def until(holds: Callable[[], object]) -> None:
@@ -236,20 +237,20 @@ async def test_a_hot_session_blocks_the_loop_only_briefly_once_another_client_ha
 
 @pytest.mark.parametrize("senders", [1, 100, 5_000])
 def test_the_queued_runs_stay_within_their_memory(senders: int) -> None:
-    backlog, [handler] = Backlog(Limits(busy_bytes_max=MIB)), recording([]).group.handlers
+    backlog, parties, [handler] = Backlog(Limits(busy_bytes_max=MIB)), Parties(), recording([]).group.handlers
     arrival, accepted = Arrival(0, is_old=False, is_unseen=True), 0
     for k in range(5_000):
         run = Run(RUN, f"s{k}", f"alice/{k % senders:032x}", 1, 1, 0, [0], [bytes(KIB)])
-        accepted += backlog.add(backlog.party_of(run, handler, is_old=False), run, (), arrival, may_refuse=True)
+        accepted += backlog.add(parties.of_message(run.sender_id, b"", handler), run, (), arrival, may_refuse=True)
     assert 100 < accepted < 512
 
 
 def test_a_worker_that_serves_several_runs_in_a_turn_keeps_up_with_them():
-    backlog, [handler] = Backlog(Limits(busy_bytes_max=MIB)), recording([]).group.handlers
+    backlog, parties, [handler] = Backlog(Limits(busy_bytes_max=MIB)), Parties(), recording([]).group.handlers
     served = Counter()
     for k in range(20_000):
         run = Run(RUN, f"s{k % 100}", f"alice/{0:032x}", 1, k // 100 + 1, 0, [0], [b""])
-        party = backlog.party_of(run, handler, is_old=False)
+        party = parties.of_message(run.sender_id, b"", handler)
         assert backlog.add(party, run, (), Arrival(k, is_old=False, is_unseen=True), may_refuse=True)
         if k % 5 == 4:
             for taken, _, _ in backlog.take(backlog.pop(party)):

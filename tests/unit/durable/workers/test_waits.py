@@ -20,8 +20,8 @@ from trilogue.client.commits.commits import SPAN_US
 from trilogue.client.commits.partition_io import all_partitions
 from trilogue.cluster import App, Context, RetryPolicy, retried
 from trilogue.durable.management import group_status
-from trilogue.durable.workers import waits
 from trilogue.durable.workers import worker as worker_module
+from trilogue.durable.workers.scheduling import scheduler
 
 app = App("harbour")
 world = SimpleNamespace()
@@ -150,8 +150,8 @@ async def test_schedules_run_while_long_steps_hold_all_slots(system):
 
 @pytest.fixture
 def little_memory(monkeypatch):
-    for name in ("WAITING_SESSIONS_MAX", "METHOD_SESSIONS_MAX", "QUEUED_SESSIONS_MAX"):
-        monkeypatch.setattr(waits, name, 3)
+    for name in ("WAITING_SESSIONS_MAX", "PARTY_SESSIONS_MAX"):
+        monkeypatch.setattr(scheduler, name, 3)
     monkeypatch.setattr(result_waiters, "WAITERS_MAX", 6)
 
 

@@ -1,0 +1,133 @@
+"""What a running call waits for, and so whether it needs its slot and its permit. Rules:
+
+1. A call that waits only for actors, signals or times releases both, and waits for them again afterwards.
+2. A call that is only *queued*, for named limits or threads, lends its slot. It reclaims that at once, because a use of a limit
+   must begin when it is granted.
+3. After a while, it lends its permit too, if it is certain that none of its work is running.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from trilogue.durable.replay.step_runs import StepRun
+from trilogue.durable.workers.effects import CallHandlerEffect, HandledSession
+from trilogue.durable.workers.permits import Permit
+from trilogue.durable.workers.places import Places
+from trilogue.durable.workers.scheduling.parties import Party
+from trilogue.durable.workers.scheduling.pools import Ticket, TicketState
+
+
+@dataclass(slots=True, eq=False)
+class QueueWait:
+    """A task that waits for a named limit or a thread, within the `run` of a step or outside of all steps."""
+
+    task: asyncio.Task[Any]
+    run: StepRun | None
+    precedes_step: bool  # True if the step has done none of its work, so that another worker may begin it again.
+    is_withdrawn: bool = False
+
+
+class CallNeeds:
+    """The waits and the places of one call. `on_queued` tells the scheduler whether the call is only queued."""
+
+    __slots__ = (
+        "_adjusting",
+        "_effect",
+        "_on_queued",
+        "_queued_steps",
+        "_slots",
+        "changed_s",
+        "permit",
+        "queue",
+        "slot",
+        "step_tasks",
+        "steps",
+        "unbegun_steps",
+        "waits",
+    )
+
+    def __init__(
+        self,
+        effect: CallHandlerEffect,
+        party: Party,
+        permit: Permit | None,
+        slots: Places,
+        on_queued: Callable[[HandledSession, bool], None],
+    ) -> None:
+        self.permit = permit
+        self.slot = Ticket(party.path)
+        self.waits = 0  # The number of its sleeps, and of the signals and calls to actors that it awaits.
+        self.steps = 0  # The number of its running steps.
+        self.unbegun_steps = 0
+        self.step_tasks: dict[StepRun | None, asyncio.Task[Any] | None] = {}  # Only with a permit.
+        self.queue: dict[QueueWait, None] = {}
+        self.changed_s = 0.0  # When a step or a wait last began or ended.
+        self._effect = effect
+        self._slots = slots
+        self._on_queued = on_queued
+        self._queued_steps = 0
+        self._adjusting: asyncio.Lock | None = None
+
+    @property
+    def is_queued(self) -> bool:
+        """Whether rule 2 applies."""
+        return bool(self.queue) and self._queued_steps >= self.steps
+
+    @property
+    def may_move(self) -> bool:
+        """Whether none of its steps has begun its work, so that another worker can take it over at once."""
+        return 0 < self.steps <= self.unbegun_steps
+
+    def count(self, wait: QueueWait, change: int) -> None:
+        """Note that the wait begins (+1) or ends (-1)."""
+        if change > 0:
+            self.queue[wait] = None
+        else:
+            del self.queue[wait]
+        self._queued_steps += 0 if wait.run is None else change * len(wait.run.steps)
+        self.unbegun_steps += change * wait.precedes_step
+        self._adjust_slot()
+
+    def _adjust_slot(self) -> None:
+        if self._effect.machine.is_over:
+            return
+        self._on_queued(self._effect.handled, is_queued := self.is_queued)
+        if is_queued:
+            self._slots.lend(self.slot)
+        else:
+            self._slots.pool.reclaim(self.slot)
+
+    def lend_permit(self, own_task: asyncio.Task[None]) -> None:
+        """Apply rule 3. A task that the call or a step has created may wait while others work."""
+        if self.permit is None or (self._adjusting is not None and self._adjusting.locked()):
+            return
+        waiting: set[asyncio.Task[Any] | None] = set()
+        for wait in self.queue:
+            is_whole_step = wait.precedes_step or (wait.run is not None and wait.task in wait.run.thread_waits)
+            waiting.add(self.step_tasks.get(wait.run) if is_whole_step else wait.task)
+        if waiting.issuperset(self.step_tasks.values() or [own_task]):
+            self._adjusting = self._adjusting or asyncio.Lock()
+            self.permit.lend()
+
+    async def adjust(self) -> None:
+        """Take or give back the permit and the slot, after a change of `steps` or `waits`, or at the end of a queue."""
+        if self._adjusting is not None or self.waits:
+            machine, permit = self._effect.machine, self.permit
+            self.changed_s = asyncio.get_running_loop().time()
+            self._adjusting = self._adjusting or asyncio.Lock()
+            async with self._adjusting:
+                if self.steps or not self.waits:
+                    if permit is not None and not permit.is_held and not machine.is_over:
+                        await permit.acquire()
+                    if self.slot.state is TicketState.NOTHING and not machine.is_over:
+                        await self._slots.take(self.slot)
+                if machine.is_over or (self.waits and not self.steps):
+                    self._slots.release(self.slot)
+                    if permit is not None:
+                        permit.release()
+        if self.queue:
+            self._adjust_slot()

@@ -66,6 +66,7 @@ nav:
       - Classes and calls: actors.md
       - Long calls: long-calls.md
       - Batch jobs and limits: jobs.md
+      - Named limits: limits.md
       - Examples: examples.md
       - State and steps: state.md
       - Testing: testing.md

@@ -1,15 +1,26 @@
-"""`Limit`: what `App.limit` returns. It holds only settings, and finds its worker through a context variable."""
+"""`Limit`: what `App.limit` returns. It holds only settings, and finds its worker through a context variable.
+
+The rules of nested blocks:
+
+1. When a block begins, the costs of the blocks around it count from that moment too. A cost that has expired is *renewed*: it
+   is taken again. Of several blocks of one limit, this applies to the innermost.
+2. While a block waits for its own turn, the costs around it expire as usual. They are not refunded, and their blocks keep their
+   places in a concurrency, because those blocks may already have made a request.
+3. Renewals follow one global order, and only the costs earlier in that order are pinned meanwhile, so they cannot deadlock.
+   Longer periods come first, so that no wait for a long period ties up a short one.
+4. A block that waits for an inner one lets its timeouts pause, unless their concurrencies are known to risk a deadlock.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import concurrent.futures
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar, Token
 from decimal import Decimal
 from numbers import Real
-from typing import Final, NoReturn, Protocol
+from typing import Final, NoReturn, Protocol, cast
 
 from trilogue.actors.protocol.delivery.named_limits import COST_UNITS, LimitSettings
 from trilogue.actors.protocol.delivery.permits import CONCURRENCY_MAX
@@ -17,11 +28,33 @@ from trilogue.actors.protocol.errors import InvalidRange, UsageError
 from trilogue.client.calls.call_messages import check_name
 from trilogue.client.calls.schedules import Duration, microseconds_in
 from trilogue.client.connection.queries import check_count
-from trilogue.durable.replay.attempt_timeouts import counted_by_timeouts
+from trilogue.durable.replay.attempt_timeouts import TimeoutHold, counted_by_timeouts
 from trilogue.durable.replay.step_runs import StepRun, current_run
 
 RATE_MAX: Final = 10**12
 PER_S_MIN: Final = 0.001
+HELD_WAIT_WARNING_S: Final = 30
+
+
+class RenewedCost(int):
+    """The cost of an open block, which already has its place in the concurrency."""
+
+
+class GrantedUse(Protocol):
+    """A use that has begun."""
+
+    @property
+    def is_recent(self) -> bool:
+        """Whether the use began only a few turns of the event loop ago."""
+
+    def __call__(self) -> None:
+        """End the use."""
+
+    def pin(self) -> bool:
+        """Keep the cost counting until `unpin`, or return False if it has expired."""
+
+    def unpin(self) -> None:
+        """Let the cost count as if the use began now."""
 
 
 class LimitHost(Protocol):
@@ -30,7 +63,7 @@ class LimitHost(Protocol):
     loop: asyncio.AbstractEventLoop
 
     async def use_limit(self, settings: LimitSettings, cost: int) -> Callable[[], None]:
-        """Wait until the use may begin, and return the function that ends it."""
+        """Wait until the use may begin, and return it as a `GrantedUse`."""
 
     def warn(self, key: str, text: str) -> None:
         """Report a probable mistake, once for each key."""
@@ -45,18 +78,20 @@ class Limit:
 
     def __init__(self, settings: LimitSettings, /) -> None:
         self._settings = settings
+        self._inner_names: set[str] = set()  # The limits with a concurrency that were entered within this one.
 
     def __call__(self, cost: float = 1) -> _LimitUse:
         """Return one use, for ``async with limit(cost=3):``. A plain step, which runs in a thread, leaves out `async`.
 
         Entering waits for the use's turn. It raises `UsageError` outside of a worker's async methods, handlers and steps.
+        Blocks may be nested: all their rates hold at the moment when the innermost begins.
         Raises `InvalidRange` if the cost is negative, or above the rate.
         """
         units, rate = _units_in("cost", cost, 0), self._settings.rate
         if 0 < rate < units:
             text = f"cost={cost} can never fit into the rate of {self!r}, which is {rate / COST_UNITS:,.10g}"
             raise InvalidRange(f"{text}: divide the work, or raise both rate and per")
-        return _LimitUse(self._settings, units if rate else 0)
+        return _LimitUse(self._settings, units if rate else 0, self._inner_names)
 
     def _refuse(self, *_: object) -> NoReturn:
         raise UsageError(f"call {self!r} to use it: `async with limit():`, or `async with limit(cost=…):`")
@@ -69,10 +104,14 @@ class Limit:
 
 class _LimitUse:
     _outside: Token[tuple[_LimitUse, ...]]
+    hold: TimeoutHold
 
-    def __init__(self, settings: LimitSettings, cost: int) -> None:
+    def __init__(self, settings: LimitSettings, cost: int, inner_names: set[str]) -> None:
         self.settings = settings
-        self.release: Callable[[], None] | None = None  # Set within the block.
+        self.granted: GrantedUse | None = None  # Set within the block.
+        self._renewal: GrantedUse | None = None
+        self._renewing: asyncio.Lock | None = None
+        self._inner_names = inner_names
         self._cost = cost
         self._host: LimitHost | None = None
 
@@ -116,12 +155,70 @@ class _LimitUse:
         return host
 
     async def _acquire(self, host: LimitHost) -> None:
-        warn_if_held("waits for it again", self.settings.name)
-        held = contextlib.ExitStack()
-        with counted_by_timeouts(waits=1):
-            held.callback(await host.use_limit(self.settings, self._cost))
-        held.enter_context(counted_by_timeouts(holds=1))
-        self.release = held.close
+        outer = [one for one in _entered.get() if one.granted]
+        waiting = [one for one in outer if not self._may_deadlock_within(one, host)]
+        warning = self._warn_later(outer, host)
+        try:
+            with _waiting_within(waiting):
+                self.granted = cast(GrantedUse, await host.use_limit(self.settings, self._cost))
+        finally:
+            if warning is not None:
+                warning.cancel()
+        self.hold = TimeoutHold()
+        if outer or not self.granted.is_recent:  # After the grant, the call may have waited for a permit or a commit.
+            try:
+                await self._count_from_now([*outer, self], host)
+            except BaseException:
+                self._end()
+                raise
+
+    def _may_deadlock_within(self, outer: _LimitUse, host: LimitHost) -> bool:
+        if not (self.settings.concurrency and outer.settings.concurrency):
+            return False
+        name, outer_name = self.settings.name, outer.settings.name
+        outer._inner_names.add(name)
+        if name == outer_name:
+            text = f"a call holds the limit {name} while it waits for it again, which can deadlock: enter it only once"
+        elif outer_name in self._inner_names:
+            names = " and ".join(sorted((name, outer_name)))
+            text = f"calls nest the limits {names} in both orders, which can deadlock: use one order everywhere"
+        else:
+            return False
+        host.warn(text, text)
+        return True
+
+    def _warn_later(self, outer: Sequence[_LimitUse], host: LimitHost) -> asyncio.TimerHandle | None:
+        for one in outer:
+            if one.settings.concurrency:
+                key = f"a call holds the limit {one.settings.name} during a long wait"
+                text = f"{key} for {self.settings.name}: if other work needs its concurrency, make it the innermost block"
+                return host.loop.call_later(HELD_WAIT_WARNING_S, host.warn, key, text)
+        return None
+
+    @staticmethod
+    async def _count_from_now(blocks: Sequence[_LimitUse], host: LimitHost) -> None:
+        """Apply rules 1 and 3."""
+        innermost = {one.settings.name: one for one in blocks if one._cost}
+        with _waiting_within(blocks), contextlib.ExitStack() as pins:
+            for one in sorted(innermost.values(), key=lambda one: (-one.settings.per_ms, one.settings.name)):
+                if (pinned := await one._pin(host)) is not None:
+                    pins.callback(pinned.unpin)
+
+    async def _pin(self, host: LimitHost) -> GrantedUse | None:
+        """Pin the cost, after a renewal if it has expired. Return the use that carries it, or None if the block has ended."""
+        self._renewing = self._renewing or asyncio.Lock()  # Concurrent inner blocks share one renewal.
+        async with self._renewing:
+            while self.granted is not None:
+                if (use := self._renewal or self.granted).pin():
+                    return use
+                self._replace_renewal(cast(GrantedUse, await host.use_limit(self.settings, RenewedCost(self._cost))))
+            self._replace_renewal(None)
+            return None
+
+    def _replace_renewal(self, renewal: GrantedUse | None) -> None:
+        if self._renewal is not None:
+            self._renewal()
+        self._renewal = renewal
 
     async def _acquire_for_thread(self, host: LimitHost) -> None:
         """Nothing can cancel a thread, so its wait must end with its step."""
@@ -142,18 +239,33 @@ class _LimitUse:
         if _running_loop() is not self._host.loop:
             with contextlib.suppress(RuntimeError):  # The worker has ended.
                 self._host.loop.call_soon_threadsafe(self._end)
-        elif (release := self.release) is not None:
-            self.release = None
-            release()
+        elif (granted := self.granted) is not None:
+            self.granted = None
+            self.hold.lift()
+            granted()
+            self._replace_renewal(None)
 
 
-def warn_if_held(action: str, name: str | None = None) -> bool:
-    """Return whether the running code holds a limit with a concurrency, or the one with this name, and warn if it does."""
+@contextlib.contextmanager
+def _waiting_within(blocks: Sequence[_LimitUse]) -> Iterator[None]:
+    """Pause the timeouts, unless a block other than these is running."""
+    for one in blocks:
+        one.hold.lift()
+    try:
+        with counted_by_timeouts(waits=1):
+            yield
+    finally:
+        for one in blocks:
+            one.hold.restore()
+
+
+def warn_if_held(action: str) -> bool:
+    """Return whether the running code holds a limit with a concurrency, and warn if it does."""
     is_held = False
     for use in _entered.get():
-        if use.release and use.settings.concurrency and name in (None, use.settings.name) and (host := limit_host.get()):
+        if use.granted and use.settings.concurrency and (host := limit_host.get()):
             text = f"a call holds the limit {use.settings.name} while it {action}, which can deadlock"
-            host.warn(text, f"{text}: put only the request to the service into the block")
+            host.warn(text, f"{text}, and a restart or a deploy frees the limit: put only the request into the block")
             is_held = True
     return is_held
 

@@ -1,4 +1,4 @@
-"""The timeouts of retry policies pause while their work waits for a thread or a named limit, and holds no limit."""
+"""The timeouts of retry policies pause while their work waits for a thread or a named limit, and no limit's block runs."""
 
 from __future__ import annotations
 
@@ -73,16 +73,39 @@ _enclosing: Final = ContextVar[tuple[AttemptTimeout, ...]]("attempt_timeouts", d
 
 
 @contextlib.contextmanager
-def counted_by_timeouts(*, waits: int = 0, holds: int = 0) -> Iterator[None]:
-    """Tell the timeouts that apply to the running code that it waits, or holds a use, during the block."""
+def counted_by_timeouts(*, waits: int) -> Iterator[None]:
+    """Tell the timeouts that apply to the running code that it waits during the block."""
     timeouts = _enclosing.get()
     for one in timeouts:
-        one.count(waits, holds)
+        one.count(waits, 0)
     try:
         yield
     finally:
         for one in timeouts:
-            one.count(-waits, -holds)
+            one.count(-waits, 0)
+
+
+class TimeoutHold:
+    """Keeps the timeouts around a limit's block running, whatever waits beside that block."""
+
+    def __init__(self) -> None:
+        self._timeouts = _enclosing.get()
+        self._lifts = 1
+        self.restore()
+
+    def lift(self) -> None:
+        """Let the timeouts pause, because the block waits or has ended."""
+        self._lifts += 1
+        if self._lifts == 1:
+            for one in self._timeouts:
+                one.count(0, -1)
+
+    def restore(self) -> None:
+        """Undo one `lift`."""
+        self._lifts -= 1
+        if not self._lifts:
+            for one in self._timeouts:
+                one.count(0, 1)
 
 
 @contextlib.asynccontextmanager
@@ -94,15 +117,21 @@ async def attempt_timeout(timeout_s: float | None, scope: Scope | None = None) -
             scope.own_branches().root.expired = limit
         limit.reschedule(0)
 
-    async with asyncio.timeout(None) as limit:
-        if timeout_s is None:
-            yield limit
-            return
-        timeout = AttemptTimeout(timeout_s, expire)
-        outside = timeout.apply()
-        try:
-            yield limit
-        finally:
-            timeout.cancel()
-            with contextlib.suppress(ValueError):  # The reset fails if garbage collection runs this in another context.
-                _enclosing.reset(outside)
+    limit = asyncio.timeout(None)
+    try:
+        async with limit:
+            if timeout_s is None:
+                yield limit
+                return
+            timeout = AttemptTimeout(timeout_s, expire)
+            outside = timeout.apply()
+            try:
+                yield limit
+            finally:
+                timeout.cancel()
+                with contextlib.suppress(ValueError):  # The reset fails if garbage collection runs this in another context.
+                    _enclosing.reset(outside)
+    except TimeoutError as error:
+        if limit.expired() and not error.args:
+            error.args = (f"the attempt took longer than {timeout_s:g} s",)
+        raise

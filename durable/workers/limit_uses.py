@@ -8,6 +8,7 @@
 3. A worker that was silent for too long may have lost a grant before reading it. It asks again.
 4. A request needs several turns of the event loop to leave. So a use's *lead*, the time of its first `LEAD_TURNS` turns, is the
    worker's own delay, however long or usual it is. Rule 2 applies to the time after it.
+5. A cost that still counts can be *pinned*, because its request is yet to come. Its use begins anew after the last pin.
 """
 
 from __future__ import annotations
@@ -18,17 +19,18 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
 from contextvars import Context
 from dataclasses import dataclass
-from functools import partial
 from itertools import count
 from typing import Final
 
 from trilogue.actors.protocol.delivery.named_limits import (
+    RENEWAL,
     WAITING_USES_MAX,
     LimitSettings,
     UsesDeclaration,
     UsesGrant,
     WantedUse,
 )
+from trilogue.durable.handlers.limit import RenewedCost
 
 DELAY_S_MAX: Final = 1.0
 LEAD_TURNS: Final = 16
@@ -41,13 +43,58 @@ DECLARED_USES_MAX: Final = 1_000  # In one message.
 
 
 @dataclass(slots=True, eq=False)
-class _OwnUse:
+class CostExpiry:
+    """The sum of the costs that stop counting at one time."""
+
+    cost: int = 0
+    has_passed: bool = False
+
+
+@dataclass(slots=True, eq=False)
+class OwnUse:
+    """A use from its request to its end. It implements `GrantedUse`."""
+
+    owner: LimitUses
     wanted: WantedUse
     granted: asyncio.Future[None]
     began_s: float | None = None
     lead_s: float = math.inf
     needs_expiry: bool = False
     overdue: asyncio.TimerHandle | None = None
+    expiry: CostExpiry | None = None
+    pins: int = 0
+
+    @property
+    def is_recent(self) -> bool:
+        """Whether the use's lead has not ended."""
+        return self.lead_s == math.inf
+
+    def __call__(self) -> None:
+        """End the use."""
+        self.owner._release(self)
+
+    def pin(self) -> bool:
+        """Keep the cost counting until `unpin`, or return False if it has expired."""
+        if self.expiry is not None:
+            if self.expiry.has_passed:
+                return False
+            self.expiry.cost -= self.wanted.cost
+            self.expiry = None
+            self.needs_expiry = True
+        self.pins += 1
+        self.cancel_overdue()
+        return True
+
+    def unpin(self) -> None:
+        """Let the cost count as if the use began now."""
+        self.pins -= 1
+        self.owner._begin_anew(self)
+
+    def cancel_overdue(self) -> None:
+        """Cancel the timer that sets the expiry of a slow use."""
+        if self.overdue is not None:
+            self.overdue.cancel()
+            self.overdue = None
 
 
 @dataclass(slots=True)
@@ -68,11 +115,11 @@ class LimitUses:
         self._on_change = on_change
         self._loop = asyncio.get_running_loop()
         self._tickets = count()
-        self._undeclared: OrderedDict[int, _OwnUse] = OrderedDict()
-        self._declared: dict[int, _OwnUse] = {}
+        self._undeclared: OrderedDict[int, OwnUse] = OrderedDict()
+        self._declared: dict[int, OwnUse] = {}
         self._withdrawn: list[int] = []
         self._held = self._spent = self._received = 0
-        self._expiring: dict[float, int] = {}  # The costs by the times at which they stop counting.
+        self._expiring: dict[float, CostExpiry] = {}  # By their times.
         self._usual_s = 0.0
         self._samples: deque[_DurationSample] = deque(maxlen=SAMPLES_MAX)
         self._spent_by: dict[bytes, int] = {}
@@ -84,10 +131,10 @@ class LimitUses:
         """Whether the table must hear from this worker regularly."""
         return bool(self._held or self._spent or self._declared or self._undeclared)
 
-    async def acquire(self, cost: int, party: str, session: str) -> Callable[[], None]:
-        """Wait for a grant, and return the function that ends the use."""
-        ticket = next(self._tickets)
-        use = self._undeclared[ticket] = _OwnUse(WantedUse(ticket, cost, party, session), self._loop.create_future())
+    async def acquire(self, cost: int, party: str, session: str) -> OwnUse:
+        """Wait for a grant, and return the use, which a call ends."""
+        wanted = WantedUse(next(self._tickets), int(cost), RENEWAL + party if type(cost) is RenewedCost else party, session)
+        use = self._undeclared[wanted.ticket] = OwnUse(self, wanted, self._loop.create_future())
         self._on_change()
         try:
             await use.granted
@@ -99,7 +146,7 @@ class LimitUses:
                 self._release(use)
             self._on_change()
             raise
-        return partial(self._release, use)
+        return use
 
     def close(self) -> None:
         """End the waits of threads and stray tasks, which outlive the worker's calls."""
@@ -140,10 +187,10 @@ class LimitUses:
             if (use := self._declared.pop(ticket, None)) is None or use.granted.done():
                 self._on_change()
             else:
-                self._begin(use)
+                self._begin(use, self._heard_s)
                 begun.append(use)
         if begun and self.settings.rate:
-            self._await_lead(begun, LEAD_TURNS)
+            self._await_lead(begun, self._heard_s, LEAD_TURNS)
 
     def _check_silence(self) -> None:
         if self._declared and self._loop.time() >= self._declared_s + self._silent_s:
@@ -164,28 +211,36 @@ class LimitUses:
     def _per_s(self) -> float:
         return self.settings.per_ms / 1000
 
-    def _begin(self, use: _OwnUse) -> None:
-        use.began_s = self._loop.time()
+    def _begin(self, use: OwnUse, now_s: float) -> None:
+        use.began_s = now_s
         use.granted.set_result(None)
-        self._held += 1
+        if use.wanted.is_renewal:
+            self._on_change()  # The table counts each grant in flight as held.
+        else:
+            self._held += 1
         self._spent += use.wanted.cost
         use.needs_expiry = bool(use.wanted.cost)
 
-    def _await_lead(self, uses: list[_OwnUse], turns: int) -> None:
+    def _begin_anew(self, use: OwnUse) -> None:
+        use.began_s, use.lead_s = self._loop.time(), math.inf
+        if use.needs_expiry and not self._loop.is_closed():
+            self._await_lead([use], use.began_s, LEAD_TURNS)
+
+    def _await_lead(self, uses: list[OwnUse], began_s: float, turns: int) -> None:
         """Apply rule 4."""
         if turns:
-            self._loop.call_soon(self._await_lead, uses, turns - 1)
+            self._loop.call_soon(self._await_lead, uses, began_s, turns - 1)
             return
         patience_s = self._per_s if self._usual_s >= self._per_s else self._usual_s + DELAY_S_MAX
         for use in uses:
-            assert use.began_s is not None
-            use.lead_s = self._loop.time() - use.began_s
-            if use.needs_expiry:
-                use.overdue = self._loop.call_later(patience_s, self._set_expiry, use)
+            if use.began_s == began_s:
+                use.lead_s = self._loop.time() - began_s
+                if use.needs_expiry and not use.pins and use.overdue is None:
+                    use.overdue = self._loop.call_later(patience_s, self._set_expiry, use)
 
-    def _release(self, use: _OwnUse) -> None:
+    def _release(self, use: OwnUse) -> None:
         assert use.began_s is not None
-        self._held -= 1
+        self._held -= not use.wanted.is_renewal
         self._set_expiry(use)
         self._on_change()
         self._note_duration(self._loop.time() - use.began_s, use.lead_s)
@@ -201,21 +256,27 @@ class LimitUses:
             if len(samples) > SAMPLES_MIN:
                 self._usual_s = min(one.took_s for one in samples) - min(one.lead_s for one in samples)
 
-    def _set_expiry(self, use: _OwnUse) -> None:
+    def _set_expiry(self, use: OwnUse) -> None:
+        if use.needs_expiry:
+            use.needs_expiry = False
+            use.cancel_overdue()
+            use.expiry = self._expiry_of(use)
+            use.expiry.cost += use.wanted.cost
+
+    def _expiry_of(self, use: OwnUse) -> CostExpiry:
         """Apply rules 1 and 2."""
-        if not use.needs_expiry or use.began_s is None:
-            return
-        use.needs_expiry = False
-        if use.overdue is not None:
-            use.overdue.cancel()
+        assert use.began_s is not None
         took_s, step_s = self._loop.time() - use.began_s, self._per_s / EXPIRIES_PER_PERIOD_MAX
         unusual_s = max(0, took_s - use.lead_s - self._usual_s) + self._per_s / MARGINS_PER_PERIOD
         delay_s = min(took_s, use.lead_s + min(unusual_s, DELAY_S_MAX))
         at_s = math.ceil((use.began_s + delay_s + self._per_s) / step_s) * step_s
         if at_s not in self._expiring:
             self._loop.call_at(at_s, self._expire, at_s, context=Context())
-        self._expiring[at_s] = self._expiring.get(at_s, 0) + use.wanted.cost
+            self._expiring[at_s] = CostExpiry()
+        return self._expiring[at_s]
 
     def _expire(self, at_s: float) -> None:
-        self._spent -= self._expiring.pop(at_s)
+        expiry = self._expiring.pop(at_s)
+        expiry.has_passed = True
+        self._spent -= expiry.cost
         self._on_change()

@@ -10,6 +10,7 @@ Pure, and kept only in memory. A worker declares its new and withdrawn *uses*, h
    period after its last use, or for the shorter period of a later deploy.
 4. If a period outlasts the pause after a takeover, each grant tells several *witnesses* what all workers have spent. They pass
    that on to the next table, for the workers that do not reconnect.
+5. A *renewal* takes the cost of a held use again, so the concurrency does not apply to it. Renewals and other uses alternate.
 """
 
 from __future__ import annotations
@@ -28,6 +29,8 @@ WAITING_USES_MAX: Final = 65_536
 """A worker declares at most this many waiting uses of one limit. Its others wait behind them."""
 SERVED_SESSIONS_MAX: Final = 65_536
 WITNESSES_MAX: Final = 8
+RENEWAL: Final = "\0"
+"""The prefix of a renewal's party. An older table treats a renewal like any other use."""
 
 
 class LimitSettings(NamedTuple):
@@ -46,6 +49,11 @@ class WantedUse(NamedTuple):
     cost: int
     party: str
     session: str
+
+    @property
+    def is_renewal(self) -> bool:
+        """Whether rule 5 applies."""
+        return self.party.startswith(RENEWAL)
 
 
 class UsesDeclaration(NamedTuple):
@@ -158,11 +166,20 @@ class _SharedLimit:
     per_ms: int = 0  # In the last declaration.
     users: dict[bytes, _LimitUser] = field(default_factory=dict)
     queue: _UseQueue = field(default_factory=_UseQueue)
+    renewals: _UseQueue = field(default_factory=_UseQueue)
+    has_just_renewed: bool = False
+
+    def queue_of(self, use: WantedUse) -> _UseQueue:
+        return self.renewals if use.is_renewal else self.queue
+
+    def next_use(self, *, is_full: bool) -> _QueuedUse | None:
+        use, renewal = None if is_full else self.queue.first(), self.renewals.first()
+        return (use or renewal) if self.has_just_renewed else (renewal or use)
 
     def withdraw(self, user: _LimitUser, tickets: Iterable[int]) -> None:
         for ticket in tickets:
             if (one := user.waiting.pop(ticket, None)) is not None:
-                self.queue.discard(one)
+                self.queue_of(one.use).discard(one)
 
 
 class LimitTable:
@@ -242,7 +259,8 @@ class LimitTable:
         """Return the current or the last wait of each of these sessions, if that is known."""
         found = {one: LimitWait("", now_ms - self._served_ms[one]) for one in sessions if one in self._served_ms}
         for name, limit in self._limits.items():
-            found |= dict.fromkeys(limit.queue.among(sessions), LimitWait(name.partition("/")[2], 0))
+            waiting = limit.queue.among(sessions) + limit.renewals.among(sessions)
+            found |= dict.fromkeys(waiting, LimitWait(name.partition("/")[2], 0))
         return found
 
     def _enqueue(self, limit: _SharedLimit, user: _LimitUser, declared: UsesDeclaration, now_ms: int) -> None:
@@ -252,8 +270,8 @@ class LimitTable:
         for use in declared.wanted:
             user.waiting.setdefault(use.ticket, _QueuedUse(user, use, now_ms))
         for ticket in (*user.passed_over, *(use.ticket for use in declared.wanted)):
-            if ticket in user.waiting:
-                limit.queue.add(user.waiting[ticket])
+            if (one := user.waiting.get(ticket)) is not None:
+                limit.queue_of(one.use).add(one)
         user.passed_over.clear()
 
     def _is_listening(self, user: _LimitUser) -> bool:
@@ -275,16 +293,17 @@ class LimitTable:
             return given
         settings = _lowest(busy)
         held, spent = sum(one.held for one in busy), sum(self._spent_by(limit, now_ms).values())
-        while (first := limit.queue.first()) is not None:
+        while (first := limit.next_use(is_full=0 < settings.concurrency <= held)) is not None:
             user, use, since_ms = first
             if user not in busy:
-                limit.queue.discard(first)
+                limit.queue_of(use).discard(first)
                 user.passed_over.append(use.ticket)
                 continue
             # A cost can exceed another worker's lower rate. It then has a period to itself.
-            if 0 < settings.concurrency <= held or (spent and 0 < settings.rate < spent + use.cost):
+            if spent and 0 < settings.rate < spent + use.cost:
                 break
-            limit.queue.end_turn(user.waiting.pop(use.ticket))
+            limit.queue_of(use).end_turn(user.waiting.pop(use.ticket))
+            limit.has_just_renewed = use.is_renewal
             held, spent = held + 1, spent + use.cost
             user.held += 1
             user.used_ms = now_ms

@@ -73,6 +73,7 @@ class WorkerLoop(asyncio.SelectorEventLoop):
         self._idle_selector = _Selector()
         super().__init__(self._idle_selector)
         self.jobs = 0  # The number of running executor jobs. A handler may be waiting for one while the loop looks idle.
+        self.blocked_jobs: Callable[[], int] = lambda: 0  # How many of them wait for the virtual clock.
         self._wake_up_files = set(self._idle_selector.get_map())
         self._connections: WeakSet[asyncio.BaseTransport] = WeakSet()  # The TCP connections to a real system.
         self._timers: dict[object, _HandlerTimer] = {}
@@ -138,7 +139,7 @@ class WorkerLoop(asyncio.SelectorEventLoop):
     @property
     def is_undisturbed(self) -> bool:
         """Whether no handler can be waiting for a thread or a socket."""
-        return not self.jobs and not self._has_foreign_files()
+        return self.jobs <= self.blocked_jobs() and not self._has_foreign_files()
 
     @property
     def is_busy(self) -> bool:

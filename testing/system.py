@@ -60,6 +60,8 @@ class TestSystem:
         timeout_s: The real time that each call of `settle` or `advance` may take. None means no limit.
         now: The time at which the clock starts, with a time zone. The default is the real time.
         resources: As in `start`.
+        rates: Apply the rates of named limits on the virtual clock, so that a block waits until `advance` has made room for its
+            cost. By default, only their concurrencies apply.
     """
 
     __test__ = False  # Stops pytest from collecting this class.
@@ -72,6 +74,7 @@ class TestSystem:
         timeout_s: float | None = 20,
         now: datetime | None = None,
         resources: Mapping[Callable[[], Any], Any] | None = None,
+        rates: bool = False,
     ) -> None:
         require_real_threads("TestSystem")
         check_count("partitions", partitions, 1, PARTITIONS_MAX)
@@ -79,7 +82,10 @@ class TestSystem:
             raise InvalidRange(f"timeout_s={timeout_s!r}: pass a positive number of seconds, or None")
         if now is not None and (not isinstance(now, datetime) or now.utcoffset() is None or not EPOCH < now < LAST_START):
             raise InvalidRange(f"now={now!r}: pass a datetime with a time zone, between the years 1970 and {LAST_START.year}")
+        if not isinstance(rates, bool):
+            raise InvalidRange(f"rates={rates!r:.100}: pass True or False; the rates themselves come from app.limit")
         self._real = real
+        self._rates = rates
         self._partitions = partitions
         self._timeout_s = timeout_s
         self._clock = VirtualClock(None if now is None else (now - EPOCH) // MICROSECOND)
@@ -104,6 +110,7 @@ class TestSystem:
         loop, cleanup = WorkerLoop(), self._cleanup
         cleanup.callback(lambda: None if loop.is_running() else loop.close())  # Close the loop if its thread never starts.
         self._workers = WorkerRunner(loop, self._clock, self._new_client, self._timeout_s or math.inf)
+        self._workers.seen.applies_rates = self._rates
         self._backend: MemoryBackend | RayBackend
         if self._real:
             from trilogue.testing import on_ray  # This imports Ray.
@@ -298,7 +305,9 @@ class TestSystem:
 
     def _twin(self, apps: list[App], order: int) -> TestSystem:
         """Return a new, empty system with the same settings. Unless `order` is 0, it seeds the order of concurrent work."""
-        twin = TestSystem(real=self._real, partitions=self._partitions, timeout_s=self._timeout_s, now=self._start)
+        twin = TestSystem(
+            real=self._real, partitions=self._partitions, timeout_s=self._timeout_s, now=self._start, rates=self._rates
+        )
         twin._allows_failures = self._allows_failures
         twin._resources |= self._resources
         twin._warned = self._warned

@@ -27,11 +27,13 @@ from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import SPAN_US, GroupSessionNames, HandlerCommit, Parked, unpack
+from trilogue.client.commits.forgetting import running_session
 from trilogue.client.commits.partition_io import PartitionAccess, partition_for, retry_forever
 from trilogue.client.commits.signals import Suspension
 from trilogue.client.parts import ClientParts
 from trilogue.cluster.ray_steps import own_ray_work
 from trilogue.durable.handlers.group import Group
+from trilogue.durable.handlers.limit import waiting_thread
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.tracebacks import stack_of
 from trilogue.durable.workers.call_outcomes import CallOutcomes
@@ -51,6 +53,7 @@ from trilogue.durable.workers.pending_events import runs_up_to
 from trilogue.durable.workers.worker import HandlerWorker, _PartitionWorker
 from trilogue.testing.crashes import SUSPENSION, Crashed, CrashPlan, Moment
 from trilogue.testing.loops import WorkerLoop
+from trilogue.testing.virtual_limits import VirtualUses, use_virtual_clock
 
 T = TypeVar("T")
 
@@ -80,6 +83,15 @@ class Observations:
     warnings: dict[str, str] = field(default_factory=dict)  # The probable mistakes, by their keys.
     effects: int = 0
     progress: asyncio.Event = field(default_factory=asyncio.Event)
+    applies_rates: bool = False
+    rates: dict[str, VirtualUses] = field(default_factory=dict)  # By the limit's name.
+    limit_waits: Counter[tuple[str, str]] = field(default_factory=Counter)  # By the session and the limit's name.
+    limited_threads: Counter[int] = field(default_factory=Counter)  # The same waits by their threads, if they have any.
+
+    @property
+    def limits_wait_for_clock(self) -> bool:
+        """Whether a wait for a named limit may last until the test moves the clock or sends a signal."""
+        return bool(self.limit_waits and (self.applies_rates or self.sleepers))
 
 
 class ProbedWorker(HandlerWorker):
@@ -184,8 +196,23 @@ class ProbedPartition(_PartitionWorker):
 
     @property
     def only_waits(self) -> bool:
-        """Whether each busy session awaits a call, a signal or the end of a durable sleep."""
-        return self.waits_for_handlers and all(self._waits[one] or self._sleeps[one] for one in self._dispatcher.busy.values())
+        """Whether each busy session awaits a call, a signal, the end of a durable sleep, or a limit that waits for those."""
+        others = (one for one in self._dispatcher.busy.values() if not self._waits[one] and not self._sleeps[one])
+        return self.waits_for_handlers and all(self._seen.limits_wait_for_clock and self._is_queued(one) for one in others)
+
+    def _is_queued(self, handled: HandledSession) -> bool:
+        if (one := self._calls._running.get(handled)) is None or one.began_s is None:
+            return True
+        return bool(one.needs.queue) or (one.needs.permit is not None and not one.needs.permit.is_held)
+
+    def lend_permits(self) -> bool:
+        """Lend the permits that queued calls would lend after some real time, and return whether there were any."""
+        has_lent = False
+        for one in self._calls._running.values():
+            if (permit := one.needs.permit) is not None and permit.is_held and one.needs.is_queued:
+                one.needs.lend_permit(one.task)
+                has_lent |= not permit.is_held
+        return has_lent
 
     @property
     def sleepers(self) -> list[str]:
@@ -376,7 +403,18 @@ class ProbedPartition(_PartitionWorker):
             seen.effects += 1
 
     async def use_limit(self, settings: LimitSettings, cost: int) -> Callable[[], None]:
-        return await super().use_limit(settings, 0)  # With a frozen clock, a rate would only make tests hang.
+        seen = self._seen
+        if seen.applies_rates:
+            use_virtual_clock(self._worker.permits, settings, seen.rates)
+        with contextlib.ExitStack() as counts:
+            counts.enter_context(_counted(seen.limit_waits, (running_session.get() or "", settings.name)))
+            if (thread := waiting_thread.get()) is not None:
+                counts.enter_context(_counted(seen.limited_threads, thread))
+            seen.effects += 1
+            try:
+                return await super().use_limit(settings, cost if seen.applies_rates else 0)
+            finally:
+                seen.effects += 1
 
     async def stop_call(self, call: OutgoingCall, seq: int) -> None:
         await self._job(super().stop_call(call, seq))

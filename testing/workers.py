@@ -2,7 +2,7 @@
 
 1. The clock is frozen. `advance` moves it to each alarm, end of a wait and timeout in turn, and lets the workers settle.
 2. The workers have *settled* when every dispatcher has seen all committed messages, and no session is busy. A session that only
-   awaits calls that cannot run yet, signals or the end of a durable sleep does not count as busy.
+   awaits calls that cannot run yet, signals, the end of a durable sleep or an exhausted limit does not count as busy.
 3. While they are settling, a handler's sleep ends as soon as nothing else can happen. The sleep takes no virtual time.
 4. A retry also runs without `advance`: once its delay has passed in real time, the clock jumps to the retry's due time.
    The same holds for the timeout of an awaited call.
@@ -33,6 +33,7 @@ from trilogue.testing.completion_order import CompletionOrder
 from trilogue.testing.crashes import Crashed
 from trilogue.testing.failures import Failure, HandlerFailed, NotSettled
 from trilogue.testing.loops import WorkerLoop
+from trilogue.testing.virtual_limits import has_all_grants
 from trilogue.testing.worker import Observations, ProbedPartition, ProbedWorker
 
 logger = logging.getLogger(__name__)
@@ -78,6 +79,7 @@ class WorkerRunner:
         self._workers: dict[str, ProbedWorker] = {}
         self._moving = asyncio.Lock()
         self._retries_us: set[int] = set()  # The virtual times to which the clock will jump by itself (rule 4).
+        loop.blocked_jobs = lambda: len(self.seen.limited_threads) if self.seen.limits_wait_for_clock else 0
 
     # ------------------------------------------------------------------ starting and stopping
 
@@ -150,7 +152,10 @@ class WorkerRunner:
                 if clock.us == end_us:
                     return
                 dues_us = *alarms[:1], *(wait.due_us for wait in waits.values()), *filter(None, sleepers.values())
-                clock.us = int(min(end_us, self._loop.deadline_us, *dues_us))
+                rates = self.seen.rates.values()
+                clock.us = int(min(end_us, self._loop.deadline_us, *dues_us, *(uses.due_us for uses in rates)))
+                for uses in rates:
+                    uses.clock_moved()
                 for woken, due_us in sleepers.items():
                     if 0 < due_us <= clock.us and not woken.done():
                         woken.set_result(None)
@@ -191,6 +196,7 @@ class WorkerRunner:
     def _reasons_to_wait(self) -> dict[str, str]:
         partitions = self._partitions()
         waits = {session: "sleeps or waits for a signal" for one in partitions for session in one.sleepers}
+        waits |= {session: f"waits for the limit {name}" for session, name in self.seen.limit_waits}
         for session, suspension in self.seen.suspended.items():
             names = *(f"the sleep {one!r}" for one in suspension.sleeps), *(f"a signal {one!r}" for one in suspension.receives)
             waits[session] = f"waits for {' and '.join(names)}"
@@ -264,11 +270,13 @@ class WorkerRunner:
             elif self._holds_work:
                 poll_s = POLL_S
             elif self._all(lambda one: one.waits_for_handlers):
-                has_waits = seen.sleepers or any(one.waits for one in self._partitions())
+                has_waits = seen.sleepers or seen.limits_wait_for_clock or any(one.waits for one in self._partitions())
                 if not has_waits or await self._stays(lambda one: one.waits_for_handlers):
                     if has_waits and not await self._is_still():
                         continue
                     if any([one.suspend_calls() for one in self._partitions()]) or self._loop.skip_sleep():  # noqa: C419
+                        continue
+                    if seen.limits_wait_for_clock and any(one.lend_permits() for one in self._partitions()):
                         continue
                     if (
                         has_waits
@@ -290,6 +298,10 @@ class WorkerRunner:
         for wait in [*self.seen.waits.values()]:
             if effects != self.seen.effects or await partitions[0].has_outcome(wait):
                 return False
+        if self.seen.limits_wait_for_clock:
+            for worker in [*self._workers.values()]:
+                if not worker.partitions or not await has_all_grants(worker.permits):
+                    return False
         is_any_cancelling = len(self.seen.waits) != sum(one.waits for one in partitions)
         return effects == self.seen.effects and not is_any_cancelling and self._all(holds)
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar, Token
 from decimal import Decimal
@@ -70,6 +71,8 @@ class LimitHost(Protocol):
 
 
 limit_host: Final = ContextVar[LimitHost | None]("limit_host", default=None)
+waiting_thread: Final = ContextVar[int | None]("waiting_thread", default=None)
+"""The thread on whose behalf the running task waits for a limit."""
 _entered: Final = ContextVar[tuple["_LimitUse", ...]]("entered_limits", default=())
 
 
@@ -121,7 +124,7 @@ class _LimitUse:
             await self._acquire(host)
         else:  # A step's thread runs a loop of its own.
             try:
-                await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._acquire_for_thread(host), host.loop))
+                await asyncio.wrap_future(self._submit(host))
             except asyncio.CancelledError:
                 self._end()
                 raise
@@ -132,7 +135,7 @@ class _LimitUse:
         if _running_loop() is host.loop:
             raise UsageError(f"waiting for the limit {self.settings.name} would block the worker: use `async with`, or a step")
         try:
-            asyncio.run_coroutine_threadsafe(self._acquire_for_thread(host), host.loop).result()
+            self._submit(host).result()
         except concurrent.futures.CancelledError:  # A loop that retries after any `Exception` must end too.
             raise asyncio.CancelledError from None
         self._enter()
@@ -220,11 +223,15 @@ class _LimitUse:
             self._renewal()
         self._renewal = renewal
 
-    async def _acquire_for_thread(self, host: LimitHost) -> None:
+    def _submit(self, host: LimitHost) -> concurrent.futures.Future[None]:
+        return asyncio.run_coroutine_threadsafe(self._acquire_for_thread(host, threading.get_ident()), host.loop)
+
+    async def _acquire_for_thread(self, host: LimitHost, thread: int) -> None:
         """Nothing can cancel a thread, so its wait must end with its step."""
         run, task = current_run.get() or StepRun("", None), asyncio.current_task()
         if run.is_abandoned or task is None:
             raise asyncio.CancelledError
+        waiting_thread.set(thread)
         run.thread_waits += (task,)
         try:
             await self._acquire(host)

@@ -8,7 +8,7 @@
 3. A worker that was silent for too long may have lost a grant before reading it. It asks again.
 4. A request needs several turns of the event loop to leave. So a use's *lead*, the time of its first `LEAD_TURNS` turns, is the
    worker's own delay, however long or usual it is. Rule 2 applies to the time after it.
-5. A cost that still counts can be *pinned*, because its request is yet to come. Its use begins anew after the last pin.
+5. A cost that still counts can be *pinned*, because its request is yet to come. Its use begins again after the last pin.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class OwnUse:
     def unpin(self) -> None:
         """Let the cost count as if the use began now."""
         self.pins -= 1
-        self.owner._begin_anew(self)
+        self.owner._restart(self)
 
     def cancel_overdue(self) -> None:
         """Cancel the timer that sets the expiry of a slow use."""
@@ -221,7 +221,7 @@ class LimitUses:
         self._spent += use.wanted.cost
         use.needs_expiry = bool(use.wanted.cost)
 
-    def _begin_anew(self, use: OwnUse) -> None:
+    def _restart(self, use: OwnUse) -> None:
         use.began_s, use.lead_s = self._loop.time(), math.inf
         if use.needs_expiry and not self._loop.is_closed():
             self._await_lead([use], use.began_s, LEAD_TURNS)

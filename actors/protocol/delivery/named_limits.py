@@ -20,6 +20,7 @@ from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, TypedDict
 
+from trilogue.actors.protocol.delivery.fair_queue import FairQueue
 from trilogue.actors.protocol.delivery.permits import TableClock
 from trilogue.actors.protocol.errors import ProtocolError
 
@@ -28,6 +29,7 @@ COST_UNITS: Final = 1_000_000
 WAITING_USES_MAX: Final = 65_536
 """A worker declares at most this many waiting uses of one limit. Its others wait behind them."""
 SERVED_SESSIONS_MAX: Final = 65_536
+PARTY_LEVELS_MAX: Final = 16
 WITNESSES_MAX: Final = 8
 RENEWAL: Final = "\0"
 """The prefix of a renewal's party. An older table treats a renewal like any other use."""
@@ -49,6 +51,11 @@ class WantedUse(NamedTuple):
     cost: int
     party: str
     session: str
+
+    @property
+    def path(self) -> tuple[str, ...]:
+        """Its place in a `FairQueue`. Each line of the party is a level, so a job's many actors share the job's turn."""
+        return (*self.party.split("\n", PARTY_LEVELS_MAX - 1), self.session)
 
     @property
     def is_renewal(self) -> bool:
@@ -134,31 +141,25 @@ class _UseQueue:
     """The waiting uses of one limit, in the order of rule 2."""
 
     def __init__(self) -> None:
-        self._parties: OrderedDict[str, OrderedDict[str, OrderedDict[_QueuedUse, None]]] = OrderedDict()
+        self._turns = FairQueue[_QueuedUse]()
+        self._by_session: dict[str, set[_QueuedUse]] = {}
 
     def first(self) -> _QueuedUse | None:
-        return next((one for sessions in self._parties.values() for uses in sessions.values() for one in uses), None)
+        return self._turns.first() if self._turns else None
 
     def among(self, sessions: Sequence[str]) -> list[str]:
-        wanted = dict.fromkeys(sessions).keys()
-        return [session for waiting in self._parties.values() for session in wanted & waiting.keys()]
+        return [session for session in sessions if session in self._by_session]
 
     def add(self, one: _QueuedUse) -> None:
-        self._parties.setdefault(one.use.party, OrderedDict()).setdefault(one.use.session, OrderedDict())[one] = None
+        self._turns.add(one.use.path, one)
+        self._by_session.setdefault(one.use.session, set()).add(one)
 
-    def end_turn(self, one: _QueuedUse) -> None:
-        self._parties.move_to_end(one.use.party)
-        self._parties[one.use.party].move_to_end(one.use.session)
-        self.discard(one)
-
-    def discard(self, one: _QueuedUse) -> None:
-        party, session = one.use.party, one.use.session
-        if (sessions := self._parties.get(party)) and one in sessions.get(session, ()):
-            del sessions[session][one]
-            if not sessions[session]:
-                del sessions[session]
-            if not sessions:
-                del self._parties[party]
+    def discard(self, one: _QueuedUse, *, had_turn: bool = False) -> None:
+        if self._turns.remove(one.use.path, one, had_turn=had_turn):
+            uses = self._by_session[one.use.session]
+            uses.remove(one)
+            if not uses:
+                del self._by_session[one.use.session]
 
 
 @dataclass(slots=True)
@@ -302,7 +303,7 @@ class LimitTable:
             # A cost can exceed another worker's lower rate. It then has a period to itself.
             if spent and 0 < settings.rate < spent + use.cost:
                 break
-            limit.queue_of(use).end_turn(user.waiting.pop(use.ticket))
+            limit.queue_of(use).discard(user.waiting.pop(use.ticket), had_turn=True)
             limit.has_just_renewed = use.is_renewal
             held, spent = held + 1, spent + use.cost
             user.held += 1

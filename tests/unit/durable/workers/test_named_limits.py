@@ -341,3 +341,22 @@ async def test_a_deploy_neither_ends_nor_extends_the_period(system, per_s, due_s
     async with system.working(new.app):
         await new.process(system, 1)
     assert due_s <= new.times_s[0] - old.times_s[0] < due_s + 1.5
+
+
+@in_system
+async def test_a_job_has_one_turn_however_many_actors_work_for_it(system):
+    service = Service(rate=2)
+
+    @service.app.actor
+    @dataclass
+    class Job:
+        async def run(self, ctx: Context, parts: int, documents: int) -> None:
+            calls = [ctx.actor(Job, f"{ctx.id}-{k}").run(0, 1) for k in range(parts)]
+            await asyncio.gather(*calls, *(ctx.actor(service.Document, f"{ctx.id}-{k}").process() for k in range(documents)))
+
+    async with system.working(service.app):
+        large = await system.client.actor(Job, "large").run.start(16, 0)
+        await service.has_served(2)
+        await system.client.actor(Job, "small").run(0, 2)
+        assert len(service.names) <= 10
+        await large.result()

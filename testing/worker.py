@@ -33,7 +33,7 @@ from trilogue.client.commits.signals import Suspension
 from trilogue.client.parts import ClientParts
 from trilogue.cluster.ray_steps import own_ray_work
 from trilogue.durable.handlers.group import Group
-from trilogue.durable.handlers.limit import waiting_thread
+from trilogue.durable.handlers.limit import GrantedUse, waiting_thread
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.tracebacks import stack_of
 from trilogue.durable.workers.call_outcomes import CallOutcomes
@@ -402,7 +402,7 @@ class ProbedPartition(_PartitionWorker):
             del seen.sleepers[woken]
             seen.effects += 1
 
-    async def use_limit(self, settings: LimitSettings, cost: int) -> Callable[[], None]:
+    async def use_limit(self, settings: LimitSettings, cost: int) -> GrantedUse:
         seen = self._seen
         if seen.applies_rates:
             use_virtual_clock(self._worker.permits, settings, seen.rates)

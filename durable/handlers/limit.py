@@ -17,11 +17,11 @@ import asyncio
 import concurrent.futures
 import contextlib
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextvars import ContextVar, Token
 from decimal import Decimal
 from numbers import Real
-from typing import Final, NoReturn, Protocol, cast
+from typing import Final, NoReturn, Protocol
 
 from trilogue.actors.protocol.delivery.named_limits import COST_UNITS, LimitSettings
 from trilogue.actors.protocol.delivery.permits import CONCURRENCY_MAX
@@ -34,6 +34,7 @@ from trilogue.durable.replay.step_runs import StepRun, current_run
 
 RATE_MAX: Final = 10**12
 PER_S_MIN: Final = 0.001
+SLEEPS: Final = "sleeps or waits for a signal"
 HELD_WAIT_WARNING_S: Final = 30
 
 
@@ -63,8 +64,8 @@ class LimitHost(Protocol):
 
     loop: asyncio.AbstractEventLoop
 
-    async def use_limit(self, settings: LimitSettings, cost: int) -> Callable[[], None]:
-        """Wait until the use may begin, and return it as a `GrantedUse`."""
+    async def use_limit(self, settings: LimitSettings, cost: int) -> GrantedUse:
+        """Wait until the use may begin."""
 
     def warn(self, key: str, text: str) -> None:
         """Report a probable mistake, once for each key."""
@@ -163,7 +164,7 @@ class _LimitUse:
         warning = self._warn_later(outer, host)
         try:
             with _waiting_within(waiting):
-                self.granted = cast(GrantedUse, await host.use_limit(self.settings, self._cost))
+                self.granted = await host.use_limit(self.settings, self._cost)
         finally:
             if warning is not None:
                 warning.cancel()
@@ -214,7 +215,7 @@ class _LimitUse:
             while self.granted is not None:
                 if (use := self._renewal or self.granted).pin():
                     return use
-                self._replace_renewal(cast(GrantedUse, await host.use_limit(self.settings, RenewedCost(self._cost))))
+                self._replace_renewal(await host.use_limit(self.settings, RenewedCost(self._cost)))
             self._replace_renewal(None)
             return None
 
@@ -271,10 +272,22 @@ def warn_if_held(action: str) -> bool:
     is_held = False
     for use in _entered.get():
         if use.granted and use.settings.concurrency and (host := limit_host.get()):
-            text = f"a call holds the limit {use.settings.name} while it {action}, which can deadlock"
-            host.warn(text, f"{text}, and a restart or a deploy frees the limit: put only the request into the block")
+            host.warn(*held_warning(use.settings.name, action))
             is_held = True
     return is_held
+
+
+def held_warning(name: str, action: str) -> tuple[str, str]:
+    """Return the key and the text of the warning about a limit that is held during a wait."""
+    key = f"a call holds the limit {name} while it {action}, which can deadlock"
+    return key, f"{key}, and a restart or a deploy frees the limit: put only the request into the block"
+
+
+def sleeping_in_blocks() -> contextlib.AbstractContextManager[None]:
+    """Surround a durable wait. If a block keeps the call from being suspended, which would end its timeouts, pause them."""
+    if not warn_if_held(SLEEPS):
+        return contextlib.nullcontext()
+    return _waiting_within([one for one in _entered.get() if one.granted])
 
 
 def limit_settings(group: str, name: str, rate: float | None, per: Duration, concurrency: int | None) -> LimitSettings:

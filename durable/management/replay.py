@@ -28,7 +28,7 @@ from trilogue.client.commits.trails import TIMERS_MAX, Trail, digest_with, trail
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.values.collections.references import SplitState, State
 from trilogue.durable.call_machine import CallMachine
-from trilogue.durable.handlers.limit import limit_host
+from trilogue.durable.handlers.limit import GrantedUse, limit_host
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.management.replayed_answers import ReplayedAnswers
 from trilogue.durable.replay import loop_hooks
@@ -205,7 +205,7 @@ class Replay:
     def warn(self, key: str, text: str) -> None:
         """Ignore the warning, which the workers report."""
 
-    async def use_limit(self, settings: LimitSettings, cost: int) -> Callable[[], None]:
+    async def use_limit(self, settings: LimitSettings, cost: int) -> GrantedUse:
         self._refuse(f"uses the limit {settings.name} outside of a step, so a rebuild would call that service again")
 
     async def is_newest(self, handled: HandledSession) -> bool:

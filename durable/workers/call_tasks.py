@@ -14,6 +14,7 @@ from weakref import WeakKeyDictionary
 
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.commits.forgetting import running_session
+from trilogue.durable.handlers.limit import SLEEPS, held_warning
 from trilogue.durable.handlers.tracebacks import stack_of
 from trilogue.durable.replay.attempt_timeouts import AttemptTimeout, counted_by_timeouts
 from trilogue.durable.replay.loop_hooks import Scope
@@ -22,6 +23,7 @@ from trilogue.durable.workers.call_needs import CallNeeds, QueueWait
 from trilogue.durable.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
 from trilogue.durable.workers.handler_call import HandlerCall, Host
 from trilogue.durable.workers.isolation import Isolation
+from trilogue.durable.workers.limit_uses import OwnUse
 from trilogue.durable.workers.permits import Permit
 from trilogue.durable.workers.places import Places
 from trilogue.durable.workers.scheduling.parties import NO_PATH, Party, TurnPath
@@ -38,8 +40,6 @@ COPY_MESSAGE_S: Final = 5.0  # A call that has run for this long copies its mess
 UNWINDING_S_MAX: Final = 1.0  # The task of a suspended call is cancelled if it takes longer than this to end.
 LOOK_AGAIN_S_MIN: Final = 0.01
 LOOK_AGAIN_S_MAX: Final = 60.0
-
-Release = Callable[[], None]
 
 
 class SuspensionPolicy(NamedTuple):
@@ -102,7 +102,7 @@ class _Running:
     queued_s: float = 0.0  # When it last began or ended a wait in a queue.
     timeout: AttemptTimeout | None = None
     look: asyncio.TimerHandle | None = None  # Set while it may be suspended.
-    pins: int = 0  # The number of its waits that must not suspend it.
+    uses: set[OwnUse] | None = None  # Its open blocks with a concurrency, which a suspension would free.
     copying: asyncio.TimerHandle | None = None
     handed_over: asyncio.Event | None = None  # Exists once it has work that this leaving worker will not begin.
     end_isolation: Callable[[], None] | None = None  # Set while the call is suspected of killing workers.
@@ -155,18 +155,14 @@ class RunningCalls:
             one.call.signalled()
 
     @contextlib.asynccontextmanager
-    async def waiting(self, handled: HandledSession | None, step: StepRun | None, *, pins: bool = False) -> AsyncIterator[None]:
-        """Mark a block in which the session's call waits for a `step`, or else for another actor, a signal or a time.
-
-        A wait that `pins` the call keeps it from being suspended.
-        """
+    async def waiting(self, handled: HandledSession | None, step: StepRun | None) -> AsyncIterator[None]:
+        """Mark a block in which the session's call waits for a `step`, or else for another actor, a signal or a time."""
         if handled is None or (one := self._running.get(handled)) is None:
             yield
             return
         needs, is_step = one.needs, step is not None
         needs.steps += is_step
         needs.waits += not is_step
-        one.pins += pins
         if is_step and needs.permit is not None:
             needs.step_tasks[step] = asyncio.current_task()
         try:
@@ -180,7 +176,6 @@ class RunningCalls:
         finally:
             needs.steps -= is_step
             needs.waits -= not is_step
-            one.pins -= pins
             if step in needs.step_tasks:
                 del needs.step_tasks[step]
             if one.call.machine.is_waiting:
@@ -224,7 +219,7 @@ class RunningCalls:
         one.queued_s = self._loop.time()
         self._watch(one)
 
-    async def wait_for_limit(self, handled: HandledSession | None, acquire: Callable[[], Awaitable[Release]]) -> Release:
+    async def wait_for_limit(self, handled: HandledSession | None, acquire: Callable[[], Awaitable[OwnUse]]) -> OwnUse:
         """Let the session's call acquire a use of a named limit. A crash during that wait is not the call's fault."""
         if handled is None or (one := self._running.get(handled)) is None:
             return await acquire()
@@ -247,6 +242,9 @@ class RunningCalls:
             if release is not None:
                 release()
             raise
+        if release.owner.settings.concurrency:
+            release.holder = one.uses = one.uses or set()
+            one.uses.add(release)
         return release
 
     def _look_soon(self, one: _Running, delay_s: float | None = None) -> None:
@@ -262,8 +260,11 @@ class RunningCalls:
 
     def _look(self, one: _Running, delay_s: float) -> None:
         one.look = None
-        if one.call.machine.is_waiting and not one.pins:
-            if (result := one.call.suspend(self._host.suspensions.brief_wait_us)) is None:
+        if one.call.machine.is_waiting:
+            if one.uses and one.call.waits().only_waits:
+                for use in one.uses:
+                    self._host.warn(*held_warning(use.owner.settings.name, SLEEPS))
+            if one.uses or (result := one.call.suspend(self._host.suspensions.brief_wait_us)) is None:
                 self._look_soon(one, min(max(2 * delay_s, LOOK_AGAIN_S_MIN), LOOK_AGAIN_S_MAX))
             else:
                 self._finish(one, result)

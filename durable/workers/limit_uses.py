@@ -63,6 +63,7 @@ class OwnUse:
     overdue: asyncio.TimerHandle | None = None
     expiry: CostExpiry | None = None
     pins: int = 0
+    holder: set[OwnUse] | None = None  # The open uses of its call, which it leaves at its end.
 
     @property
     def is_recent(self) -> bool:
@@ -71,6 +72,8 @@ class OwnUse:
 
     def __call__(self) -> None:
         """End the use."""
+        if self.holder is not None:
+            self.holder.discard(self)
         self.owner._release(self)
 
     def pin(self) -> bool:

@@ -66,7 +66,7 @@ from trilogue.durable.bookkeeping.parked_list import retry_parked, review_parked
 from trilogue.durable.bookkeeping.suspended_list import SuspendedList
 from trilogue.durable.catalogue.publishing import check_class_names, publish_classes
 from trilogue.durable.handlers.group import Group
-from trilogue.durable.handlers.limit import limit_host, warn_if_held
+from trilogue.durable.handlers.limit import GrantedUse, limit_host, sleeping_in_blocks, warn_if_held
 from trilogue.durable.handlers.resources import Resources, opened
 from trilogue.durable.replay import loop_hooks
 from trilogue.durable.replay.attempt_timeouts import counted_by_timeouts
@@ -937,7 +937,7 @@ class _PartitionWorker:
         result = function() if inspect.iscoroutinefunction(function) else await self._in_thread(function, handled)
         return await result if inspect.isawaitable(result) else result
 
-    async def use_limit(self, settings: LimitSettings, cost: int) -> Callable[[], None]:
+    async def use_limit(self, settings: LimitSettings, cost: int) -> GrantedUse:
         session = running_session.get() or ""
         handled = self._dispatcher.busy.get(session)
         uses, party = self._worker.permits.uses_of(settings), "\n".join(self._calls.path_of(handled))
@@ -967,8 +967,9 @@ class _PartitionWorker:
     async def wait(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:
         if not woken.done() and not 0 < due_us <= self.now_us():
             self._now().call_awaits(handled)
-            async with self._calls.waiting(handled, None, pins=warn_if_held("sleeps or waits for a signal")):
-                await self._until_woken(handled, woken, due_us)
+            with sleeping_in_blocks():
+                async with self._calls.waiting(handled, None):
+                    await self._until_woken(handled, woken, due_us)
 
     async def _until_woken(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:
         await asyncio.wait([woken], timeout=max(0, due_us - self.now_us()) / 1e6 + 0.001 if due_us else None)

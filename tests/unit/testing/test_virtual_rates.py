@@ -38,6 +38,13 @@ class Page:
     async def crawl(self, ctx: Context, count: int) -> None:
         await asyncio.gather(*(ctx.actor(CappedPage, k).fetch() for k in range(count)))
 
+    async def join(self, ctx: Context) -> None:
+        sleep = asyncio.ensure_future(ctx.sleep("render", 600))
+        async with farm():
+            await ctx.once("submit", served.append, None)
+            await sleep
+
+    @retried(HURRIED)
     async def render(self, ctx: Context) -> None:
         async with farm():
             await ctx.once("submit", served.append, None)
@@ -106,13 +113,14 @@ def test_a_blocking_call_names_the_limit_that_it_waits_for(monkeypatch):
             page.fetch(is_plain=True)
 
 
-def test_a_sleep_keeps_its_block_and_gets_a_warning():
+@pytest.mark.parametrize(("method", "count"), [("render", 4), ("join", 5)])
+def test_a_sleep_keeps_its_block_and_gets_a_warning(method, count):
     served.clear()
     with TestSystem(app) as system:
         for k in range(5):
-            system.client.actor(Page, k).render.start()
+            getattr(system.client.actor(Page, k), method).start()
         with pytest.warns(RuntimeWarning, match="holds the limit job/farm while it sleeps"):
             system.advance(599)
         assert len(served) == 2
         system.advance(1)
-        assert len(served) == 4
+        assert len(served) == count

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import gc
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from enum import Enum, auto
 from functools import partial
 from types import AsyncGeneratorType, FrameType
@@ -81,6 +81,36 @@ def _ends_with_branches(future: Any, branches: Branches) -> bool:
         return True
     inner = getattr(future, "_children", ()) or _behind_shield(future)
     return bool(inner) and all(_ends_with_branches(one, branches) for one in inner)
+
+
+def depend_only_on(tasks: Iterable[asyncio.Task[Any] | None], waiting: Collection[asyncio.Task[Any] | None]) -> bool:
+    """Return whether none of the tasks works, because each only waits for locks, or for tasks that are `waiting`."""
+    pending: list[Any] = [*tasks]
+    seen = {*waiting}
+    while pending:
+        if (future := pending.pop()) not in seen and not future.done():
+            seen.add(future)
+            if (inner := _joined_by(future)) is None:
+                return False
+            pending += inner
+    return True
+
+
+def _joined_by(future: Any) -> Iterable[Any] | None:
+    if not isinstance(future, asyncio.Task):
+        return getattr(future, "_children", ()) or _behind_shield(future) or None
+    if (awaited := getattr(future, "_fut_waiter", None)) is None or awaited.done():
+        return None
+    for frame in filter(_is_in_asyncio, _frames_with_generators(future)):
+        if _WAITS.get(name := frame.f_code.co_qualname) is Waiting.LOCK:
+            return ()
+        if _WAITS.get(name) is Waiting.BRANCHES:
+            return [*frame.f_locals["self"]._tasks]
+        if name == "wait":
+            return [*frame.f_locals["fs"]]
+        if name == "wait_for" and asyncio.isfuture(inner := frame.f_locals.get("fut")):
+            return [inner]
+    return [awaited]
 
 
 def _behind_shield(future: Any) -> list[Any]:

@@ -3,16 +3,18 @@
 1. A call that waits only for actors, signals or times releases both, and waits for them again afterwards.
 2. A call that is only *queued*, for named limits or threads, lends its slot. It reclaims that at once, because a use of a limit
    must begin when it is granted.
-3. After a while, it lends its permit too, if it is certain that none of its work is running.
+3. After a while, it lends its permit too, if it is certain that none of its work is running. If the permit is not back
+   soon after a grant, the call refunds that use. It asks again once it has the permit, and then keeps that twice as long.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
+from trilogue.durable.replay.asyncio_internals import depend_only_on
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.workers.effects import CallHandlerEffect, HandledSession
 from trilogue.durable.workers.permits import Permit
@@ -29,6 +31,11 @@ class QueueWait:
     run: StepRun | None
     precedes_step: bool  # True if the step has done none of its work, so that another worker may begin it again.
     is_withdrawn: bool = False
+
+    @property
+    def is_for_thread(self) -> bool:
+        """Whether the task waits on behalf of its step's thread."""
+        return self.run is not None and self.task in self.run.thread_waits
 
 
 class CallNeeds:
@@ -63,7 +70,7 @@ class CallNeeds:
         self.waits = 0  # The number of its sleeps, and of the signals and calls to actors that it awaits.
         self.steps = 0  # The number of its running steps.
         self.unbegun_steps = 0
-        self.step_tasks: dict[StepRun | None, asyncio.Task[Any] | None] = {}  # Only with a permit.
+        self.step_tasks: dict[StepRun | None, asyncio.Task[Any] | None] = {}
         self.queue: dict[QueueWait, None] = {}
         self.changed_s = 0.0  # When a step or a wait last began or ended.
         self._effect = effect
@@ -80,7 +87,7 @@ class CallNeeds:
     @property
     def may_move(self) -> bool:
         """Whether none of its steps has begun its work, so that another worker can take it over at once."""
-        return 0 < self.steps <= self.unbegun_steps
+        return 0 < self.steps <= self.unbegun_steps and self._only_wait(self.step_tasks.values(), self.queue)
 
     def count(self, wait: QueueWait, change: int) -> None:
         """Note that the wait begins (+1) or ends (-1)."""
@@ -101,17 +108,26 @@ class CallNeeds:
         else:
             self._slots.pool.reclaim(self.slot)
 
-    def lend_permit(self, own_task: asyncio.Task[None]) -> None:
-        """Apply rule 3. A task that the call or a step has created may wait while others work."""
-        if self.permit is None or (self._adjusting is not None and self._adjusting.locked()):
-            return
-        waiting: set[asyncio.Task[Any] | None] = set()
+    def _only_wait(self, tasks: Iterable[asyncio.Task[Any] | None], waits: Iterable[QueueWait]) -> bool:
+        """A task that the call or a step has created may be queued while others work."""
+        return depend_only_on(tasks, [self.step_tasks.get(one.run) if one.is_for_thread else one.task for one in waits])
+
+    def unbegun_waits(self) -> list[QueueWait]:
+        """Return all waits of the steps that have done nothing but wait."""
+        by_step: dict[StepRun | None, list[QueueWait]] = {one.run: [] for one in self.queue if one.precedes_step}
         for wait in self.queue:
-            is_whole_step = wait.precedes_step or (wait.run is not None and wait.task in wait.run.thread_waits)
-            waiting.add(self.step_tasks.get(wait.run) if is_whole_step else wait.task)
-        if waiting.issuperset(self.step_tasks.values() or [own_task]):
-            self._adjusting = self._adjusting or asyncio.Lock()
+            by_step.get(wait.run, []).append(wait)
+        running = (run for run in by_step if run in self.step_tasks)
+        return [wait for run in running if self._only_wait([self.step_tasks[run]], by_step[run]) for wait in by_step[run]]
+
+    def lend_permit(self, own_task: asyncio.Task[None]) -> bool:
+        """Apply rule 3, and return False if that may become possible later."""
+        if self.permit is None or not self.permit.is_held:
+            return True
+        self._adjusting = self._adjusting or asyncio.Lock()
+        if may_lend := not self._adjusting.locked() and self._only_wait(self.step_tasks.values() or [own_task], self.queue):
             self.permit.lend()
+        return may_lend
 
     async def adjust(self) -> None:
         """Take or give back the permit and the slot, after a change of `steps` or `waits`, or at the end of a queue."""

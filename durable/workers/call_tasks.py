@@ -100,6 +100,7 @@ class _Running:
     task: asyncio.Task[None] = field(init=False)
     began_s: float | None = None  # None while the call waits for a slot.
     queued_s: float = 0.0  # When it last began or ended a wait in a queue.
+    lend_after_s: float = LEND_PERMIT_S
     timeout: AttemptTimeout | None = None
     look: asyncio.TimerHandle | None = None  # Set while it may be suspended.
     uses: set[OwnUse] | None = None  # Its open blocks with a concurrency, which a suspension would free.
@@ -163,7 +164,7 @@ class RunningCalls:
         needs, is_step = one.needs, step is not None
         needs.steps += is_step
         needs.waits += not is_step
-        if is_step and needs.permit is not None:
+        if is_step:
             needs.step_tasks[step] = asyncio.current_task()
         try:
             await needs.adjust()
@@ -230,22 +231,40 @@ class RunningCalls:
         deaths, one.deaths = one.deaths, 0
         if deaths:
             await one.call.keep(deaths - 1)
-        release = None
+        while (use := await self._acquire_with_permit(one, acquire, has_worked=has_worked)).is_refunded:
+            one.lend_after_s *= 2
         try:
-            async with self.queued(handled, has_worked=has_worked):
-                release = await acquire()
             if deaths:
                 await one.call.keep(deaths)
                 if one.call.is_over:
                     raise asyncio.CancelledError
         except BaseException:
-            if release is not None:
-                release()
+            use.refund()
             raise
-        if release.owner.settings.concurrency:
-            release.holder = one.uses = one.uses or set()
-            one.uses.add(release)
-        return release
+        if use.owner.settings.concurrency:
+            use.holder = one.uses = one.uses or set()
+            one.uses.add(use)
+        return use
+
+    async def _acquire_with_permit(
+        self, one: _Running, acquire: Callable[[], Awaitable[OwnUse]], *, has_worked: bool
+    ) -> OwnUse:
+        """Return a use, which is refunded if the call's permit has taken too long (``call_needs``, rule 3)."""
+        use = refunding = None
+        try:
+            async with self.queued(one.call.handled, has_worked=has_worked):
+                use = await acquire()
+                if one.needs.permit is not None and not one.needs.permit.is_held:
+                    use.pin()
+                    refunding = self._loop.call_later(LEND_PERMIT_S, use.refund)
+        except BaseException:
+            if use is not None:
+                use.refund()
+            raise
+        if refunding is not None:
+            refunding.cancel()
+            use.unpin()
+        return use
 
     def _look_soon(self, one: _Running, delay_s: float | None = None) -> None:
         """Suspend the call after a delay, unless a branch is busy. Such a branch gives no notice, so the look is repeated."""
@@ -284,8 +303,8 @@ class RunningCalls:
         """Begin no further step, because the worker ends soon. Each call moves to the next worker once no step of it runs."""
         self._is_leaving = True
         for one in self._running.values():
-            for wait in one.needs.queue:
-                if (wait.precedes_step or self._has_closed_queues) and not wait.is_withdrawn:
+            for wait in one.needs.queue if self._has_closed_queues else one.needs.unbegun_waits():
+                if not wait.is_withdrawn:
                     wait.is_withdrawn = True
                     wait.task.cancel()
 
@@ -457,9 +476,8 @@ class RunningCalls:
             return True
         if one.copying is None:
             one.copying = self._loop.call_later(COPY_MESSAGE_S, self._copy_message, one, context=Context())
-        if one.needs.is_queued and self._loop.time() - one.queued_s >= LEND_PERMIT_S:
-            one.needs.lend_permit(one.task)
-            return True
+        if one.needs.is_queued and self._loop.time() - one.queued_s >= one.lend_after_s:
+            return bool(one.uses) or one.needs.lend_permit(one.task)  # A holder of a limit must not have to wait for others.
         return awaited_s >= SWEEP_S
 
 

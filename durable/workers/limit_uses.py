@@ -63,6 +63,7 @@ class OwnUse:
     overdue: asyncio.TimerHandle | None = None
     expiry: CostExpiry | None = None
     pins: int = 0
+    is_refunded: bool = False
     holder: set[OwnUse] | None = None  # The open uses of its call, which it leaves at its end.
 
     @property
@@ -75,6 +76,12 @@ class OwnUse:
         if self.holder is not None:
             self.holder.discard(self)
         self.owner._release(self)
+
+    def refund(self) -> None:
+        """End a use whose block has not begun, and take back its cost."""
+        if not self.is_refunded:
+            self.is_refunded = True
+            self.owner._refund(self)
 
     def pin(self) -> bool:
         """Keep the cost counting until `unpin`, or return False if it has expired."""
@@ -146,7 +153,7 @@ class LimitUses:
             if self._declared.pop(use.wanted.ticket, None) is not None:
                 self._withdrawn.append(use.wanted.ticket)
             if use.began_s is not None:
-                self._release(use)
+                use.refund()
             self._on_change()
             raise
         return use
@@ -247,6 +254,13 @@ class LimitUses:
         self._set_expiry(use)
         self._on_change()
         self._note_duration(self._loop.time() - use.began_s, use.lead_s)
+
+    def _refund(self, use: OwnUse) -> None:
+        self._held -= not use.wanted.is_renewal
+        if use.pin():
+            self._spent -= use.wanted.cost
+        use.needs_expiry = False
+        self._on_change()
 
     def _note_duration(self, took_s: float, lead_s: float) -> None:
         samples, lead_s = self._samples, min(lead_s, took_s)

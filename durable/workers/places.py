@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+from collections.abc import AsyncIterator
 
+from trilogue.durable.workers.scheduling.parties import TurnPath
 from trilogue.durable.workers.scheduling.pools import PlacePool, Ticket
 
 
@@ -13,6 +16,15 @@ class Places:
     def __init__(self, pool: PlacePool) -> None:
         self.pool = pool
         self._waiters: dict[Ticket, asyncio.Future[None]] = {}
+
+    @contextlib.asynccontextmanager
+    async def holding(self, path: TurnPath) -> AsyncIterator[None]:
+        """Hold a place during the block."""
+        await self.take(ticket := Ticket(path))
+        try:
+            yield
+        finally:
+            self.release(ticket)
 
     async def take(self, ticket: Ticket) -> None:
         """Wait until the ticket holds a place."""

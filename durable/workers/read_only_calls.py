@@ -14,6 +14,7 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.calls import tracer
+from trilogue.client.calls.call_messages import kind_and_method
 from trilogue.client.calls.outcomes import describe_error
 from trilogue.client.calls.parties import UNKNOWN, Party
 from trilogue.client.commits.chunked_log import is_manifest
@@ -27,6 +28,8 @@ from trilogue.durable.workers.call_tasks import CALL_TASK
 from trilogue.durable.workers.call_variables import isolate
 from trilogue.durable.workers.imports import awaits_decision
 from trilogue.durable.workers.permits import Permits
+from trilogue.durable.workers.places import Places
+from trilogue.durable.workers.scheduling.scheduler import pool_with_reserves
 from trilogue.durable.workers.state_loader import StateLoader
 
 
@@ -55,7 +58,7 @@ class ReadOnlyServer:
         self._cached_state = cached_state
         self._permits = permits
         self._resources = resources
-        self._slots = asyncio.Semaphore(access.limits.calls_at_once_max)
+        self._slots = Places(pool_with_reserves(access.limits.calls_at_once_max))
         self._waiting: dict[tuple[Connection, int], asyncio.Task[None]] = {}  # The calls that have not begun, by ticket.
         self._beginning = asyncio.Lock()
         self._yields_at_s = 0.0
@@ -84,7 +87,8 @@ class ReadOnlyServer:
         isolate(decimal.getcontext())
         handler = self._group.handler_of(session)
         permit = None if handler is None else self._permits.for_body(handler, body)
-        async with permit or contextlib.nullcontext(), self._slots:
+        path = f"{session.partition('/')[0]} {kind_and_method(body)!r}", caller.sender
+        async with permit or contextlib.nullcontext(), self._slots.holding(path):
             await self._take_turn()
             del self._waiting[connection, ticket]
             if not connection.closed:

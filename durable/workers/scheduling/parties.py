@@ -32,12 +32,12 @@ NO_PATH: Final[TurnPath] = ("",)
 class MethodLoad:
     """The sessions of a method."""
 
-    __slots__ = ("active", "active_sources", "name", "pattern", "waiting")
+    __slots__ = ("active", "active_sources", "name", "pattern", "queued", "waiting")
 
     def __init__(self, name: str, pattern: str) -> None:
         self.name = name
         self.pattern = pattern
-        self.active = self.active_sources = self.waiting = 0
+        self.active = self.active_sources = self.queued = self.waiting = 0
 
 
 class SourceLoad:

@@ -10,7 +10,8 @@ to be long. It is also *queued*, and not active, while its call waits only for a
    them. It leaves a few slots to its light parties, and room in the checkpoint, so that alarms keep firing.
 3. A party is *held back* while `PARTY_SESSIONS_MAX` of its sessions are queued: more would only take memory. While
    `WAITING_SESSIONS_MAX` sessions wait, all its waiting sessions count.
-4. If small parties add a quarter to that, rule 3 applies to whole methods. Awaited calls are exempt, because they end waits.
+4. If small parties add a quarter to that, rule 3 applies to whole methods. Awaited calls end other waits, so they are held
+   back only by a method that has `WAITING_SESSIONS_MAX` queued sessions.
 5. An alarm has no party. So a handler's alarms are *deferred* while `WAITING_SESSIONS_MAX` of its sessions wait for anything
    but actors.
 """
@@ -43,6 +44,11 @@ class Alarm(NamedTuple):
     is_bookmark: bool = False
 
 
+def pool_with_reserves(size: int, party_max: int | None = None) -> PlacePool:
+    """Return a pool of slots or threads."""
+    return PlacePool(size, reserve=size // PLACES_PER_RESERVED_PLACE, party_max=party_max)
+
+
 class Scheduler:
     """The order of one partition's work."""
 
@@ -50,8 +56,8 @@ class Scheduler:
         slots, threads = limits.calls_at_once_max, limits.step_threads_max
         self.parties = Parties()
         self.backlog = Backlog(limits)
-        self.slots = PlacePool(slots, reserve=slots // PLACES_PER_RESERVED_PLACE)
-        self.threads = PlacePool(threads, reserve=threads // PLACES_PER_RESERVED_PLACE, party_max=threads + PARTY_SESSIONS_MAX)
+        self.slots = pool_with_reserves(slots)
+        self.threads = pool_with_reserves(threads, party_max=threads + PARTY_SESSIONS_MAX)
         self.starting: set[HandledSession] = set()
         self.waiting: dict[HandledSession, bool] = {}  # With whether it has awaited actors.
         self.deferred: dict[str, OrderedDict[str, Alarm]] = {}  # By handler and session.
@@ -103,8 +109,10 @@ class Scheduler:
         return party.waiting if len(self.waiting) >= WAITING_SESSIONS_MAX else party.queued
 
     def _is_crowded_out(self, source: SourceLoad) -> bool:
+        if source.is_awaited:
+            return source.method.queued >= WAITING_SESSIONS_MAX
         is_full = 4 * len(self.waiting) >= 5 * WAITING_SESSIONS_MAX
-        return is_full and source.method.waiting >= PARTY_SESSIONS_MAX and not source.is_awaited
+        return is_full and source.method.waiting >= PARTY_SESSIONS_MAX
 
     def held_back(self) -> Iterator[str]:
         """Describe the work that a bound holds back. A party is listed from half its bound on, because its count varies."""
@@ -168,6 +176,7 @@ class Scheduler:
         if (party := handled.party) is None or is_queued == (handled in self._queued):
             return
         party.queued += 1 if is_queued else -1
+        party.source.method.queued += 1 if is_queued else -1
         if is_queued:
             self.begin_wait(handled)
             self._queued[handled] = handled.is_active

@@ -52,6 +52,12 @@ class Office:
                         await asyncio.sleep(0.5)
                         await ctx.actor(Letter, f"{ctx.id}+").enclose(True)
 
+            async def in_tasks(self, ctx: Context, seconds: float) -> None:
+                async def both():
+                    await asyncio.gather(asyncio.wait_for(post(ctx.id, "hourly", 0), 1_000), asyncio.sleep(seconds))
+
+                await ctx.once("both", both)
+
             async def in_a_row(self, ctx: Context, durations_s: list[float]) -> None:
                 for k, seconds in enumerate(durations_s):
                     await ctx.once(f"post {k}", post, k, "wide", seconds)
@@ -71,6 +77,9 @@ class Office:
         class Job:
             async def run(self, ctx: Context, count: int, limit: str, seconds: float = 0.2, pause_s: float = 0) -> None:
                 await asyncio.gather(*(ctx.actor(Letter, f"{ctx.id}-{k}").send(limit, seconds, pause_s) for k in range(count)))
+
+            async def post(self, ctx: Context, limit: str, seconds: float) -> None:
+                await ctx.once("post", post, ctx.id, limit, seconds)
 
             async def delegate(self, ctx: Context, count: int, limit: str) -> None:
                 await asyncio.gather(*(ctx.actor(Job, f"{ctx.id}-{k}").run(1, limit) for k in range(count)))
@@ -99,6 +108,33 @@ async def test_a_spent_limit_holds_up_no_other_job(system, cap, pause_s):
 
 
 @in_system
+async def test_a_step_lends_its_permit_only_once_all_its_tasks_wait(system):
+    office, clock = Office(cap=1), asyncio.get_running_loop().time
+    async with system.working(office.app):
+        await system.client.actor(office.Job, "first").post("hourly", 0)
+        await system.client.actor(office.Letter, "waiting").in_tasks.start(6)
+        await asyncio.sleep(1)
+        began_s = clock()
+        await system.client.actor(office.Letter, "other").send("wide")
+    assert 5 < clock() - began_s < 8
+
+
+@in_system
+async def test_a_call_that_waits_for_its_permit_again_holds_no_limit(system):
+    office = Office(cap=2)
+    async with system.working(office.app):
+        for k in range(2):
+            await system.client.actor(office.Job, k).post.start("narrow", 5)
+        await office.has_sent(2)
+        lenders = await system.client.actor(office.Job, "lenders").run.start(2, "narrow")
+        await asyncio.sleep(3)
+        await system.client.actor(office.Job, "slow").run.start(2, "wide", 10)
+        await system.client.actor(office.Job, "uncapped").post.options(timeout_s=6)("narrow", 0)
+        await lenders.result()
+    assert sorted(office.sent[-2:]) == ["lenders-0", "lenders-1"]
+
+
+@in_system
 async def test_the_status_names_the_party_that_is_held_back_while_it_is(system):
     office = Office()
     async with system.working(office.app, limits=FEW_SLOTS):
@@ -112,7 +148,7 @@ async def test_the_status_names_the_party_that_is_held_back_while_it_is(system):
         assert "held_back" not in await group_status.status(system.client, "office")
 
 
-@pytest.mark.parametrize("shape", ["run"])
+@pytest.mark.parametrize("shape", ["run", "delegate"])
 @pytest.mark.parametrize(("cap", "limit"), [(None, "narrow"), (2, "wide")], ids=["a limit", "a cap"])
 @in_system
 async def test_a_small_job_passes_a_large_one(system, cap, limit, shape):

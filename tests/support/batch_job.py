@@ -1,8 +1,9 @@
 """Runs the manual's batch job against a service on loopback, and verifies it. As a program, it measures the job.
 
-PYTHONPATH=tests/support python tests/support/batch_job.py
+PYTHONPATH=tests/support python tests/support/batch_job.py [--memory 15000 150000]
 """
 
+import argparse
 import asyncio
 import bisect
 import contextlib
@@ -17,6 +18,7 @@ import threading
 import time
 from collections import Counter
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -32,6 +34,23 @@ PROGRAM = re.search(r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs/j
 RATE, CONCURRENCY = 500, 64
 PATIENCE_S = 900
 TICK_S = 0.05
+WORKERS = 3
+MEMORY_RATIO_MAX = 2
+
+
+def program_with(changes):
+    """Return the manual's program with these replacements, each of which must match once."""
+    program = PROGRAM
+    for old, new in changes.items():
+        assert program.count(old) == 1, old
+        program = program.replace(old, new)
+    return program
+
+
+def write_texts(path, texts):
+    """Write one row group, which is the hardest to read in pieces."""
+    table = pyarrow.table({"text": pyarrow.array(texts, pyarrow.string())})
+    pyarrow.parquet.write_table(table, path, row_group_size=len(table) or None)
 
 
 class Service:
@@ -40,6 +59,7 @@ class Service:
     def __init__(self):
         self.times_s, self.requests = [], []
         self.longest_stall_s = 0.0  # Requests bunch during a stall, and a limit allows only for one second of that.
+        self.refused, self.held = (), ()  # Documents that get an error, and those that get no response yet.
         self._port = unused_port()
         self.url = f"http://127.0.0.1:{self._port}/"
 
@@ -47,6 +67,10 @@ class Service:
         self.times_s.append(time.monotonic())
         number = int((await request.read())[:8])
         self.requests.append((number, request.headers["Idempotency-Key"]))
+        while number in self.held:  # noqa: ASYNC110  # Another thread changes it.
+            await asyncio.sleep(TICK_S)
+        if number in self.refused:
+            return web.Response(status=503, reason=f"no topic for {number}")
         return web.Response(text=f"topic {number % 4}")
 
     def _tick(self, due_s):
@@ -85,6 +109,8 @@ class Figures(NamedTuple):
     processor_s: float
     most_in_a_second: int
     repeated: int
+    longest_pause_s: float
+    largest_worker_mib: int
 
 
 def processor_s(system):
@@ -94,6 +120,18 @@ def processor_s(system):
         with contextlib.suppress(psutil.NoSuchProcess):
             total_s += sum(process.cpu_times()[:2])
     return total_s
+
+
+def worker_partitions(system):
+    """Return the partitions of each worker, by its process id."""
+    [group] = json.loads(system.run("handlers", "status", "--json").stdout)["groups"]
+    return {int(name.rpartition(":")[2]): partitions for name, partitions in group["workers"].items()}
+
+
+def peak_mib(pid):
+    """Return the most resident memory that the process has ever had."""
+    fields = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+    return int(fields["VmHWM"].split()[0]) >> 10
 
 
 def next_line(job, pattern):
@@ -108,23 +146,34 @@ def next_line(job, pattern):
 def run_job(system, folder, documents, rate=RATE, faults=()):
     """Run the job, without a limit if `rate` is None. The `faults` are called at even intervals of its progress."""
     path = folder / f"documents-{len([*folder.iterdir()])}.parquet"
-    texts = [f"{n:<8}" + f"On page {n}, the report of 2021 has more to say. " * 100 for n in range(documents)]
-    pyarrow.parquet.write_table(pyarrow.table({"text": [text[:4000] for text in texts]}), path)
-    program = PROGRAM.replace(f"rate={RATE}", f"rate={rate}") if rate else PROGRAM.replace("with service(), ", "with ")
-    (folder / "job.py").write_text(program.replace("        job = ", "        print()\n        job = "))
+    write_texts(
+        path, ((f"{n:<8}" + f"On page {n}, the report of 2021 has more to say. " * 100)[:4000] for n in range(documents))
+    )
+    limit = {f"rate={RATE}": f"rate={rate}"} if rate else {"with service(), ": "with "}
+    pauses = {
+        line: f"input('paused\\n')\n        {line}" for line in ("with Progress()", "states = ")
+    }  # The workers still run.
+    (folder / "job.py").write_text(program_with(limit | pauses))
     with Service().running() as service:
-        command = [sys.executable, "-u", "job.py", path, service.url]
-        with subprocess.Popen(command, cwd=folder, env=system.environment, stdout=subprocess.PIPE, text=True) as job:
+        command, pipe = [sys.executable, "-u", "job.py", path, service.url], subprocess.PIPE
+        with subprocess.Popen(command, cwd=folder, env=system.environment, stdin=pipe, stdout=pipe, text=True) as job:
             try:
-                assert job.stdout.readline() == "\n"
+                next_line(job, "paused")
+                first_workers = {*worker_partitions(system)}
                 began_s, before_s = time.monotonic(), processor_s(system)
+                print(file=job.stdin, flush=True)
                 for k, fault in enumerate(faults, 1):
                     due = documents * k // (len(faults) + 1)
                     eventually(lambda due=due: len(service.requests) >= due, PATIENCE_S, f"{due} documents are served")
                     fault(system)
                 assert "100%" in next_line(job, path.name)
-                assert (failed := next_line(job, r"\d+ failed")) == "0 failed\n", failed
+                next_line(job, "paused")
                 took_s, used_s = time.monotonic() - began_s, processor_s(system) - before_s
+                workers = {*worker_partitions(system)}
+                assert faults or (workers == first_workers and len(workers) == WORKERS), "a worker's peak is missing"
+                largest_mib = max(map(peak_mib, workers))
+                print(file=job.stdin, flush=True)
+                assert (failed := next_line(job, r"\d+ failed")) == "0 failed\n", failed
                 assert next_line(job, r"\[") == f"{[(f'topic {k}', documents // 4) for k in range(4)]}\n"
                 assert job.wait(PATIENCE_S) == 0
             finally:
@@ -135,13 +184,20 @@ def run_job(system, folder, documents, rate=RATE, faults=()):
     report = f"{service.most_in_a_second} in a second; the service itself stalled for up to {service.longest_stall_s:.2f} s"
     assert rate is None or service.most_in_a_second <= rate, report
     served_per_s = documents / (service.times_s[-1] - service.times_s[0])
-    return Figures(round(documents / took_s), round(served_per_s), round(used_s, 1), service.most_in_a_second, repeated)
+    return Figures(
+        per_s=round(documents / took_s),
+        served_per_s=round(served_per_s),
+        processor_s=round(used_s, 1),
+        most_in_a_second=service.most_in_a_second,
+        repeated=repeated,
+        longest_pause_s=round(max(later - earlier for earlier, later in pairwise(service.times_s)), 2),
+        largest_worker_mib=largest_mib,
+    )
 
 
 def kill_worker(system, partition):
-    [group] = json.loads(system.run("handlers", "status", "--json").stdout)["groups"]
-    worker = next(name for name, partitions in group["workers"].items() if partition in partitions)
-    system.signal(int(worker.rpartition(":")[2]), signal.SIGKILL)
+    pid = next(pid for pid, partitions in worker_partitions(system).items() if partition in partitions)
+    system.signal(pid, signal.SIGKILL)
 
 
 def kill_limit_table(system):
@@ -151,15 +207,22 @@ def kill_limit_table(system):
 FAULTS = partial(kill_worker, partition=1), kill_limit_table
 
 
+def run(*arguments):
+    with LocalSystem(2) as system, tempfile.TemporaryDirectory() as folder:
+        figures = run_job(system, Path(folder), *arguments)
+    print(arguments[:2], figures, flush=True)
+    return figures
+
+
+def compare_memory(few, many):
+    """Run the job with both numbers of rows, each on a new system, and check the growth of its largest worker."""
+    small, large = run(few), run(many)
+    print(f"memory: {large.largest_worker_mib / small.largest_worker_mib:.2f} times")
+    assert large.largest_worker_mib <= MEMORY_RATIO_MAX * small.largest_worker_mib
+
+
 def measure(rounds=3):
     """Print the figures of alternating runs, each on a new system, and then those of a run with faults."""
-
-    def run(*arguments):
-        with LocalSystem(2) as system, tempfile.TemporaryDirectory() as folder:
-            figures = run_job(system, Path(folder), *arguments)
-        print(arguments[:2], figures, flush=True)
-        return figures
-
     runs = [(run(2_000, RATE), run(20_000, RATE), run(20_000, None)) for _ in range(rounds)]
     print("share of the rate:", statistics.median(large.per_s / min(RATE, free.per_s) for _, large, free in runs))
     print("processor time:", statistics.median(large.processor_s / small.processor_s for small, large, _ in runs))
@@ -167,4 +230,9 @@ def measure(rounds=3):
 
 
 if __name__ == "__main__":
-    measure()
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--memory", type=int, nargs=2, metavar="ROWS", help="compare two sizes, which are multiples of 4")
+    if sizes := parser.parse_args().memory:
+        compare_memory(*sizes)
+    else:
+        measure()

@@ -96,7 +96,7 @@ def test_an_empty_file_succeeds(job):
 def test_a_change_of_the_file_affects_only_the_next_run(job):
     job.service.held = [0]
     with job.started() as program:
-        job.await_requests(24)  # The call's other pieces pass the slow one.
+        job.await_requests(20)  # The call's other pieces pass the slow one.
         write_texts(job.path, map(str, range(100, 108)))
         job.service.held = ()
         assert lines_of(program, 0)[-2:] == success(ROWS)

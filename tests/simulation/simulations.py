@@ -102,6 +102,7 @@ SIMULATIONS: dict[str, Simulation] = {
     "slow-syncs": RealShells("slow disks, with several frames in flight", "real_shells.slow_syncs:SlowSyncsRun"),
     "features": RealShells("patterns, datasets, headers and retention rules", "real_shells.features:FeaturesRun"),
     "long-calls": RealShells("calls that stream, wait and are stopped", "real_shells.long_calls:LongCallsRun"),
+    "jobs": RealShells("batch jobs with limits, stops and deploys", "real_shells.jobs:JobsRun", "real_shells.jobs:jobs_plan"),
     "growth": RealShells("growing actors on many workers", "real_shells.growth:GrowthRun", "real_shells.growth:growth_plan"),
     "division": RealShells("divisions of partitions", "real_shells.division:DivisionRun", "real_shells.division:division_plan"),
     "one-copy": RealShells("growth from one copy", "real_shells.one_copy:OneCopyRun", "real_shells.one_copy:one_copy_plan"),

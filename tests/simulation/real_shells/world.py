@@ -290,7 +290,7 @@ class Process(asyncio.AbstractEventLoop):
         return None
 
     def set_task_factory(self, factory: Any) -> None:
-        """Ignore the factory, because a process must track its tasks. No simulated handler creates any."""
+        """Ignore the factory, because a process must track its tasks. `JobWorkerProcess` supports one."""
 
     def create_task(self, coro: Any, *, name: str | None = None, context: Any = None) -> Task:
         task = Task(coro, loop=self, name=name, context=context)

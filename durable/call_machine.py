@@ -21,7 +21,7 @@ from enum import IntEnum, auto
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.invariants import require, violated
-from trilogue.client.commits.signals import LISTED_NAMES_MAX, STOP, CallSignal, Suspension, Taken, Timeouts, stop_of
+from trilogue.client.commits.signals import LISTED_NAMES_MAX, PASSING_ON, STOP, CallSignal, Suspension, Taken, Timeouts, stop_of
 
 
 class CallPhase(IntEnum):
@@ -124,6 +124,7 @@ class CallMachine:
     call_seqs: Sequence[Any] = ()  # The commit's `call_seqs`, when the call began or last claimed its session.
     must_check = False  # True if the call's commit may be outdated.
     must_renew = False  # True if its claim must be renewed.
+    is_passing_stop = False  # True while it stores the stops of the calls that it has awaited.
     waits: _Waits | None = None
     _claimed_at = -1  # The last handled seq when the call last claimed its session.
 
@@ -200,6 +201,11 @@ class CallMachine:
         """Note that the handler gets its stop."""
         self._enter(CallInput.STOP_DELIVERED)
         self._own_waits.taken[stop_of(self.seq).token] = ""
+
+    def set_passing_stop(self, is_passing: bool) -> None:
+        """Let the next commit show whether the delivered stop is being passed on."""
+        self.is_passing_stop = is_passing
+        self._own_waits.taken[stop_of(self.seq).token] = PASSING_ON if is_passing else ""
 
     # ------------------------------------------------------------------ waits
 

@@ -43,6 +43,12 @@ class OneWaySender(Protocol):
     def _await_call(self, call: OutgoingCall, value_of: Callable[[bytes], Any]) -> Awaitable[Any]:
         """Send a call of the current event at once, and return `value_of` its outcome."""
 
+    def _note_call(self, call: ActorCall[Any]) -> None:
+        """Note a new call that may be awaited."""
+
+    def _withdraw_call(self, call: ActorCall[Any]) -> None:
+        """Keep a call that was cancelled before its start from leaving one-way."""
+
     def _own_actor(self) -> tuple[ActorInterface, str] | None:
         """Return the class and the session of the running actor, or None for a plain handler."""
 
@@ -54,12 +60,12 @@ class OneWaySender(Protocol):
 
 
 class ActorCall(Coroutine[Any, Any, R]):
-    """A call from a handler. Await it to get its result; otherwise it is one-way.
+    """A call from a handler. Await it to get its result; otherwise it is one-way, unless it is cancelled.
 
     It is a coroutine, so that `asyncio.create_task` and task groups accept it.
     """
 
-    __slots__ = ("_call", "_method", "_no_result", "_running", "_sender")
+    __slots__ = ("__weakref__", "_call", "_method", "_no_result", "_running", "_sender")
 
     def __init__(self, sender: OneWaySender, method: MethodInterface, call: OutgoingCall, no_result: str = "") -> None:
         """`no_result` is the reason why the call cannot be awaited, if there is one."""
@@ -89,11 +95,15 @@ class ActorCall(Coroutine[Any, Any, R]):
 
     def throw(self, *error: Any) -> Any:
         """Raise an exception in the coroutine."""
+        if self._running is None:
+            self._sender._withdraw_call(self)
         return self._coroutine().throw(*error)
 
     def close(self) -> None:
         """Close the coroutine."""
-        if self._running is not None:
+        if self._running is None:
+            self._sender._withdraw_call(self)
+        else:
             self._running.close()
 
     @property
@@ -235,7 +245,10 @@ class OneWayMethod(Generic[P, R]):
         call = OutgoingCall(
             self._group, self._session, name, arguments, self._timeout_s, send, self._name, self._has_default_timeout
         )
-        return ActorCall(self._sender, self._method, call, no_result)
+        made: ActorCall[R] = ActorCall(self._sender, self._method, call, no_result)
+        if not no_result:
+            self._sender._note_call(made)
+        return made
 
     def _target(self, receiver: Callable[..., Any] | None) -> ReplyTarget | None:
         if receiver is None:

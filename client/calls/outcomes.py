@@ -8,7 +8,7 @@ An outcome is one byte that gives its kind, followed by:
 
 A method may fail with an error of an *inner call*, which the method has made itself. Such an error loses the classes with which
 trilogue describes the caller's own call, such as `CallTimeout`. Otherwise the caller would, for example, fetch the result of
-the wrong seq.
+the wrong seq. Likewise, the cancellation of an inner call must not look like that of the method.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ import msgpack
 
 from trilogue.actors.protocol import errors
 from trilogue.actors.protocol.errors import CallFailed, InvalidArguments, TrilogueError, UsageError
+from trilogue.actors.protocol.format.handler_sessions import CANCELLED_TYPE
 from trilogue.client.values.classes import name_of
 from trilogue.client.values.exceptions import (
     SUBCLASSES_CACHED_MAX,
@@ -128,6 +129,8 @@ def describe_error(error: BaseException, depth: int = 0, members_bytes_max: int 
         type_name, classes = type(error).__name__, _without(lineage_of(error), hidden)
     message = text_of(error, MESSAGE_CHARACTERS_MAX)
     is_plain = [one if type(one) is str else None for one in args_of(error)] == [message]
+    if inner is not None and type_name == CANCELLED_TYPE:
+        type_name, message = CallFailed.__name__, f"the method has awaited another call, which was cancelled ({message})"
     attributes, fields = _attributes(error)
     group = None
     if isinstance(error, BaseExceptionGroup) and depth < _GROUP_DEPTH_MAX:

@@ -53,6 +53,7 @@ async def amend_commit(
     *,
     wakes: bool = True,
     signals: bool = False,
+    newest: tuple[int, bytes | None] | None = None,
 ) -> Amendment:
     """Try once to apply `change` to the session's newest commit. Raises `CommitConflict`, or another `Unavailable`.
 
@@ -60,9 +61,11 @@ async def amend_commit(
     briefly, so that the next attempt wins.
 
     With `signals`, a commit that has any is also followed by a wake-up, which pauses the session only after a conflict.
+
+    `newest` is the commit's number and body, if the caller has just read them.
     """
     name = names.commits(session)
-    [(number, body)] = await access.newest([name])
+    [(number, body)] = [newest] if newest else await access.newest([name])
     commit = commit_of(body) if body else HandlerCommit(0)
     changed = await change(NumberedCommit(number, commit, len(body or b"")))
     if changed is None:

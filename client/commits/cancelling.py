@@ -3,10 +3,15 @@ A call that has begun can get a stop instead (``signals``).
 
 The cancellation is an amendment of the actor's commit. A commit does not show that a brief call is running, so the connected
 workers are asked first (``protocol.delivery.contests``). Only what a crashed worker had begun stays unknown.
+
+If a stopped call awaits others, the workers of all groups get a *notice*, and hold those back. A notice is a contest of a
+commit number that cannot exist, so each SessionActor relays it, and workers of earlier releases ignore it.
 """
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 from collections.abc import Collection
 from enum import Enum, auto
 from functools import partial
@@ -22,8 +27,8 @@ from trilogue.client.commits.amending import CommitConflict, NumberedCommit, ame
 from trilogue.client.commits.commits import SIGNALLED, GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.commits.record_io import with_timers
-from trilogue.client.commits.signalling import check_workers, poll_commit
-from trilogue.client.commits.signals import stop_of
+from trilogue.client.commits.signalling import POLL_S_MAX, check_workers, poll_commit
+from trilogue.client.commits.signals import PASSING_ON, stop_of
 from trilogue.client.commits.timers import without
 from trilogue.client.commits.trails import with_timer
 from trilogue.client.connection.queries import History, needs
@@ -32,6 +37,9 @@ from trilogue.client.parts import ClientParts
 CANCELLED_CALLS_MAX: Final = 4_096
 """The most cancelled calls that wait in one actor's session. Further calls can be cancelled once the actor has passed these."""
 STOP_VERDICT_S_MAX: Final = 10.0
+ROOM_PATIENCE_S: Final = 5.0
+STOP_NOTICE: Final = -1
+NOTICE_S_MAX: Final = 2.0  # A worker that has not confirmed a notice by then still gets it.
 
 
 class Verdict(Enum):
@@ -52,10 +60,11 @@ async def cancel_calls(
     why: Cancellation,
     *,
     stops: bool = False,
+    newest: tuple[int, bytes | None] | None = None,
 ) -> dict[int, Verdict]:
     """Try once to cancel these calls. The result omits those for which another commit came first. Raises `Unavailable`.
 
-    With `stops`, each call that has begun and not ended gets a stop.
+    With `stops`, each call that has begun and not ended gets a stop. `newest` is as in `amend_commit`.
     """
     verdicts: dict[int, Verdict] = {}
     added: list[int] = []
@@ -83,10 +92,40 @@ async def cancel_calls(
         return None if changed is commit else changed
 
     try:
-        await amend_commit(access, names, session, change, wakes=False, signals=stops)
+        amended = await amend_commit(access, names, session, change, wakes=False, signals=stops, newest=newest)
     except CommitConflict:
         return {seq: verdict for seq, verdict in verdicts.items() if seq not in stopped}
+    if stopped and amended.commit.call_seqs and holds_calls(amended.commit):
+        await announce_stop(access, names, session)
     return verdicts | dict.fromkeys(added, Verdict.CANCELLED) | dict.fromkeys(stopped, Verdict.STOPPING)
+
+
+async def await_room(access: PartitionAccess, names: GroupSessionNames, session: str) -> bool:
+    """Wait while the actor keeps passing its cancelled calls, and return whether more can be cancelled then."""
+
+    def has_moved(newer: HandlerCommit) -> bool:
+        return newer.cursor > commit.cursor
+
+    await access.wake(names, session, SIGNALLED)
+    _, commit = await access.newest_commit(names, session)
+    while commit.cancelled and (moved := await poll_commit(access.parts, names.group, session, has_moved, ROOM_PATIENCE_S)):
+        commit = moved
+        await asyncio.sleep(POLL_S_MAX)
+    return len(commit.cancelled) < CANCELLED_CALLS_MAX
+
+
+def holds_calls(commit: HandlerCommit) -> bool:
+    """Return whether the commit's unfinished call has a stop that has yet to reach the calls that it awaits."""
+    stop = stop_of(commit.cursor + 1)
+    return stop in commit.signals and commit.taken.get(stop.token, PASSING_ON) == PASSING_ON
+
+
+async def announce_stop(access: PartitionAccess, names: GroupSessionNames, session: str) -> None:
+    """Give all workers the notice of this actor's stored stop. That only saves work, so a failure is ignored."""
+    with contextlib.suppress(Unavailable, TimeoutError):
+        async with asyncio.timeout(NOTICE_S_MAX):
+            groups = map(access.names_of, sorted({names.group, *await access.workers()}))
+            await asyncio.gather(*(_contest(access, one, session, STOP_NOTICE) for one in groups), return_exceptions=True)
 
 
 def _with_stops(commit: HandlerCommit, seqs: Collection[int]) -> HandlerCommit:

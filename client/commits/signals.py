@@ -20,6 +20,8 @@ TAKEN_TOKENS_MAX: Final = 64
 LISTED_NAMES_MAX: Final = 32
 TOKEN_BYTES: Final = 8
 STOP: Final = ""
+PASSING_ON: Final = "passing on"
+"""What `Taken` has for a stop while its call stores the stops of the calls that it has awaited."""
 
 Taken = Mapping[bytes, str]
 """{token: why the call has refused the signal, or ""}, oldest first."""

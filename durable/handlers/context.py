@@ -23,7 +23,7 @@ from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import SEND, ActorId, check_name
 from trilogue.client.calls.interface import ActorInterface
-from trilogue.client.calls.one_way import OutgoingCall
+from trilogue.client.calls.one_way import ActorCall, OutgoingCall
 from trilogue.client.calls.references import OneWayRef
 from trilogue.client.calls.schedules import Duration, microseconds_in
 from trilogue.client.calls.unfinished import Expression
@@ -320,6 +320,16 @@ class Context:
         """See `OneWaySender`."""
         self._check_committable("actor")
         return self._call.awaited_calls().result(call, value_of)
+
+    def _note_call(self, call: ActorCall[Any]) -> None:
+        """See `OneWaySender`."""
+        if (scope := self._call.scope) is not None:
+            scope.own_unstarted().made(call)
+
+    def _withdraw_call(self, call: ActorCall[Any]) -> None:
+        """See `OneWaySender`."""
+        if (scope := self._call.scope) is not None and scope.unstarted is not None:
+            scope.unstarted.withdraw(call)
 
     def _begin_expression(self, expression: Expression) -> Expression:
         """See `OneWaySender`."""

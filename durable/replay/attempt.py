@@ -11,6 +11,7 @@
 5. A step's function may absorb a cancellation. A replay, which skips the function, ignores that cancellation too.
 6. A request is committed with the next outcome. Only after a pause of `UNRECORDED_PAUSE_S_MAX` is it committed before its work.
 7. If a step fails after the stop, and its error ends the handler, it is retried even if a `finally` block has acted on that.
+8. If the journal is full, the event fails with that error and without a retry, whatever the handler makes of it.
 """
 
 from __future__ import annotations
@@ -24,12 +25,13 @@ from typing import Any, Final, Protocol
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.durable.call_machine import CallMachine, CallPhase
+from trilogue.durable.replay.asyncio_internals import fail_join
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
 from trilogue.durable.replay.caught import OpenFailure, OpenFailures
 from trilogue.durable.replay.failures import restore
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.inputs import Input, are_same
-from trilogue.durable.replay.journal import FAILURES, CallJournal, JournalEntry, Kind, RequestOrigin, Subject
+from trilogue.durable.replay.journal import FAILURES, CallJournal, JournalEntry, JournalFull, Kind, RequestOrigin, Subject
 from trilogue.durable.replay.recorder import Recorder
 from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder
 from trilogue.durable.replay.stalls import PATIENCE_S, Stalls
@@ -78,6 +80,7 @@ class Attempt:
         self.stalls = Stalls(self.journal, branches, self.order)
         self.order.on_stall = self.stalls.look
         self.is_closed = False
+        self.overflow = ""  # The text of rule 8's error.
         self.host = host
         self.failures = OpenFailures(branches)
         self._by_subject: dict[Subject, list[OpenFailure]] = {}
@@ -111,6 +114,8 @@ class Attempt:
         """Raise `Superseded` if the attempt has ended. Raise its mistake again, because the handler may have caught it."""
         if self.is_closed or self.machine.is_over:
             raise Superseded
+        if self.overflow:  # A shared error would collect the tracebacks of thousands of branches.
+            raise MessageTooLarge(self.overflow)
         if self._mistake is not None:
             raise self._mistake
 
@@ -118,6 +123,23 @@ class Attempt:
         """Return an error with which the attempt fails, even if the handler catches it."""
         self._mistake = UsageError(text)
         return self._mistake
+
+    def lacks_room(self, what: str, error: MessageTooLarge) -> UsageError:
+        """Like `mistake`, for something that cannot be recorded (rule 8)."""
+        if not isinstance(error, JournalFull):
+            return self.mistake(f"{what}: {error}")
+        if not self.overflow:
+            self.overflow = f"{what}: {error}"
+            if self.branches.root.task is not None:
+                asyncio.get_running_loop().call_soon(self._fail_joins, context=Context())
+        self._mistake = MessageTooLarge(self.overflow)
+        return self._mistake
+
+    def _fail_joins(self) -> None:
+        """End each `gather` that collects errors, because its other branches may wait for days."""
+        for branch in () if self.is_closed else self.branches.by_task.values():
+            if not branch.is_inside:
+                fail_join(branch, MessageTooLarge(self.overflow))
 
     def finish(self) -> None:
         """End the attempt, whose handler has returned. Raises its mistake."""
@@ -307,7 +329,7 @@ class Attempt:
             try:
                 self.recorder.check_room(len(failure.entry.packed()))
             except MessageTooLarge as error:
-                raise self.mistake(f"the failure of {failure.subject!r} cannot be recorded: {error}") from None
+                raise self.lacks_room(f"the failure of {failure.subject!r} cannot be recorded", error) from None
             self.failures.discard(failure)
             self.recorder.add(failure.entry)
             if failure.follows_stop and failure.error is not None and failure.entry.kind == Kind.FAILED:

@@ -8,7 +8,8 @@
    wrong one, the attempt starts again and avoids that. If new work may have relied on the wrong outcome, the attempt fails.
 4. An outcome never changes, and the called actor keeps it. So the handler may see it before it is committed.
 5. If a call fails, and the attempt then fails without having acted on that, the next attempt makes a new call.
-6. The calls that were made before a stop are stopped once the handler gives them up (``stopping``).
+6. The calls that were made before a stop are stopped once the handler gives them up (``stopping``). Until their stops
+   are stored, the commit says that the stop is being *passed on*, and all workers hold them back (``workers.stop_holds``).
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import contextlib
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import filterfalse
 from typing import Any, Final, NamedTuple, Protocol
 
 from trilogue.actors.protocol.errors import CallTimeout, MessageTooLarge, NoResult, UsageError
@@ -30,14 +32,16 @@ from trilogue.client.commits.commits import listed_seqs, pack
 from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.caught import OpenFailure
-from trilogue.durable.replay.journal import JOURNAL_BYTES_MAX, CallRecord, JournalEntry, Kind
+from trilogue.durable.replay.journal import JOURNAL_BYTES_MAX, CallRecord, JournalEntry, JournalFull, Kind
 from trilogue.durable.replay.matching import CallMatcher, RecordTaken, SendMatcher, call_record, digest_of
 from trilogue.durable.replay.replay_order import QUIET_ITERATIONS, BranchRequest
 from trilogue.durable.replay.stopping import Stop
+from trilogue.durable.replay.unstarted_calls import UnstartedCalls
 
 CHAIN_CALLS_MAX: Final = 64
 WOKEN_BRANCHES_MAX: Final = 48  # In one iteration of the event loop.
 ORPHANED_CALLS_MAX: Final = 32  # A failure that leaves more calls running gives a warning.
+CANCELLING_ITERATIONS: Final = 4 * QUIET_ITERATIONS  # A cancellation needs some for each level of tasks.
 INLINE_OUTCOMES_BYTES_MAX: Final = 64 * 1024  # While the journal must stay in the commit, it omits outcomes beyond this size.
 CALL_SEQ_BYTES: Final = 24  # An entry of a commit's `call_seqs`, without its session.
 SEND_BYTES: Final = 32  # An entry of a commit's `sends` or `headers`, without its session and its content.
@@ -64,6 +68,12 @@ class AwaitingHost(Protocol):
 
     def stop_call(self, call: OutgoingCall, seq: int) -> Awaitable[None]:
         """Cancel a stored call, or store a stop for it if it has begun."""
+
+    def hold_awaited(self) -> None:
+        """Tell all workers that this call has a stop, until it has passed that on."""
+
+    def unstarted_calls(self) -> UnstartedCalls:
+        """Return the current event's calls that are not awaited yet."""
 
 
 @dataclass(slots=True, eq=False)
@@ -101,6 +111,7 @@ class AwaitedCalls:
         self._journal = attempt.journal
         self._host = host
         self._chain = chain
+        self._unstarted = host.unstarted_calls()
         self._calls = CallMatcher(self._journal)
         self._has_earlier_calls = bool(self._journal.calls)
         self._one_way = SendMatcher[Send](self._journal.left)
@@ -119,6 +130,7 @@ class AwaitedCalls:
     async def result(self, call: OutgoingCall, value_of: Callable[[bytes], Any]) -> Any:
         """Send the call, unless an earlier attempt has. Return `value_of` its outcome, which raises a failure."""
         attempt, label = self._attempt, f"the call of {call.method} to {call.session!r}"
+        self._unstarted.started(call)
         with attempt.request() as request, self._named(call), self._stopped_with_caller(request, call):
             index = await self._index_of(call, request)
             await attempt.replay_failure(request, label)
@@ -140,6 +152,7 @@ class AwaitedCalls:
         try:
             yield
         except asyncio.CancelledError:
+            self._unstarted.withdraw_kept(request.branch.lineage(), like=call)
             self._pass_on_stop(request)
             raise
         finally:
@@ -155,19 +168,33 @@ class AwaitedCalls:
         if call is None or stop is None or self._attempt.machine.phase is not CallPhase.STOPPING or self._attempt.is_closed:
             return
         if isinstance(index, int) and self._journal.get(Kind.RETURNED, index) is None:
-            if not self._unwanted:
-                stop.pass_on(self._stop_unwanted)
             self._unwanted[index] = call
+            self._begin_passing(stop)
+
+    def stop_delivered(self, stop: Stop) -> None:
+        """Keep the calls held until it is known which of them the stop cancels."""
+        if self._stoppable:
+            self._begin_passing(stop)
+
+    def _begin_passing(self, stop: Stop) -> None:
+        if not self._attempt.machine.is_passing_stop:
+            self._attempt.machine.set_passing_stop(True)
+            stop.pass_on(self._stop_unwanted)
 
     async def _stop_unwanted(self) -> None:
         """Stop the calls together. Otherwise the end of one could let the next call to the same actor begin."""
-        for _ in range(QUIET_ITERATIONS):
+        attempt = self._attempt
+        await attempt.host.keep()  # An attempt that lacks the stop must not find a call stopped.
+        self._host.hold_awaited()
+        for _ in range(CANCELLING_ITERATIONS):
             await asyncio.sleep(0)
-        await self._attempt.commit()  # An attempt that lacks the stop must not find a call stopped.
-        self._attempt.check()
-        calls, self._unwanted = self._unwanted, {}
-        stored = [(call, await self._seq_of(index)) for index, call in calls.items()]
-        await asyncio.gather(*(self._host.stop_call(call, seq) for call, seq in stored if seq))
+        while self._unwanted:
+            attempt.check()
+            calls, self._unwanted = self._unwanted, {}
+            stored = [(call, await self._seq_of(index)) for index, call in calls.items()]
+            await asyncio.gather(*(self._host.stop_call(call, seq) for call, seq in stored if seq))
+        attempt.machine.set_passing_stop(False)
+        await attempt.host.keep()
 
     def fail(self) -> None:
         """Note that the attempt has failed (rule 5)."""
@@ -175,7 +202,7 @@ class AwaitedCalls:
             if self._journal.get(Kind.CAUGHT, index) is None and index not in self._journal.failures:
                 self._attempt.recorder.add(JournalEntry(Kind.RETRIED, index))
         running = sum(self._journal.get(Kind.RETURNED, index) is None for index in range(len(self._journal.calls)))
-        if self._failed and running > ORPHANED_CALLS_MAX:
+        if self._failed and not self._attempt.overflow and running > ORPHANED_CALLS_MAX:
             text = f"{self._attempt.host.session!r} has failed, but {running:,} calls that it awaited run on"
             self._attempt.host.warn(
                 "orphans", f"{text}: gather them with return_exceptions=True, so that a stop can reach them"
@@ -187,7 +214,7 @@ class AwaitedCalls:
         sends = [send for send in self._host.sends if id(send) not in self._dropped and id(send) not in self._waits]
         left = Counter(one.session for one in self._one_way.unmatched)
         held = [one.send for one in self._leaving if one.wait is None]
-        for session, content in sends:
+        for session, content in filterfalse(self._unstarted.is_withdrawn, sends):
             left[session] -= 1
             if left[session] < 0:
                 held.append((session, content))
@@ -340,7 +367,8 @@ class AwaitedCalls:
         staying, due = list[Send](), list[Send]()
         for position, send in enumerate(sends):
             session, _ = send
-            (staying if position > last.get(session, -1) or id(send) in self._waits else due).append(send)
+            stays = position > last.get(session, -1) or id(send) in self._waits
+            (staying if stays or (id(send) not in waits and self._unstarted.is_withdrawn(send)) else due).append(send)
         one_way = [(self._record_of(send), send) for send in due if id(send) not in waits]
         unsent = iter(self._one_way.unsent(one_way, is_last=False))
         leaving = [*filter(None, (send if id(send) in waits else next(unsent) for send in due))]
@@ -397,7 +425,7 @@ class AwaitedCalls:
                 if size > left_bytes:
                     raise _too_large(record, size, left_bytes, may_log=recorder.may_log)
             except MessageTooLarge as error:
-                if wait is None:  # No call may overtake it.
+                if wait is None or isinstance(error, JournalFull):  # No call may overtake a one-way send.
                     self._refuse_all(error)
                 else:
                     wait.error, wait.is_abandoned = error, True
@@ -421,6 +449,8 @@ class AwaitedCalls:
 
     def _refuse_all(self, error: MessageTooLarge) -> None:
         """Fail the calls that have not left. The one-way sends among them wait for the end of the event again."""
+        if isinstance(error, JournalFull):
+            self._attempt.lacks_room("further calls cannot leave", error)
         self._host.sends[:0] = [one.send for one in self._leaving if one.wait is None]
         while self._leaving:
             if (wait := self._leaving.pop().wait) is not None:

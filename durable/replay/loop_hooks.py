@@ -25,6 +25,7 @@ from trilogue.durable.replay.asyncio_internals import (
 )
 from trilogue.durable.replay.branches import SLEEPS_IN_A_ROW_MAX, Branch, Branches, BranchTimer, current_task
 from trilogue.durable.replay.step_runs import current_run
+from trilogue.durable.replay.unstarted_calls import UnstartedCalls
 
 _scope: Final = ContextVar["Scope | None"]("scope", default=None)
 
@@ -32,13 +33,14 @@ _scope: Final = ContextVar["Scope | None"]("scope", default=None)
 class Scope:
     """The branches of a handler call's current event. They are created on first use, because most events need none."""
 
-    __slots__ = ("_began_s", "_ordered", "_ordering", "_seen", "_task", "branches", "context", "on_task")
+    __slots__ = ("_began_s", "_ordered", "_ordering", "_seen", "_task", "branches", "context", "on_task", "unstarted")
 
     def __init__(
         self, task: asyncio.Task[Any] | None = None, on_task: Callable[[asyncio.Task[Any], str], bool] | None = None
     ) -> None:
         """`task` runs the handler. `on_task` gets each new task and its creator's module, and returns `Branch.is_own`."""
         self.branches: Branches | None = None
+        self.unstarted: UnstartedCalls | None = None
         self.context: Any = None  # The handler's `Context`.
         self.on_task = on_task
         self._task = task
@@ -59,13 +61,25 @@ class Scope:
 
     def leave(self) -> None:
         """Stop following branches."""
-        self._task = self._ordering = self.context = self.branches = None
+        self._task = self._ordering = self.context = self.branches = self.unstarted = None
 
     def own_branches(self) -> Branches:
         """Return the current event's branches."""
         if self.branches is None:
             self.branches = Branches(self._task, self._began_s)
         return self.branches
+
+    def own_unstarted(self) -> UnstartedCalls:
+        """Return the current event's calls that are not awaited yet."""
+        if self.unstarted is None:
+            self.unstarted = UnstartedCalls()
+        return self.unstarted
+
+    def time_out(self, branch: Branch, expire: Callable[[], object]) -> None:
+        """Let a timeout of the branch expire."""
+        if self.unstarted is not None:
+            self.unstarted.timed_out(branch)
+        expire()
 
     def running_branch(self) -> Branch | None:
         """Return the branch whose own code is running, if any."""
@@ -128,6 +142,8 @@ def _set_timer(
             if not is_sleep or branch.fired < SLEEPS_IN_A_ROW_MAX:
                 branches = scope.own_branches()
                 fire = partial((context or copy_context()).run, callback, *values)
+                if not is_sleep:
+                    fire = partial(scope.time_out, branch, fire)
                 timer = BranchTimer(branches, is_sleep, fire, partial(set_timer, due_s))
                 timer.delay_s = due_s - zero_s()
                 branches.add_timer(timer)
@@ -157,6 +173,8 @@ class _TaskFactory:
         if parent is not None:
             branch = scope.own_branches().spawn(parent, task, getattr(work, "__name__", ""))
             task.add_done_callback(release_error)
+            if scope.unstarted is not None:
+                scope.unstarted.task_created(task, work)
             branch.is_own = is_own
             branch.is_followed = (context := options.get("context")) is None or context.get(_scope) is scope
         return task

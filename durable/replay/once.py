@@ -31,7 +31,7 @@ from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.failures import describe, restore
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.inputs import Input, Inputs, are_same
-from trilogue.durable.replay.journal import RESULT_BYTES_MAX, JournalEntry, Kind, StepResult
+from trilogue.durable.replay.journal import RESULT_BYTES_MAX, JournalEntry, JournalFull, Kind, StepResult
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.step_runs import RunListener, StepRun, WithOwnVariables, current_run
 from trilogue.durable.retries import RetryPolicy, attempts_allowed_by
@@ -138,7 +138,7 @@ class Steps:
         try:
             attempt.recorder.check_room(0, requests=attempt.journal.get(Kind.REQUESTED, name) is None)
         except MessageTooLarge as error:
-            raise attempt.mistake(f"step {name!r} cannot run: {error}") from None
+            raise attempt.lacks_room(f"step {name!r} cannot run", error) from None
         attempt.begin(request)
         await attempt.prepare_work()
         try:
@@ -152,7 +152,7 @@ class Steps:
             await attempt.deliver(request, entry := attempt.arrive(request, Kind.FAILED, describe(error)))
             attempt.failed(OpenFailure(entry, name, inputs, error), request.branch)
             raise
-        return attempt.arrive(request, Kind.RETURNED, self._stored(result))
+        return attempt.arrive(request, Kind.RETURNED, self._stored(name, result))
 
     @contextlib.contextmanager
     def _noting_absorbed(self, request: BranchRequest, name: str) -> Iterator[None]:
@@ -206,7 +206,7 @@ class Steps:
             if run.join is not None:
                 self._attempt.threads.add(run)
 
-    def _stored(self, result: Any) -> StepResult:
+    def _stored(self, name: str, result: Any) -> StepResult:
         try:
             packed = _results().dump(result, self._memory)
             if len(packed) > RESULT_BYTES_MAX:
@@ -214,6 +214,8 @@ class Steps:
             self._attempt.recorder.check_room(len(packed))
             _results().load(packed, self._memory)
         except (BadValue, MessageTooLarge) as error:
+            if isinstance(error, JournalFull):
+                self._attempt.lacks_room(_unstorable(name), error)
             return StepResult(UNSTORABLE + str(error)[:_REASON_CHARS_MAX].encode(errors="replace"))
         data, mark = split(packed)
         return StepResult(join(data, None), pack_mark(mark)) if mark is not None and _is_msgpack(result) else StepResult(packed)
@@ -221,14 +223,17 @@ class Steps:
     def _loaded(self, name: str, stored: StepResult) -> Any:
         if stored.packed.startswith(UNSTORABLE):
             reason = stored.packed[len(UNSTORABLE) :].decode(errors="replace") or "the commit is full"
-            text = f"step {name!r} succeeded and will not run again, but its result cannot be stored: {reason}"
-            raise self._attempt.mistake(text)
+            raise self._attempt.mistake(f"{_unstorable(name)}: {reason}")
         try:
             if stored.mark is None:
                 return _results().load(stored.packed, self._memory)
             return _results().decode(unpack(stored.packed), unpack_mark(stored.mark), self._memory)
         except BadValue as error:
             raise self._attempt.mistake(f"the stored result of step {name!r} cannot be loaded: {error}") from None
+
+
+def _unstorable(name: str) -> str:
+    return f"step {name!r} succeeded and will not run again, but its result cannot be stored"
 
 
 async def _retried(attempt: Callable[[], Awaitable[Any]], policy: RetryPolicy) -> Any:

@@ -33,7 +33,8 @@ CATCH_UP_S_MAX: Final = 2 * UNRECORDED_PAUSE_S_MAX
 class Stop:
     """The stop of one attempt. Creating it puts it into the line."""
 
-    def __init__(self, attempt: Attempt) -> None:
+    def __init__(self, attempt: Attempt, on_delivery: Callable[[Stop], None]) -> None:
+        self._on_delivery: Callable[[Stop], None] | None = on_delivery
         self.compensation: Compensation | None = None  # Set once the handler has got the stop.
         self._attempt = attempt
         self._children: set[asyncio.Task[None]] = set()
@@ -79,6 +80,8 @@ class Stop:
             attempt.commit_soon(0)
         attempt.machine.stop_delivered()
         self.compensation = Compensation(attempt)
+        if self._on_delivery is not None:
+            self._on_delivery(self)
         root.task.cancel(STOP_MESSAGE)
 
     # ------------------------------------------------------------------ a handler that has ended without its stop (rule 5)
@@ -124,6 +127,10 @@ class Stop:
         """Wait until the stops of the awaited calls are stored. Raises their errors."""
         while self._children:
             await self._children.pop()
+
+    def release(self) -> None:
+        """See `Attempt.release`."""
+        self._on_delivery = None
 
     def close(self) -> None:
         """Give up the remaining stops. The next attempt repeats them."""

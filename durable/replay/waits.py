@@ -22,7 +22,7 @@ from trilogue.durable.call_machine import OpenWait
 from trilogue.durable.replay.asyncio_internals import Waiting, fail_join, waiting_of
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.branches import Branch
-from trilogue.durable.replay.journal import JournalEntry, Kind
+from trilogue.durable.replay.journal import JournalEntry, JournalFull, Kind
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.wait_matching import SIGNAL, SLEEP, WaitMatcher
 
@@ -99,7 +99,7 @@ class WaitRunner:
             try:
                 attempt.recorder.check_room(len(subject), requests=1)
             except MessageTooLarge as error:
-                raise attempt.mistake(f"the wait {wait.name!r} cannot begin: {error}") from None
+                raise attempt.lacks_room(f"the wait {wait.name!r} cannot begin", error) from None
             due_us = 0 if delay_us is None else attempt.host.now_us() + delay_us
             entry = attempt.recorder.add(JournalEntry(Kind.WAITING, subject, 0, due_us))
             attempt.commit_soon()
@@ -154,6 +154,8 @@ class WaitRunner:
                 value = codec.load_encoded(signal.value)
                 seen = codec.dump_seen(value) if codec.may_vary(is_plain_data=True) else None
                 attempt.recorder.check_room(signal.size_bytes + len(seen or b""))
+            except JournalFull as error:
+                raise attempt.lacks_room(f"the signal {signal.name!r} cannot be recorded", error) from None
             except Exception as error:  # A type's validators may raise anything.
                 refusal = (str(error) or type(error).__name__)[:REFUSAL_CHARACTERS_MAX].encode(errors="replace").decode()
                 machine.signal_taken(wait, refusal)

@@ -16,7 +16,7 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextvars import Context
 from functools import partial
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import Final, Generic, TypeVar
 
 from trilogue.actors.protocol.errors import NoResult, Unavailable, VersionMismatch
@@ -26,7 +26,7 @@ from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
 from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.commits.amending import CommitConflict
-from trilogue.client.commits.cancelling import Verdict, cancel_calls
+from trilogue.client.commits.cancelling import Verdict, await_room, cancel_calls
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.partition_io import PartitionAccess, retry_forever, with_partition_for
 from trilogue.client.commits.signalling import check_workers
@@ -109,6 +109,37 @@ class _Looks:
                 self._wanted.pop(session).set_result(found.get(session, (0, Sleep())))
 
 
+class _StoppableCommits:
+    """Reads the commits of the actors whose calls are being stopped. Those of one group and partition share their requests."""
+
+    def __init__(self, tasks: Tasks) -> None:
+        self._tasks = tasks
+        self._wanted: dict[tuple[int, str], dict[asyncio.Future[tuple[int, bytes | None]], str]] = {}
+
+    def newest(self, access: PartitionAccess, names: GroupSessionNames, session: str) -> Awaitable[tuple[int, bytes | None]]:
+        """Return the number and the body of the newest commit. Raises `VersionMismatch` if a worker knows no stops."""
+        if (place := (access.log, names.group)) not in self._wanted:
+            self._wanted[place] = {}
+            Context().run(self._tasks.spawn, self._read(access, names.group), "trilogue-stops")
+        read: asyncio.Future[tuple[int, bytes | None]] = asyncio.get_running_loop().create_future()
+        self._wanted[place][read] = names.commits(session)
+        return read
+
+    async def _read(self, access: PartitionAccess, group: str) -> None:
+        while wanted := self._wanted.pop((access.log, group)):
+            self._wanted[access.log, group] = {}
+            names = sorted({*wanted.values()})
+            try:
+                await check_workers(access, group)
+                found = dict(zip(names, await access.newest(names), strict=True))
+            except Exception as error:  # Each waiter decides what follows.
+                for read in filterfalse(asyncio.Future.done, wanted):
+                    read.set_exception(error)
+            else:
+                for read in filterfalse(asyncio.Future.done, wanted):
+                    read.set_result(found[wanted[read]])
+
+
 class CallOutcomes:
     """The awaited calls of one worker."""
 
@@ -118,6 +149,7 @@ class CallOutcomes:
         self._looks = _Looks(parts, tasks)
         self._overdue = _ByActor(self._cancel)  # Separate commits would conflict.
         self._unwanted = _ByActor(self._stop)
+        self._stoppable = _StoppableCommits(tasks)
         self._expired = _ByActor(self._find_kept)
         self._requests = asyncio.Semaphore(ACTORS_AT_ONCE_MAX)
 
@@ -180,25 +212,26 @@ class CallOutcomes:
 
     async def stop(self, call: OutgoingCall, seq: int) -> None:
         """Apply rule 4 to the stored call `seq`."""
+        await self._unwanted.answer(call, seq)
 
-        async def once() -> None:
-            if await self._unwanted.answer(call, seq) is None:
-                raise CommitConflict(f"a worker kept changing {call.session!r} concurrently")
+    async def _stop(self, group: str, session: str, seqs: Collection[int]) -> Mapping[int, None]:
+        left = {*seqs}
 
-        await retry_forever(once)
+        async def once(access: PartitionAccess, names: GroupSessionNames) -> None:
+            while left:
+                async with self._requests:
+                    newest = await self._stoppable.newest(access, names, session)
+                    found = await cancel_calls(access, names, session, left, Cancellation.REQUESTED, stops=True, newest=newest)
+                left.difference_update(seq for seq, verdict in found.items() if verdict is not Verdict.NO_ROOM)
+                if left - found.keys():
+                    await access.wake(names, session)  # This pauses a busy worker briefly, so that the next attempt wins.
+                    raise CommitConflict(f"a worker kept changing {session!r} concurrently")
+                if left and not await await_room(access, names, session):
+                    return
 
-    async def _stop(self, group: str, session: str, seqs: Collection[int]) -> Mapping[int, Verdict]:
-        async def once(access: PartitionAccess, names: GroupSessionNames) -> Mapping[int, Verdict]:
-            try:
-                await check_workers(access, group)
-            except VersionMismatch:
-                return dict.fromkeys(seqs, Verdict.BEGUN)
-            if not (verdicts := await cancel_calls(access, names, session, seqs, Cancellation.REQUESTED, stops=True)):
-                await access.wake(names, session)  # This pauses a busy worker briefly, so that the next attempt wins.
-            return verdicts
-
-        async with self._requests:
-            return await retry_forever(partial(with_partition_for, self._parts, group, session, once))
+        with contextlib.suppress(VersionMismatch):
+            await retry_forever(partial(with_partition_for, self._parts, group, session, once))
+        return {}
 
     async def _find_kept(self, group: str, session: str, seqs: Collection[int]) -> Mapping[int, bytes]:
         find = partial(find_kept, session=session, seqs=seqs)

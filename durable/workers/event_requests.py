@@ -85,6 +85,8 @@ class EventRequests:
     def release(self) -> None:
         """See `Attempt.release`."""
         self.attempt.release()
+        if self._stop is not None:
+            self._stop.release()
         self.awaited = None
 
     @property
@@ -125,9 +127,16 @@ class EventRequests:
     def signalled(self) -> None:
         """Act on the machine's new signals, and on its stop."""
         if self._stop is None and self.attempt.machine.phase is CallPhase.STOP_DUE:
-            self._stop = Stop(self.attempt)
+            self._stop = Stop(self.attempt, self._stop_delivered)
+            if self.attempt.journal.calls:
+                self._host.hold_awaited()
         if self.waits is not None:
             self.waits.wake()
+
+    def _stop_delivered(self, stop: Stop) -> None:
+        self._host.unstarted_calls().withdraw_kept(self.attempt.branches.by_task.values())
+        if self.awaited is not None:
+            self.awaited.stop_delivered(stop)
 
     def suspend(self, brief_us: int) -> bool:
         """Suspend the machine if the event only waits, and is not due within `brief_us`."""

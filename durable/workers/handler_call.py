@@ -19,11 +19,12 @@ A *call* runs a handler on one timer, or on the pending messages in order. It do
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import decimal
 import inspect
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import nullcontext, suppress
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import Any, Final, Protocol
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
@@ -57,6 +58,7 @@ from trilogue.durable.replay.journal import Kind
 from trilogue.durable.replay.loop_hooks import Scope
 from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.recorder import Recorder
+from trilogue.durable.replay.unstarted_calls import UnstartedCalls
 from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.retries import attempts_allowed_by
 from trilogue.durable.states import StateCodec, constant_new_state, dump_new_state, largest_fields
@@ -64,10 +66,13 @@ from trilogue.durable.workers.call_variables import have_changed, isolate
 from trilogue.durable.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
 from trilogue.durable.workers.event_requests import EventRequests
 from trilogue.durable.workers.event_writers import EventWriters, may_have_stale_events
+from trilogue.durable.workers.stop_holds import StopHolds, chain_of
 
 # A call with more messages than this always gets an asyncio task. That is cheaper than checking each for an async method.
 BODIES_CHECKED_MAX: Final = 16
 LAST_STEPS_S_MAX: Final = 5
+STOP_LOOK_S: Final = 0.02
+STOP_LOOKS_MAX: Final = 100
 _new = tuple.__new__
 _new_result = CallResult.__new__  # Faster than calling the class.
 
@@ -120,6 +125,7 @@ class HandlerCall:
         "_done_state",
         "_effect",
         "_emitter",
+        "_holds",
         "_may_begin",
         "_requests",
         "_writers",
@@ -158,9 +164,11 @@ class HandlerCall:
         host: Host,
         may_begin: Callable[[HandledSession, int], bool] = lambda *_: True,
         writers: EventWriters | None = None,
+        holds: StopHolds | None = None,
     ) -> None:
         """`may_begin` is asked before each message except the first. Without `writers`, what the call emits is dropped."""
         self._writers = writers
+        self._holds = holds
         self._emitter: Emitter | None = None
         self._may_begin = may_begin
         commit = effect.commit
@@ -227,6 +235,8 @@ class HandlerCall:
                     raise UsageError("the handler returned an awaitable: write it as `async def`")
                 if machine.phase is not RUNNING:
                     await self._returned_with_stop()
+                if self.sends and self.scope is not None and self.scope.unstarted is not None:
+                    self._drop_withdrawn(self.scope.unstarted)
                 has_recorded = self._requests is not None
                 if has_recorded or self.expressions:
                     self._check_event()
@@ -264,7 +274,7 @@ class HandlerCall:
     def _prepare_event(self, context: Context, codec: StateCodec) -> None:
         """Prepare an event that may make requests, so that all its attempts start from the same state (``call_start``)."""
         if (scope := self.scope) is not None:
-            scope.branches = None
+            scope.branches = scope.unstarted = None
             scope.context = context
         self.machine.event_began(self.event.seq)
         self.start = NO_START
@@ -345,8 +355,15 @@ class HandlerCall:
             return self.end()
         is_outdated = self.is_outdated and not self.is_answered
         attempts_max = 1 if self.is_refused else attempts_allowed_by(error)
+        if self._requests is not None and (overflow := self._requests.attempt.overflow):
+            error, attempts_max = MessageTooLarge(overflow).with_traceback(error.__traceback__), 1
         failed = self.end(traceback_of(error), None if is_outdated else attempts_max)
         return failed._replace(error=error if self.is_answered else None, is_outdated=is_outdated)
+
+    def _drop_withdrawn(self, unstarted: UnstartedCalls) -> None:
+        if unstarted.may_have_withdrawn:
+            self.sends = [*filterfalse(unstarted.is_withdrawn, self.sends)]
+            self._recount_sends()
 
     def _check_event(self) -> None:
         """Report the mistakes of an event whose handler has returned, and drop the sends that have already left."""
@@ -545,6 +562,39 @@ class HandlerCall:
         """See `AwaitingHost`."""
         return self.host.stop_call(call, seq)
 
+    def unstarted_calls(self) -> UnstartedCalls:
+        """See `AwaitingHost`."""
+        return self._own_scope().own_unstarted()
+
+    # ------------------------------------------------------------------ holds (``stop_holds``)
+
+    def hold_awaited(self) -> None:
+        """See `AwaitingHost`."""
+        if self._holds is not None and self.runner is not None:
+            self._holds.announce(self.session, self.machine)
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the current event must begin no work, because an actor that waits for it has a stop."""
+        return self.machine.phase < CallPhase.STOPPING and self._holds is not None and bool(self._holds.holder_of(self.chain))
+
+    async def await_hold(self) -> None:
+        """Wait until the event is no longer held."""
+        assert self._holds is not None
+        await self._holds.wait(self.chain, lambda: self.machine.phase >= CallPhase.STOPPING)
+        await contextvars.Context().run(asyncio.create_task, self._await_own_stop())  # The replay must not see its timers.
+        if self.is_over:
+            raise Superseded
+
+    async def _await_own_stop(self) -> None:
+        """The end of a hold may overtake the event's own stop. Find that, and give it time to cancel the held work."""
+        await self.check_newest()
+        for _ in range(STOP_LOOKS_MAX):
+            if (phase := self.machine.phase) is not RUNNING:
+                await asyncio.sleep(STOP_LOOK_S)
+            if phase is not CallPhase.STOP_DUE:
+                return
+
     # ------------------------------------------------------------------ commits
 
     def _room_bytes(self) -> int:
@@ -627,6 +677,8 @@ class HandlerCall:
             require(first_seq <= seq < first_seq + len(bodies), "a call's messages follow each other")
             for body in bodies[seq - first_seq :]:
                 if self.timers.is_used and seq > commit.cursor + 1 and self.timers.earliest_us < stored_at_us:
+                    return
+                if seq > commit.cursor + 1 and (holds := self._holds) and holds.noticed and holds.holder_of(chain_of(body)):
                     return
                 if seq > commit.cursor + 1 and not self._may_begin(handled, seq):
                     return

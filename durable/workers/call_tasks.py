@@ -27,6 +27,7 @@ from trilogue.durable.workers.limit_uses import OwnUse
 from trilogue.durable.workers.permits import Permit
 from trilogue.durable.workers.places import Places
 from trilogue.durable.workers.scheduling.parties import NO_PATH, Party, TurnPath
+from trilogue.durable.workers.stop_holds import StopHolds, first_chain_of, is_settled
 
 CALL_TASK: Final = "trilogue-call "
 """A task that runs a call has this name, followed by the session."""
@@ -63,6 +64,7 @@ class CallHost(Host, Protocol):
     """The services that a partition's worker provides to its running handler calls."""
 
     suspensions: SuspensionPolicy
+    holds: StopHolds
 
     def owns(self, handled: HandledSession) -> bool:
         """Return whether this worker owns the session's share."""
@@ -137,6 +139,11 @@ class RunningCalls:
         one = self._running.get(handled) if handled is not None else None
         return NO_PATH if one is None else one.party.path_through(one.call.chain)
 
+    def held_call(self, handled: HandledSession | None) -> HandlerCall | None:
+        """Return the session's call, if the stop of its job holds it back."""
+        one = self._running.get(handled) if handled is not None else None
+        return one.call if one is not None and one.call.is_held else None
+
     def _watch(self, one: _Running) -> None:
         if self._running.get(one.call.handled) is not one:
             return
@@ -168,6 +175,10 @@ class RunningCalls:
             needs.step_tasks[step] = asyncio.current_task()
         try:
             await needs.adjust()
+            while is_step and self._host.holds.noticed and one.call.is_held:
+                with counted_by_timeouts(waits=1):
+                    async with self.queued(handled):
+                        await one.call.await_hold()
             if self._is_leaving and step is not None and step.outer is None:
                 needs.unbegun_steps += 1
                 await self._await_hand_over(one)
@@ -231,8 +242,15 @@ class RunningCalls:
         deaths, one.deaths = one.deaths, 0
         if deaths:
             await one.call.keep(deaths - 1)
-        while (use := await self._acquire_with_permit(one, acquire, has_worked=has_worked)).is_refunded:
-            one.lend_after_s *= 2
+        while True:
+            if (use := await self._acquire_with_permit(one, acquire, has_worked=has_worked)).is_refunded:
+                one.lend_after_s *= 2
+            elif self._host.holds.noticed and one.call.is_held:
+                use.refund()
+                async with self.queued(handled, has_worked=has_worked):
+                    await one.call.await_hold()
+            else:
+                break
         try:
             if deaths:
                 await one.call.keep(deaths)
@@ -369,7 +387,23 @@ class RunningCalls:
         finally:
             permit.release()
 
+    async def _await_holds(self, effect: CallHandlerEffect, one: _Running) -> None:
+        """Keep a call from beginning while its job is being stopped. It has no slot and no permit meanwhile."""
+        holds, permit = self._host.holds, one.needs.permit
+        while holds.noticed and holds.holder_of(chain := first_chain_of(effect)):
+            self._slots.release(one.needs.slot)
+            if permit is not None:
+                permit.release()
+            self._host.call_queued(effect.handled, True)
+            await holds.wait(chain, partial(is_settled, effect))
+            if permit is not None:
+                await permit.acquire()
+            self._host.call_queued(effect.handled, False)
+            if effect.claiming is not Claiming.FIRST:
+                await self._slots.take(one.needs.slot)
+
     async def _run_claimed(self, effect: CallHandlerEffect, one: _Running) -> None:
+        await self._await_holds(effect, one)
         async with self._isolation.slot(effect.deaths) as end_isolation:
             one.end_isolation = end_isolation if effect.deaths else None
             one.deaths = effect.deaths
@@ -380,6 +414,8 @@ class RunningCalls:
         call, handler = one.call, one.call.handled.handler
         await self._slots.take(one.needs.slot)
         try:
+            if self._host.holds.noticed and effect.claiming is not Claiming.FIRST:  # The job may need the `Isolation`.
+                await self._await_holds(effect, one)
             if self._host.owns(one.call.handled):
                 one.began_s = self._loop.time()
                 self._watch(one)

@@ -51,6 +51,7 @@ from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.client import Client, parts_of
+from trilogue.client.commits.cancelling import STOP_NOTICE
 from trilogue.client.commits.commits import WRITER, Claim, GroupSessionNames
 from trilogue.client.commits.forgetting import delete_past, running_session
 from trilogue.client.commits.partition_io import Partition, PartitionAccess, access_to, retry_forever
@@ -124,6 +125,7 @@ from trilogue.durable.workers.sends import OnWritten, Sends
 from trilogue.durable.workers.simple_calls import run_if_simple
 from trilogue.durable.workers.state_loader import StateLoader
 from trilogue.durable.workers.step_threads import StepThreads, ThreadJob
+from trilogue.durable.workers.stop_holds import StopHolds, first_chain_of
 from trilogue.durable.workers.turns import BRIEF_COMMIT_BYTES_MAX, SHARED_TURN_MS, PartitionTurns
 
 logger = logging.getLogger("trilogue.client.handlers.worker")  # Programs configure the handlers' loggers by name.
@@ -147,6 +149,7 @@ class HandlerWorker:
     # These are set by `run`.
     permits: Permits
     outcomes: CallOutcomes
+    holds: StopHolds
     resources: Resources
     turns: PartitionTurns
 
@@ -224,6 +227,7 @@ class HandlerWorker:
         layout = await links.layout()
         self.permits = Permits(group, links, self.token, links.limits, self.tasks, self.notices.warn)
         self.turns = PartitionTurns(links.limits.worker_turn_ms / 1000)
+        self.holds = StopHolds(self.client, group.name, self.tasks)
         self.outcomes = self._new_outcomes(parts)
         loop_hooks.install(asyncio.get_running_loop())
         self.tasks.spawn(self._follow_divisions(parts, layout, self._start_partitions(parts, layout)), "trilogue-divisions")
@@ -284,7 +288,10 @@ class HandlerWorker:
         """Note these contests, and return the items of the BEGUN request that answers them. Any thread may call this."""
         answers: list[tuple[Any, ...]] = []
         for ticket, session, number in questions:
-            self.contested.note(session, number)
+            if number == STOP_NOTICE:
+                self.holds.note(session)
+            else:
+                self.contested.note(session, number)
             answers += {(ticket, *one.begun_in(session)) for one in [*self._partitions]}
         return answers
 
@@ -354,6 +361,7 @@ class _PartitionWorker:
         self._names = names = access.names_of(worker.group.name)
         self.tasks = worker.tasks
         self.token = worker.token
+        self.holds = worker.holds
         self._access = access
         self._routes = access.links.routes
         self.limits = limits = self._access.limits
@@ -642,6 +650,8 @@ class _PartitionWorker:
                 writer.then(partial(self._write_commit, effect), is_claim=effect.commit.claim is not None)
         elif isinstance(effect, CallHandlerEffect):
             needs_task = (effect.handled.handler.is_async and may_wait(effect)) or effect.claiming is _CLAIMS_FIRST
+            if self.holds.noticed and self.holds.holder_of(first_chain_of(effect)):
+                needs_task = True
             if needs_task or not self._dispatcher.begin_call(effect):
                 self._turns.task_started()
                 party = self._dispatcher.call_detached(effect)
@@ -836,7 +846,7 @@ class _PartitionWorker:
         return self._dispatcher.owns(handled.session)
 
     def new_call(self, effect: CallHandlerEffect) -> HandlerCall:
-        call = HandlerCall(effect, self, self._dispatcher.begin_message, self._events)
+        call = HandlerCall(effect, self, self._dispatcher.begin_message, self._events, self.holds)
         # A call that blocks the loop gets only the time of one turn, unless its source has the worker to itself. A large
         # commit takes longer than such a turn, so more commits would only add to the delay.
         handled = effect.handled
@@ -982,6 +992,10 @@ class _PartitionWorker:
                 with counted_by_timeouts(waits=1):
                     async with self._calls.queued(handled):
                         await self._threads.wait(ticket)
+                        while (held := self._calls.held_call(handled)) is not None:
+                            self._threads.release(ticket)
+                            await held.await_hold()
+                            await self._threads.take(ticket)
             self._worker.threads["" if handled is None else handled.handler.pattern].start(job)
             try:
                 await asyncio.wrap_future(job.ended)

@@ -183,7 +183,7 @@ class OneWayMethod(Generic[P, R]):
             on_error: Receives the text "Type: message" if the call raises. With `on_error`, a failed call is retried only if
                 its method declares a retry policy, just like an awaited call.
             timeout_s: How long an awaited call may wait for its turn, or None for no limit. By default, it waits until its
-                actor has been stuck for about 60 s, which waiting for a permit or a named limit is not.
+                actor has been stuck for about 60 s. Running a step, or waiting for a permit or a named limit, does not count.
             name: Identifies an awaited call among the event's calls to this method of this actor. In a later attempt, the call
                 with this name gets its outcome, whatever its arguments and its position. It has 1 to 255 characters. Using it
                 again raises `UsageError`, unless its call has failed.

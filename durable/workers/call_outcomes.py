@@ -7,6 +7,7 @@
 4. The call of a stopped caller is cancelled, or gets a stop. If its worker runs an earlier release, it may run on.
 5. The default timeout ends only when two *looks* in a row have found the called actor stuck at the same call, without being
    queued (``queued_calls``) in between. Looks are half a timeout apart, or more while the call itself is the queued one.
+   An actor that is working, or awaits one that is, is not stuck (``sleeping_calls``, rule 6).
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from trilogue.client.commits.partition_io import PartitionAccess, retry_forever,
 from trilogue.client.commits.signalling import check_workers
 from trilogue.client.parts import ClientParts
 from trilogue.durable.bookkeeping.kept_outcomes import find_kept
-from trilogue.durable.workers.sleeping_calls import Sleep, look_at_actors
+from trilogue.durable.workers.sleeping_calls import ActorLook, look_at_actors
 
 T = TypeVar("T")
 
@@ -89,9 +90,9 @@ class _Looks:
     def __init__(self, parts: ClientParts, tasks: Tasks) -> None:
         self._parts = parts
         self._tasks = tasks
-        self._wanted: dict[str, asyncio.Future[tuple[int, Sleep]]] = {}
+        self._wanted: dict[str, asyncio.Future[ActorLook]] = {}
 
-    def at(self, session: str) -> Awaitable[tuple[int, Sleep]]:
+    def at(self, session: str) -> Awaitable[ActorLook]:
         """Return the actor's cursor, and what its next event waits for."""
         if not self._wanted:
             Context().run(self._tasks.spawn, self._look(), "trilogue-looks")
@@ -100,13 +101,13 @@ class _Looks:
         return asyncio.shield(self._wanted[session])
 
     async def _look(self) -> None:
-        def once(layout: Layout) -> Awaitable[dict[str, tuple[int, Sleep]]]:
+        def once(layout: Layout) -> Awaitable[dict[str, ActorLook]]:
             return look_at_actors(PartitionAccess(self._parts, 0, layout), sessions, wall_us())
 
         while sessions := [*islice(self._wanted, LOOKS_AT_ONCE_MAX)]:
             found = await retry_forever(partial(self._parts.links.across, once))
             for session in sessions:
-                self._wanted.pop(session).set_result(found.get(session, (0, Sleep())))
+                self._wanted.pop(session).set_result(found.get(session, ActorLook()))
 
 
 class _StoppableCommits:
@@ -182,11 +183,12 @@ class CallOutcomes:
         interval_s += int(self._next_look_s - now_s)
         while (outcome := await self._within(call, seq, interval_s)) is None:
             before_us, looked_us = looked_us, wall_us()
-            cursor, sleep = await self._looks.at(call.session)
-            is_queued = sleep.queued_us > before_us
-            if cursor == stuck_at and not is_queued:
+            look = await self._looks.at(call.session)
+            cursor, is_queued = look.cursor, look.queued_us > before_us
+            is_stuck = not is_queued and not look.is_behind_work(seq)
+            if is_stuck and cursor == stuck_at:
                 return None
-            stuck_at = None if is_queued else cursor
+            stuck_at = cursor if is_stuck else None
             interval_s = min(2 * interval_s, LOOK_AGAIN_S_MAX) if is_queued and seq == cursor + 1 else timeout_s / 2
         return outcome
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.delivery.named_limits import LimitStatus, LimitWait
 from trilogue.actors.protocol.delivery.permits import HOST_PARTITION
@@ -18,6 +18,13 @@ from trilogue.durable.workers.long_calls import is_due
 
 BLOCKED_WORKER_S: Final = 30
 """A worker that one call has blocked for this long gives nobody a turn."""
+
+
+class Served(NamedTuple):
+    """The next event of a session, which a worker runs or could begin."""
+
+    is_claimed: bool
+    is_blocked: bool  # Whether a call has blocked one of the partition's workers for `BLOCKED_WORKER_S`.
 
 
 async def read_limits(
@@ -38,15 +45,16 @@ async def read_limits(
 
 async def served_among(
     access: PartitionAccess, group: str, commits: Mapping[str, HandlerCommit], now_us: int
-) -> dict[str, bool]:
-    """Return the sessions of one partition whose next event a worker runs or could begin, and whether it runs."""
+) -> dict[str, Served]:
+    """Return the sessions of one partition whose next event a worker runs or could begin."""
     try:
         workers, blocking = await access.workers_and_blocking_calls(group)
         [(_, body)] = await access.newest([access.names_of(group).checkpoints])
     except Forbidden:
         return {}
-    if not workers or any(one["for_s"] >= BLOCKED_WORKER_S for one in blocking):
+    if not workers:
         return {}
+    is_blocked = any(one["for_s"] >= BLOCKED_WORKER_S for one in blocking)
     patterns = checkpoint_of(body, now_us).patterns
 
     def may_begin(commit: HandlerCommit) -> bool:
@@ -55,7 +63,7 @@ async def served_among(
         return commit.suspension is None or is_due(commit, now_us)
 
     return {
-        session: commit.claim is not None and commit.claim.worker in workers
+        session: Served(commit.claim is not None and commit.claim.worker in workers, is_blocked)
         for session, commit in commits.items()
         if may_begin(commit) and any(matches(session, pattern) for pattern in patterns)
     }

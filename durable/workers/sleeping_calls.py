@@ -7,6 +7,8 @@
 4. An event makes *progress* when it wakes, when a step returns, and when an awaited call begins, ends or makes progress.
    Of many awaited actors, only the first are asked, unless all of those sleep.
 5. The time in which an event, or an actor that it awaits, is queued (``queued_calls``) counts as progress.
+6. An event is *working* if a connected worker runs it or could begin it, and it has an open step or awaits no actor. That is
+   not progress, but it keeps calls from timing out behind the event, and behind those that await it (``wait_graph``).
 """
 
 from __future__ import annotations
@@ -14,6 +16,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Collection, Mapping, Sequence
+from functools import partial
+from itertools import islice
 from typing import Final, NamedTuple, TypedDict
 
 from trilogue.actors.protocol.errors import Forbidden
@@ -29,7 +33,8 @@ from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.replay.journal import CallJournal, Kind
 from trilogue.durable.replay.waits import wait_named_by
 from trilogue.durable.workers.long_calls import is_due
-from trilogue.durable.workers.queued_calls import read_limits, served_among
+from trilogue.durable.workers.queued_calls import Served, read_limits, served_among
+from trilogue.durable.workers.wait_graph import WaitGraph
 
 DEPTH_CALLS_MAX: Final = 16
 FIRST_CALLS_MAX: Final = 64
@@ -38,6 +43,10 @@ JOURNALS_AT_ONCE_MAX: Final = 16
 GROWING_US: Final = 3_000_000
 GROWING_JOURNAL_BYTES_MAX: Final = 256 << 10
 """A larger journal is not read within `GROWING_US` of its last entry, because its event is most likely working."""
+LARGE_JOURNAL_QUIET_US: Final = 30_000_000
+"""A journal beyond `JOURNAL_READ_BYTES_MAX` is read only for rule 6, and only after this long without progress."""
+FURTHER_ROUNDS_MAX: Final = 128
+ROUND_ACTORS_MAX: Final = 1_000
 
 
 class WaitStatus(TypedDict):
@@ -63,6 +72,18 @@ class Sleep(NamedTuple):
         return (now_us - max(claim.since_us, claim.progress_us, self.woken_us, self.progress_us, self.queued_us)) / 1e6
 
 
+class ActorLook(NamedTuple):
+    """What decides whether the calls that wait for an actor time out."""
+
+    cursor: int = 0
+    queued_us: int = 0
+    working_before: int | None = None  # If the actor leads to work (rule 6), the first seq that waits behind that work.
+
+    def is_behind_work(self, seq: int) -> bool:
+        """Return whether this call waits for its turn behind an event that leads to work."""
+        return self.working_before is not None and seq >= self.working_before
+
+
 class _Actor(NamedTuple):
     group: str
     session: str
@@ -77,27 +98,50 @@ class OpenRequests(NamedTuple):
     woken_us: int
 
 
+_NO_REQUESTS: Final = OpenRequests(False, {}, (), 0)
+
+
 async def sleeps_of(access: PartitionAccess, group: str, commits: Mapping[str, HandlerCommit], now_us: int) -> dict[str, Sleep]:
     """Return the `Sleep` of each session with one of these commits. Raises `Unavailable`."""
     found = await _Search(access, now_us).sleeps({_Actor(group, session): one for session, one in commits.items()}, 0)
     return {actor.session: sleep for actor, sleep in found.items()}
 
 
-async def look_at_actors(access: PartitionAccess, sessions: Collection[str], now_us: int) -> dict[str, tuple[int, Sleep]]:
-    """Return the cursor and the `Sleep` of each of these awaited actors, if its class is known. Raises `Unavailable`."""
-    return await _Search(access, now_us).children(sessions, 0)
+async def look_at_actors(access: PartitionAccess, sessions: Collection[str], now_us: int) -> dict[str, ActorLook]:
+    """Return a look at each of these awaited actors, if its class is known. Raises `Unavailable`."""
+    return await _Search(access, now_us, reads_large_journals=True).looks(sessions)
 
 
 class _Search:
     """Follows awaited calls one level at a time, so that the commits of each level are read together."""
 
-    def __init__(self, access: PartitionAccess, now_us: int) -> None:
+    def __init__(self, access: PartitionAccess, now_us: int, *, reads_large_journals: bool = False) -> None:
         self._access = access
         self._now_us = now_us
         self._catalogue: Catalogue | None = None
         self._awaiting_turns: set[str] = set()
-        self._claimed: set[str] = set()
+        self._served: dict[str, Served] = {}
+        self._graph = WaitGraph()
+        self._reads_large_journals = reads_large_journals
+        self._large_journals: dict[_Actor, OpenRequests] = {}  # A cycle leads to the same actor many times.
+        self._large_read = asyncio.Lock()
         self._reads = asyncio.Semaphore(JOURNALS_AT_ONCE_MAX)
+
+    async def looks(self, sessions: Collection[str]) -> dict[str, ActorLook]:
+        """Look at these actors. For those that seem stuck, follow the calls beyond the bounds of rules 3 and 4 too."""
+        commits = await self._commits_of(sessions)
+        sleeps = await self.sleeps(commits, 1)
+        for _ in range(FURTHER_ROUNDS_MAX):
+            if not (further := {*islice(self._graph.unexplored(sessions), ROUND_ACTORS_MAX)}):
+                break
+            for unknown in further.difference(await self.children(further, 0)):
+                self._graph.add(unknown, (), is_working=False)
+        working, found = self._graph.working_among(sessions), dict[str, ActorLook]()
+        for actor, commit in commits.items():
+            has_begun_call = commit.claim is not None and not commit.steps_timer
+            before = commit.cursor + 1 + has_begun_call if actor.session in working else None
+            found[actor.session] = ActorLook(commit.cursor, sleeps[actor].queued_us, before)
+        return found
 
     async def sleeps(self, commits: Mapping[_Actor, HandlerCommit], depth: int) -> dict[_Actor, Sleep]:
         """Apply the rules to these commits, which are `depth` calls away from the first ones."""
@@ -116,13 +160,23 @@ class _Search:
         found |= {actor: _of_running(one, commits[actor], children) for actor, one in zip(in_memory, opened, strict=True)}
         queued_us = await self._last_limited([actor.session for actor, one in commits.items() if one.claim is not None])
         for actor, requests in zip(in_memory, opened, strict=True):
-            is_held = actor.session in self._claimed and not (requests.is_working or requests.waits)
+            is_running = self._served.get(actor.session) == Served(is_claimed=True, is_blocked=False)
+            is_held = is_running and not (requests.is_working or requests.waits)
             if is_held and requests.calls and not _awaited(requests.calls, children):  # It needs its permit again.
                 self._awaiting_turns.add(actor.session)
         for actor, sleep in found.items():
             at_us = self._now_us if actor.session in self._awaiting_turns else queued_us.get(actor.session, 0)
             found[actor] = sleep._replace(queued_us=max(sleep.queued_us, at_us))
+        requests_of = dict(zip(in_memory, opened, strict=True))
+        for actor in commits:
+            self._note_work(actor.session, requests_of.get(actor, _NO_REQUESTS), children)
         return found
+
+    def _note_work(self, session: str, requests: OpenRequests, children: Mapping[str, tuple[int, Sleep]]) -> None:
+        """Apply rule 6. A step is committed only with the next outcome, so a running one may be missing from `requests`."""
+        served = self._served.get(session)
+        awaited = [*_awaited(requests.calls, children)] if served is not None else []
+        self._graph.add(session, awaited, is_working=served is not None and (requests.is_working or not awaited))
 
     async def _last_limited(self, sessions: Sequence[str]) -> dict[str, int]:
         """Return when each of these sessions last waited for a named limit, if that is known."""
@@ -140,16 +194,32 @@ class _Search:
 
     async def _open_requests(self, actor: _Actor, commit: HandlerCommit) -> OpenRequests:
         logs = commit.logs or NO_LOGS
-        entries: Sequence[bytes] | None = logs.entries
         size_bytes = manifest_of(logs.journal).cost_bytes
-        if size_bytes > GROWING_JOURNAL_BYTES_MAX and commit.claim and self._now_us - commit.claim.progress_us < GROWING_US:
-            entries = ()
-        elif logs.journal and not entries and size_bytes <= JOURNAL_READ_BYTES_MAX:
-            access = self._access_to(actor.session)
-            async with self._reads:
-                with contextlib.suppress(Forbidden):
-                    entries = await record_io.journal_of(access, access.names_of(actor.group), actor.session, commit)
-        return open_requests(commit, entries or (), self._now_us)
+        quiet_us = self._now_us - (commit.claim.progress_us if commit.claim else 0)
+        if size_bytes > GROWING_JOURNAL_BYTES_MAX and quiet_us < GROWING_US:
+            return _NO_REQUESTS
+        if logs.entries or not logs.journal:
+            return open_requests(commit, logs.entries, self._now_us)
+        if size_bytes <= JOURNAL_READ_BYTES_MAX:
+            return open_requests(commit, await self._entries(actor, commit), self._now_us)
+        if not self._reads_large_journals or quiet_us < LARGE_JOURNAL_QUIET_US:
+            return _NO_REQUESTS
+        async with self._large_read:
+            if actor not in self._large_journals:
+                entries = await self._entries(actor, commit)
+                decode = partial(open_requests, commit, entries, self._now_us)
+                is_slow = len(entries) > record_io.INDEXED_IN_LOOP_RECORDS_MAX
+                self._large_journals[actor] = await asyncio.to_thread(decode) if is_slow else decode()
+        return self._large_journals[actor]
+
+    async def _entries(self, actor: _Actor, commit: HandlerCommit) -> Sequence[bytes]:
+        access = self._access_to(actor.session)
+        async with self._reads:
+            try:
+                return await record_io.journal_of(access, access.names_of(actor.group), actor.session, commit) or ()
+            except Forbidden:
+                self._served.pop(actor.session, None)  # The journal may hide a deadlock.
+                return ()
 
     async def _commits_of(self, sessions: Collection[str]) -> dict[_Actor, HandlerCommit]:
         found: dict[_Actor, HandlerCommit] = {}
@@ -167,8 +237,9 @@ class _Search:
                 commits = dict.fromkeys(some, HandlerCommit(0))
                 for at in range(0, len(some), PAGE_SESSIONS):
                     commits |= await commits_of(access, access.names_of(group), some[at : at + PAGE_SESSIONS])
-                for session, is_running in (await served_among(access, group, commits, self._now_us)).items():
-                    (self._claimed if is_running else self._awaiting_turns).add(session)
+                served = await served_among(access, group, commits, self._now_us)
+                self._served |= served
+                self._awaiting_turns |= {name for name, one in served.items() if not (one.is_claimed or one.is_blocked)}
                 found |= {_Actor(group, session): commit for session, commit in commits.items()}
         return found
 

@@ -1,0 +1,54 @@
+"""Decides whether an actor's unfinished event waits for work that is running, or is stuck. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+
+class WaitGraph:
+    """Which actors are working, and which actors each one awaits."""
+
+    def __init__(self) -> None:
+        self._awaited: dict[str, Collection[str]] = {}
+        self._working: set[str] = set()
+
+    def add(self, session: str, awaited: Collection[str], *, is_working: bool) -> None:
+        """Note what a look at an actor has found."""
+        self._awaited[session] = awaited
+        if is_working:
+            self._working.add(session)
+
+    def unexplored(self, sessions: Collection[str]) -> set[str]:
+        """Return the unknown actors that these await, directly or not. Actors that lead to work need no further look."""
+        seen = {*sessions} - self._leading_to_work()
+        pending = [*seen]
+        while pending:
+            new = {*self._awaited.get(pending.pop(), ())} - seen
+            seen |= new
+            pending += new
+        return seen - self._awaited.keys()
+
+    def working_among(self, sessions: Collection[str]) -> set[str]:
+        """Return those that lead to work. No work ends a deadlock, so an actor that awaits itself does not count."""
+        callers = self._callers()
+        return {one for one in self._leading_to_work().intersection(sessions) if one not in _above([one], callers)}
+
+    def _leading_to_work(self) -> set[str]:
+        return self._working | _above(self._working, self._callers())
+
+    def _callers(self) -> dict[str, list[str]]:
+        callers: dict[str, list[str]] = {}
+        for caller, awaited in self._awaited.items():
+            for session in awaited:
+                callers.setdefault(session, []).append(caller)
+        return callers
+
+
+def _above(sessions: Collection[str], callers: dict[str, list[str]]) -> set[str]:
+    """Return the actors that await any of these, directly or not."""
+    found, pending = set[str](), [*sessions]
+    while pending:
+        new = {*callers.get(pending.pop(), ())} - found
+        found |= new
+        pending += new
+    return found

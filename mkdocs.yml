@@ -65,7 +65,7 @@ nav:
   - Durable actors:
       - Classes and calls: actors.md
       - Long calls: long-calls.md
-      - Batch jobs and limits: jobs.md
+      - Batch jobs: jobs.md
       - Named limits: limits.md
       - Examples: examples.md
       - State and steps: state.md

@@ -36,6 +36,7 @@ SWEEP_S: Final = 0.5
 HAND_OVER_S: Final = 5.0
 """In a lost share, a call that has only awaited actors for this long continues at the new owner, which then need not poll."""
 LEND_PERMIT_S: Final = 1.0  # After a shorter wait in a queue, getting the permit back would cost more than it gains.
+HOLDER_PATIENCE_S: Final = 10.0  # The holder of a limit lends its permit only as a last resort against a deadlock.
 STRAY_GRACE_S: Final = 0.1  # If a handler cancels a task without awaiting it, the task gets this long to finish.
 COPY_MESSAGE_S: Final = 5.0  # A call that has run for this long copies its message to its journal.
 UNWINDING_S_MAX: Final = 1.0  # The task of a suspended call is cancelled if it takes longer than this to end.
@@ -512,8 +513,9 @@ class RunningCalls:
             return True
         if one.copying is None:
             one.copying = self._loop.call_later(COPY_MESSAGE_S, self._copy_message, one, context=Context())
-        if one.needs.is_queued and self._loop.time() - one.queued_s >= one.lend_after_s:
-            return bool(one.uses) or one.needs.lend_permit(one.task)  # A holder of a limit must not have to wait for others.
+        patience_s = one.lend_after_s + (HOLDER_PATIENCE_S if one.uses else 0)
+        if one.needs.is_queued and self._loop.time() - one.queued_s >= patience_s:
+            return one.needs.lend_permit(one.task)
         return awaited_s >= SWEEP_S
 
 

@@ -135,7 +135,7 @@ class StopHolds:
 def chain_of(body: bytes) -> Sequence[str]:
     """Return the actors that wait for this message. A forged chain could only delay its own call."""
     call = unpack_call(body)
-    return [*map(str, call.detail)] if call is not None and call.kind == CALL and type(call.detail) is list else ()
+    return call.chain if call is not None and call.kind == CALL else ()
 
 
 def is_settled(effect: CallHandlerEffect) -> bool:

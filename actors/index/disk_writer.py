@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from heapq import merge
 from itertools import islice, starmap
 from typing import Any, Final
@@ -48,7 +48,10 @@ _TABLES: Final = {
 class DiskIndexWriter:
     """Performs all writes to an on-disk index: adds segments, merges them, and deletes orphaned rows."""
 
-    def __init__(self, disk_index: DiskIndex, limits: Limits) -> None:
+    def __init__(
+        self, disk_index: DiskIndex, limits: Limits, keys_released_upto: Callable[[int, str, int], int] | None = None
+    ) -> None:
+        self._keys_released_upto = keys_released_upto
         self._disk_index = disk_index
         self._merge_at_once = limits.index_merge_segments_max
         self._filters_max = limits.index_filters_max
@@ -116,9 +119,23 @@ class DiskIndexWriter:
             after = ""
             while after is not None:
                 only = f" AND stored_at_us > {keys_over_us}" if table == "keys" else ""
-                after = self._copy(table, ids, new.id, after, only)
+                start, after = after, self._copy(table, ids, new.id, after, only)
                 yield
+                if table == "keys":
+                    yield from self._copy_call_keys(ids, new, start, after or ABOVE_ALL_NAMES, keys_over_us)
         self._register(new, old)
+
+    def _copy_call_keys(self, old: list[int], new: Segment, after: str, last: str, over_us: int) -> Job:
+        """Copy the old keys that long calls still need (``call_keys``), for the sessions after `after` and up to `last`."""
+        if self._keys_released_upto is None:
+            return
+        old_keys = f"FROM keys WHERE segment IN ({_list(old)}) AND stored_at_us <= {over_us}"
+        sessions = f"SELECT session, max(seq) {old_keys} AND session > ? AND session <= ? GROUP BY session"
+        copy = f"INSERT OR IGNORE INTO keys SELECT ?, {_TABLES['keys']} {old_keys} AND session = ? AND seq > ?"
+        for session, last_seq in self._database.execute(sessions, (after, last)).fetchall():
+            if last_seq > (released := self._keys_released_upto(new.partition, session, over_us)):
+                self._database.execute(copy, (new.id, session, released))
+            yield
 
     def sweep(self) -> Job | None:
         """Return a job that deletes orphaned rows, or None if there are none."""

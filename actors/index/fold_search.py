@@ -3,7 +3,8 @@
 1. A fold must cover `RECORDS_MIN` new records, or `OLD_RECORDS_MIN` if they begin in a closed journal segment. So folds add
    little to what a busy session writes, and little remains of a session that has become idle.
 2. Extending a fold rewrites it, so it needs one new record for every `REWRITTEN_BYTES_MAX` of its size.
-3. A session with idempotency keys is folded only up to the last frame whose keys have expired.
+3. A session with idempotency keys is folded only up to the last frame whose keys have expired, and not beyond a call
+   that may still need its key (``call_keys``).
 4. An index entry has only a CRC of its sender's id. If that is ambiguous, the record is read.
 """
 
@@ -38,6 +39,7 @@ class FoldSearch:
     """Serves one FOLDS request.
 
     `keys_upto` returns the last frame whose keys have expired. `is_closed` tells whether a frame is in a closed segment.
+    `released_upto` returns the last seq of a session whose key no call needs.
     """
 
     def __init__(
@@ -45,6 +47,7 @@ class FoldSearch:
         index: PartitionIndex,
         read: ReadRecord,
         keys_upto: Callable[[], int],
+        released_upto: Callable[[str], int],
         is_closed: Callable[[int], bool],
         has_time: Callable[[], bool],
     ) -> None:
@@ -53,6 +56,7 @@ class FoldSearch:
         self._index = index
         self._read = read
         self._keys_upto = keys_upto
+        self._released_upto = released_upto
         self._is_closed = is_closed
         self._has_time = has_time
 
@@ -106,7 +110,10 @@ class FoldSearch:
         """Return the records to fold, followed by the trimmed run that stays, and whether there may be more."""
         after_frame = newest.upto_frame if newest else 0
         first_seq = newest.before if newest else 1
-        last_frame = self._keys_upto() if self._index.has_keys(session) else self._index.upto
+        last_frame = self._index.upto
+        if self._index.has_keys(session):
+            last_frame = self._keys_upto()
+            first_available = min(first_available, self._released_upto(session) + 1)
         records: list[RecordLocation] = []
         count = 0
         for location in self._index.entries_from(session, first_seq):

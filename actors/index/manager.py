@@ -23,16 +23,20 @@ import logging
 import sqlite3
 from collections import Counter
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from time import monotonic
 
 import msgpack
 
+from trilogue.actors.index.call_keys import CallKeys
 from trilogue.actors.index.disk_index import FILE, DiskIndex, DiskIndexDamaged, remove
 from trilogue.actors.index.disk_writer import DiskIndexWriter
+from trilogue.actors.index.entries import RecordLocation
 from trilogue.actors.index.folds import CountedFold
-from trilogue.actors.index.partition import PartitionIndex, ReadFrame
+from trilogue.actors.index.partition import SEQ_END, PartitionIndex, ReadFrame
 from trilogue.actors.index.rows import Job
+from trilogue.actors.protocol.format.handler_sessions import may_be_actor
 from trilogue.actors.protocol.format.watermarks import Watermarks
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.status import IndexStatus
@@ -63,6 +67,8 @@ class IndexManager:
         self._limits = limits
         self._clock = clock or monotonic
         self.indexes: dict[int, PartitionIndex] = {}
+        # Reads a record of a partition. The store's reader sets it.
+        self.read_record: Callable[[int, str, RecordLocation], bytes] | None = None
         self.rebuilds = 0
         self.write_error = ""  # The reason why the on-disk index cannot be written.
         self.begin_with(self._opened())
@@ -78,7 +84,8 @@ class IndexManager:
     def begin_with(self, disk_index: DiskIndex) -> None:
         """Switch to this on-disk index and discard all in-memory state."""
         self.disk_index = disk_index
-        self._segments = DiskIndexWriter(disk_index, self._limits)
+        self._segments = DiskIndexWriter(disk_index, self._limits, self.keys_released_upto)
+        self._call_keys: CallKeys | None = None
         self._writing: PartitionIndex | None = None
         self._flush: Job | None = None
         self._tidying: Job | None = None
@@ -111,11 +118,22 @@ class IndexManager:
             return None
         return self.of(partition)
 
+    def keys_released_upto(self, partition: int, session: str, over_us: int) -> int:
+        """Implement `CallKeys.released_upto` for any partition."""
+        if self.read_record is None or not may_be_actor(session):
+            return SEQ_END
+        if (index := self.known(partition)) is None or index.recent.whole_from > index.upto:
+            return 0
+        if self._call_keys is None or not self._call_keys.is_valid_for(index):
+            self._call_keys = CallKeys(index, partial(self.read_record, partition))
+        return self._call_keys.released_upto(session, over_us)
+
     def drop(self, partition: int) -> None:
         """Delete the partition's index."""
         if self._writing is not None and self._writing.partition == partition:
             self._writing = self._flush = None
         self.indexes.pop(partition, None)
+        self._call_keys = None
         if self.disk_index.newest(partition) is not None:
             self._segments.forget(partition)
             self._tidying = None

@@ -130,7 +130,7 @@ class PartitionIndex:
         """Index the frames up to `upto`, which must be committed."""
         recent = self.recent
         while recent.upto < upto:
-            recent.take(read_frame(recent.upto + 1), self._last_seq, self.trimmed)
+            recent.take(read_frame(recent.upto + 1), self.last_seq, self.trimmed)
 
     def leave(self) -> Recent:
         """Start a flush: move `recent` to `leaving`, start a new `recent`, and return `leaving`."""
@@ -150,15 +150,25 @@ class PartitionIndex:
             found.insert(0, entry)
         return found
 
-    def _last_seq(self, session: str) -> int:
+    def last_seq(self, session: str) -> int:
+        """Return the session's last seq, or 0 if it never had a message."""
         for entry in reversed(self._in_memory(session)):
             return entry.last_seq
         return self._disk_index.last_seq(self._disk_index.segments_with(self.partition, session), session)
 
     # ------------------------------------------------------------------ states
 
-    def states(self, asked: Iterable[SessionStateQuery], senders_max: int, bytes_max: int) -> list[Any]:
-        """Build the STATES response: the sessions' states in request order, at least one and up to about `bytes_max` bytes."""
+    def states(
+        self,
+        asked: Iterable[SessionStateQuery],
+        senders_max: int,
+        bytes_max: int,
+        renew: Callable[[str, list[str], dict[str, list[Any]]], None] | None = None,
+    ) -> list[Any]:
+        """Build the STATES response: the sessions' states in request order, at least one and up to about `bytes_max` bytes.
+
+        `renew` is `CallKeys.renew`.
+        """
         found: list[list[Any]] = []
         size = 0
         for session, senders, keys in asked:
@@ -172,6 +182,8 @@ class PartitionIndex:
             state = self._state(segments, session, senders, keys, senders_max)
             found.append(state)
             _, last_n, _, known_keys, *_ = state
+            if known_keys and renew is not None:
+                renew(session, keys, known_keys)
             size += STATE_ITEM_BYTES + sum(STATE_ITEM_BYTES + 4 * len(sender_id) for sender_id in last_n)
             size += sum(KEY_ITEM_BYTES + 4 * len(key) for key in known_keys)
         return [self.recent.last_stored_at_us, self.upto, found, self.recent.jumps]
@@ -263,7 +275,7 @@ class PartitionIndex:
             if examined == count or (examined and not may_continue(examined)):
                 return [found, above]
             above = name
-            if last_seq := self._last_seq(name):
+            if last_seq := self.last_seq(name):
                 found.append([name, self.first_available(name), last_seq])
         return [found, ""]
 
@@ -651,7 +663,7 @@ class PartitionIndex:
             for location in map(part.place, range(first, len(part))):
                 if location.messages:
                     return location.first_seq
-        return self._last_seq(session) + 1
+        return self.last_seq(session) + 1
 
     def gone(self) -> Callable[[int, list[Any]], bool]:
         """Return a function that takes (frame index, record array) and tells whether all of the record's messages are trimmed.

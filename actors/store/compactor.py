@@ -397,6 +397,12 @@ class Compactor:
             keys_from_us = expiry_cutoff_us(recent.jumps, recent.last_stored_at_us, wall_us(), self._key_honoured_us)
             erased = index.erased_or_deleted if erases else index.erased
             frame = folded(index).removed_from(frame_index, frame) if is_held else frame
-            return compact_frame(frame, lambda item: is_held and is_gone(frame_index, item), keys_from_us, erased)
+            return compact_frame(
+                frame,
+                lambda item: is_held and is_gone(frame_index, item),
+                keys_from_us,
+                erased,
+                lambda session: self._indexes.keys_released_upto(partition, session, keys_from_us),
+            )
 
         return left_of

@@ -38,6 +38,7 @@ from typing import Any, TypeVar
 
 import msgpack
 
+from trilogue.actors.index.call_keys import CallKeys
 from trilogue.actors.index.disk_index import DiskIndexDamaged
 from trilogue.actors.index.entries import RecordLocation, sender_crc
 from trilogue.actors.index.fold_search import FoldSearch
@@ -55,6 +56,7 @@ from trilogue.actors.protocol.format.wire_messages import HistoryRange, MessageT
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.name_filter import NameFilter
 from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
+from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.process import aligned_delay_s
 from trilogue.actors.store.backlog import StoreBacklog
 from trilogue.actors.store.compactor import Compactor
@@ -129,6 +131,7 @@ class StoreReader:
         self._found_bad = found_bad
         self._limits = limits
         self._indexes = indexes
+        indexes.read_record = self._record
         self._warm: set[int] = set()  # Partitions whose next writer would query this store first.
         self._awaited: set[int] = set()  # Partitions whose lagging index has delayed a request.
         self._turn = count(1)
@@ -174,12 +177,8 @@ class StoreReader:
             case MessageType.OUTLINE, [int(partition), int(index), int(crc)]:
                 return lambda: self._outline(partition, index, crc)
             case MessageType.STATES, [int(partition), int(upto), list(asked)]:
-                sessions = list(map(_parse_state_query, asked))
-                senders_max = self._limits.senders_answered_max
-                page_bytes = self._limits.history_bytes_max
-                return lambda: self._ask(
-                    partition, upto, lambda index, _: index.states(_within_time_slice(sessions), senders_max, page_bytes)
-                )
+                states = partial(self._states, list(map(_parse_state_query, asked)), wall_us())
+                return lambda: self._ask(partition, upto, states)
             case MessageType.RUNS, [int(), int(), str(), int(), int()]:
                 return self.reading(message_type, [*arguments, self._limits.history_bytes_max])
             case MessageType.RUNS, [int(partition), int(upto), str(session), int(after), int(limit), int(size)]:
@@ -486,6 +485,13 @@ class StoreReader:
             raise DiskIndexDamaged(f"frame {place.frame_index} does not match the index entry of session {session!r}")
         return record
 
+    def _states(self, asked: list[SessionStateQuery], now_us: int, index: PartitionIndex, read: ReadRecord) -> list[Any]:
+        """Build the STATES response."""
+        limits = self._limits
+        now_us = max(now_us, index.recent.last_stored_at_us)
+        renew = partial(CallKeys(index, read).renew, now_us=now_us, lifetime_us=limits.key_honoured_ms * 1000)
+        return index.states(_within_time_slice(asked), limits.senders_answered_max, limits.history_bytes_max, renew)
+
     def _scan(self, query: PageQuery, last: int, baseline: list[int], index: PartitionIndex, read: ReadRecord) -> list[Any]:
         """Build the SCAN response."""
         partition = index.partition
@@ -522,7 +528,8 @@ class StoreReader:
             deadline = monotonic() + FOLDS_SLICE_S
             if not start:
                 self._backlog.sweep_began(partition, self._journal.bytes_written)
-            found = FoldSearch(index, read, keys_upto, is_closed, lambda: monotonic() < deadline)
+            released_upto = partial(CallKeys(index, read).released_upto, over_us=keys_from_us)
+            found = FoldSearch(index, read, keys_upto, released_upto, is_closed, lambda: monotonic() < deadline)
             folds, following = found.page(start)
             self._backlog.swept(partition, found.sessions, found.records, monotonic(), is_last=following is None)
             return [folds, following]

@@ -31,6 +31,7 @@ from typing import Any, NamedTuple
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import header_of, payload_of_records
 from trilogue.actors.protocol.format.frames import Header
+from trilogue.actors.protocol.format.handler_sessions import may_be_actor
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
 from trilogue.actors.protocol.format.records import (
     NO_PROPERTIES,
@@ -461,7 +462,7 @@ class KeyChecker:
         self._forget(alias.stored_at_us)
         known = self._keyed.get((alias.session, alias.seq))
         if known is None:
-            if alias.stored_at_us < self._unsure_until_us:
+            if alias.stored_at_us < self._unsure_until_us or may_be_actor(alias.session):  # A long call's key lasts longer.
                 return
             why = "has no unexpired key"
         else:

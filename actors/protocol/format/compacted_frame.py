@@ -17,6 +17,7 @@ number and offset), as the journal's control records do. Its payload is the orig
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, Final
 
@@ -150,14 +151,22 @@ def compact_frame(
     is_gone: Callable[[list[Any]], bool],
     keys_from_us: int,
     erased: Callable[[list[Any]], Collection[int]] = lambda _: (),
+    released_upto: Callable[[str], float] = lambda _: math.inf,
 ) -> bytes:
     """Return the frame without trimmed and erased bodies, or the unchanged frame if compaction gains nothing.
 
     The result has no location in a journal yet; `encode_at_location` adds one.
 
     `is_gone(run)` returns whether a run is trimmed. `erased(record)` returns the seqs whose bodies must be removed from a run
-    or an edit. Both receive the record as an array. Idempotency keys stored since `keys_from_us` are kept.
+    or an edit. Both receive the record as an array. Idempotency keys stored since `keys_from_us` are kept, and so are those
+    of a run that ends after the seq `released_upto(session)`.
     """
+
+    def kept_keys(run: list[Any]) -> Sequence[str | None]:
+        if (keys := keys_of(run)) and run[STORED_AT_US] < keys_from_us:
+            return keys if run[FIRST_SEQ] + len(keys) - 1 > released_upto(run[SESSION]) else []
+        return keys
+
     parts: list[bytes | memoryview] = []
     view = memoryview(frame)
     saved = 0
@@ -167,15 +176,16 @@ def compact_frame(
         if item[KIND] in (RUN, KEYED):
             first_seq = item[FIRST_SEQ]
             bodies = item[BODIES]
-            keys = keys_of(item) if item[STORED_AT_US] >= keys_from_us else []
             if (seqs := erased(item)) and (some := [seq - first_seq for seq in seqs if type(bodies[seq - first_seq]) is bytes]):
                 left = [*item]
                 erases = True
+                keys = kept_keys(item)
                 for k in some:
                     bodies[k] = digest_of(bodies[k]).hex() if keys and keys[k] is not None else ""
                     if headers_of(item):
                         left[-1][k] = b""
             if is_gone(item):
+                keys = kept_keys(item)
                 keyed = [[k, key, digest_of(bodies[k])] for k, key in enumerate(keys) if key is not None] if keys else []
                 left = [GONE, *item[SESSION:SENT_AT_US], len(bodies), keyed]
         elif item[KIND] == EDIT and type(Edit._make(item).body) is bytes and erased(item):

@@ -1,4 +1,4 @@
-"""The parts of the handlers' stored data that a SessionActor reads.
+"""The parts of the handlers' stored data that a SessionActor or a store reads.
 
 A SessionActor needs the names of the reserved sessions that hold commits and results. It also extracts call results from the
 messages of those sessions. ``trilogue.client.commits.commits`` defines the rest of the format.
@@ -17,7 +17,7 @@ from typing import Final
 import msgpack
 
 from trilogue.actors.protocol.errors import TerminalError
-from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RESERVED, partition_of
+from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, RESERVED, partition_of
 
 COMMITS: Final = f"{RESERVED}commits/"
 RESULTS: Final = f"{RESERVED}results/"
@@ -31,6 +31,7 @@ CLASS_NAMES: Final = f"{RESERVED}class-names"
 """Each partition has a session of this name (`name_in_partition`). Its newest message lists the system's actor classes."""
 PLAIN_NAME_BYTES_MAX: Final = 160
 CURSOR_FIELD: Final = 0
+TIMERS_FIELD: Final = 2
 RESULTS_FIELD: Final = 11
 """The index of the results in a commit's array of fields. Index 0 holds the cursor, which is the last handled seq."""
 ARCHIVE_FIELD: Final = 12
@@ -122,6 +123,31 @@ def archive_identity_in(body: bytes) -> int:
     except (ValueError, TypeError, LookupError, msgpack.UnpackException):
         return 0
     return identity if type(identity) is int else 0
+
+
+def has_timers(body: bytes) -> bool:
+    """Return whether a commit has timers."""
+    try:
+        return bool(msgpack.unpackb(body, strict_map_key=False, use_list=False)[TIMERS_FIELD])
+    except (ValueError, TypeError, LookupError, msgpack.UnpackException):
+        return False
+
+
+def may_be_actor(session: str) -> bool:
+    """Return whether the name has the form of an actor's session."""
+    return "/" in session and not session.startswith(HIDDEN)
+
+
+def is_call_body(body: bytes) -> bool:
+    """Return whether a body has the fields of a call, which ``trilogue.client.calls.call_messages`` defines."""
+    try:
+        items = msgpack.unpackb(body)
+    except (ValueError, TypeError, msgpack.UnpackException):
+        return False
+    match items:
+        case [int(), str(), dict(), bool(), _, *_]:
+            return True
+    return False
 
 
 def class_names_in(body: bytes) -> frozenset[str]:

@@ -106,7 +106,7 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     Source,
     SubmittedEvent,
 )
-from trilogue.actors.protocol.sequencing.session_cache import InMemory, SessionState, SessionStates
+from trilogue.actors.protocol.sequencing.session_cache import InMemory, SessionState, SessionStates, with_expired_keys_unused
 from trilogue.actors.protocol.timing.log_clock import Times, ago
 
 RECORD_OVERHEAD_BYTES = 640
@@ -334,12 +334,14 @@ class Sequencer:
         unknown = state is None or sender_id not in state.last_n or session in states.awaited
         owned = own_keys(run)
         wanted = [*keys, *owned] if owned else keys
+        over_us = ago(self._jumps, now_us, self._key_honoured_us)
+        if owned and state is not None and state.keys and session not in states.awaited:
+            states.doubt_keys(state, wanted, self._committed_records, self._committed, over_us)
         if state is None or unknown or states.lacks(state, wanted):
             state = self._unknown(source, run, len(bodies), refusals, wanted)
             if state is None:
                 return [*states.ask(), *([RefusedEffect(source, refusals)] if refusals else [])]
         effects: list[Effect] = []
-        over_us = ago(self._jumps, now_us, self._key_honoured_us)
         if owned:
             keys = keys_to_use(run, owned, state.keys or {}, over_us, state.properties.after, may_own=self._may_own_keys())
         last_n = state.last_n[sender_id]
@@ -565,7 +567,10 @@ class Sequencer:
                     continue
                 effects.append(RefusedEffect(source, [*map(_unavailable, items)]))
             return [*effects, *states.ask()]
-        parked, ready = states.told(event.asked, event.told)
+        over_us = ago(self._jumps, max(event.now_us, self._last_stored_at_us), self._key_honoured_us)
+        answers = zip(event.asked, event.told, strict=True)
+        told = [with_expired_keys_unused(asked, one, over_us) if one.keys else one for asked, one in answers]
+        parked, ready = states.told(event.asked, told)
         for source, kind, items in _group_parked(parked):
             if kind is Mutation:
                 effects += [effect for mutation in items for effect in self.mutate(source, mutation, event.now_us)]

@@ -12,7 +12,7 @@ A session is *hot* while its state is cached, and *cold* otherwise. Rules:
 4. While a session is being looked up, its submissions wait in order.
 5. A cached state is newer than a lookup's result. For a cached session, the result supplies only the missing senders and keys.
 6. Idempotency keys follow the same rules as senders, with `keys_whole` in place of `whole`. Evicting an expired key changes
-   neither `keys_whole` nor `covers_upto`.
+   neither `keys_whole` nor `covers_upto`, unless it may be a call's key, which a store can renew.
 7. At most `states_names_max` names (of sessions, senders and keys) are being looked up at any time. Further names wait, and are
    then requested together.
 """
@@ -25,6 +25,7 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Any, NamedTuple
 
+from trilogue.actors.protocol.format.handler_sessions import may_be_actor
 from trilogue.actors.protocol.format.idempotency_keys import NO_MESSAGE, KnownKey
 from trilogue.actors.protocol.format.records import NO_PROPERTIES
 from trilogue.actors.protocol.invariants import require
@@ -121,6 +122,12 @@ class _Awaited:
         self.parked: list[tuple[Source, Any]] = []  # submissions that wait for the lookup
         self.waiters: list[_Waiter] = []
         self.size_bytes = 0
+
+
+def with_expired_keys_unused(asked: SessionStateQuery, told: StoredSessionState, over_us: int) -> StoredSessionState:
+    """Mark the requested keys that a store has not renewed as unused, so that `doubt_keys` does not request them again."""
+    expired = [key for key in asked.keys if key in told.keys and told.keys[key].stored_at_us <= over_us]
+    return told._replace(keys=told.keys | dict.fromkeys(expired, NO_MESSAGE)) if expired and "/" in asked.session else told
 
 
 class SessionStates:
@@ -316,6 +323,23 @@ class SessionStates:
         if len(state.keys) > self._limits.session_keys_hot_max:
             self.full_of_keys.add(session)
 
+    def doubt_keys(
+        self, state: SessionState, keys: Iterable[str | None], committed_records: int, committed_upto: int, over_us: int
+    ) -> None:
+        """If any of these keys of calls seems expired, evict all such keys of the session, so that they are looked up."""
+        known = state.keys or {}
+
+        def is_doubtful(one: KnownKey) -> bool:
+            return one.seq > state.properties.after and one.stored_at_us <= over_us and one.record <= committed_records
+
+        for key in keys:
+            if key is not None and key in known and is_doubtful(known[key]):
+                state.keys = {name: one for name, one in known.items() if not is_doubtful(one)}
+                self._keys -= len(known) - len(state.keys)
+                state.keys_whole = False
+                self.covers_upto = max(committed_upto, self.covers_upto)
+                return
+
     def drop_keys(self, committed_records: int, committed_upto: int, over_us: int) -> None:
         """For each session with too many cached keys, evict the oldest half, except keys of uncommitted records. Skip sessions
         that are being looked up, because the lookup result will be merged with their cached keys."""
@@ -332,7 +356,7 @@ class SessionStates:
             for key in [*islice(evictable, max(0, len(known) - (most + 1) // 2))]:
                 one = known.pop(key)
                 self._keys -= 1
-                if one.seq and one.stored_at_us > over_us:
+                if one.seq and (one.stored_at_us > over_us or may_be_actor(session)):
                     state.keys_whole = False
                     self.covers_upto = max(committed_upto, self.covers_upto)
             if len(known) <= most:

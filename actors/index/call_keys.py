@@ -1,0 +1,179 @@
+"""Keeps the idempotency keys of long calls valid. A store derives this from the actors' commits, so nothing is logged. Rules:
+
+1. A call has ended once the cursor of its actor's commit has reached its seq.
+2. A call is *long* if it is unfinished after half of a key's lifetime. Its key's lifetime then starts when the call ends. So a
+   key neither expires during its call nor just after it, and the keys of other calls expire like those of messages.
+3. If the commit that ended a call has been trimmed, the time of that end is unknown, and the call does not count as long.
+4. Index merges, compaction and folding keep an old key until its call has been over for a key's lifetime. They also keep it if
+   the commits cannot be read.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable
+from functools import cached_property
+from typing import Any, Final, NamedTuple
+
+from trilogue.actors.index.partition import SEQ_END, PartitionIndex, ReadRecord
+from trilogue.actors.protocol.errors import Corrupt, Unavailable
+from trilogue.actors.protocol.format.handler_sessions import (
+    CLASS_NAMES,
+    COMMITS,
+    archive_identity_in,
+    class_names_in,
+    has_timers,
+    is_call_body,
+    may_be_actor,
+    plain_name,
+    results_in_commit,
+)
+from trilogue.actors.protocol.format.idempotency_keys import KnownKey
+from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES
+
+CACHED_SESSIONS_MAX: Final = 4_096
+
+
+class _StoredBody(NamedTuple):
+    """A message. Its fields are empty if it is gone."""
+
+    body: bytes = b""
+    stored_at_us: int = 0
+
+    @property
+    def cursor(self) -> int:
+        cursor, *_ = results_in_commit(self.body)
+        return cursor
+
+
+class _AvailableMessages:
+    """The messages that a session still has, as a sequence that is read on demand."""
+
+    def __init__(self, index: PartitionIndex, read: ReadRecord, session: str) -> None:
+        self._index = index
+        self._read = read
+        self._session = session
+        self.seqs = range(index.first_available(session), index.last_seq(session) + 1)
+
+    def __len__(self) -> int:
+        return len(self.seqs)
+
+    def __getitem__(self, at: int) -> _StoredBody:
+        seq = self.seqs[at]
+        runs = self._index.runs(self._session, seq - 1, 1, 1, self._read)
+        if isinstance(runs, int) or not runs:
+            return _StoredBody()
+        return _StoredBody(runs[0].bodies[seq - runs[0].first_seq], runs[0].stored_at_us)
+
+    @cached_property
+    def newest(self) -> _StoredBody:
+        return self[-1] if self.seqs else _StoredBody()
+
+
+class CallKeys:
+    """Applies the rules to one partition. An instance has caches, so it is valid only until the index changes."""
+
+    def __init__(self, index: PartitionIndex, read: ReadRecord) -> None:
+        self._index = index
+        self._read = read
+        self._upto = index.upto
+        self._released: dict[tuple[str, int], int] = {}  # Compaction asks for each record.
+
+    def is_valid_for(self, index: PartitionIndex) -> bool:
+        """Return whether this instance was made for the index in its present state."""
+        return index is self._index and index.upto == self._upto
+
+    def renew(self, session: str, asked: Iterable[str], found: dict[str, list[Any]], now_us: int, lifetime_us: int) -> None:
+        """In `found`, the keys of a STATES response, replace the time of each requested key with the start of its lifetime."""
+        long_us = lifetime_us // 2
+        known = {key: KnownKey(*found[key]) for key in asked if key in found}
+        old = {key: one for key, one in known.items() if one.stored_at_us + long_us < now_us}
+        if not old or not self._is_actor(session):
+            return
+        commits = self._commits(session)
+        for key, one in old.items():
+            ended_us = _ended_us(commits, one.seq) if commits and one.seq <= commits.newest.cursor else now_us
+            if ended_us > one.stored_at_us + long_us:
+                found[key] = [one.seq, ended_us, one.digest]
+
+    def released_upto(self, session: str, over_us: int) -> int:
+        """Return the seq up to which the session's keys may be dropped, if they were stored before `over_us` (rule 4)."""
+        if (session, over_us) not in self._released:
+            if len(self._released) >= CACHED_SESSIONS_MAX:
+                self._released.clear()
+            self._released[session, over_us] = self._find_released(session, over_us)
+        return self._released[session, over_us]
+
+    def _find_released(self, session: str, over_us: int) -> int:
+        try:
+            if not self._is_actor(session):
+                return SEQ_END
+            commits = self._commits(session)
+            cursor = _cursor_at(commits, over_us) if commits else 0
+        except (Corrupt, Unavailable):
+            cursor = 0
+        return max(cursor, self._index.deleted_upto(session))
+
+    def _is_actor(self, session: str) -> bool:
+        if not may_be_actor(session):
+            return False
+        if session.partition("/")[0] in self._classes:
+            return True
+        # A call may wait for the first deploy of its class.
+        return is_call_body(_AvailableMessages(self._index, self._read, session).newest.body)
+
+    def _commits(self, session: str) -> _AvailableMessages | None:
+        """Return the actor's commits. Handlers of other groups may read its session too, but they store no results."""
+        found = [one for prefix in self._group_prefixes if (one := self._internal(prefix + plain_name(session)))]
+        if with_results := [one for one in found if archive_identity_in(one.newest.body)]:
+            return max(with_results, key=lambda one: one.newest.stored_at_us)
+        return min(found, key=lambda one: one.newest.cursor, default=None)
+
+    def _internal(self, name: str) -> _AvailableMessages | None:
+        """Return the messages of the session `name~K`."""
+        for session, _ in self._index.names_between(f"{name}~0", f"{name}~:"):  # The colon follows the digits.
+            if session.rpartition("~")[0] == name:
+                return _AvailableMessages(self._index, self._read, session)
+        return None
+
+    @cached_property
+    def _classes(self) -> frozenset[str]:
+        lists = self._internal(CLASS_NAMES)
+        return class_names_in(lists.newest.body) if lists else frozenset()
+
+    @cached_property
+    def _group_prefixes(self) -> list[str]:
+        """The common start of the names of each group's commits."""
+        prefixes: list[str] = []
+        start = COMMITS
+        while following := next(self._index.names_between(start, COMMITS + ABOVE_ALL_NAMES), None):
+            name, _ = following
+            group, slash, _ = name.removeprefix(COMMITS).partition("/")
+            prefixes.append(COMMITS + group + slash)
+            start = prefixes[-1] + ABOVE_ALL_NAMES
+        return prefixes
+
+
+def _ended_us(commits: _AvailableMessages, seq: int) -> int:
+    """Return when a finished call has ended, or 0 if that is unknown (rule 3)."""
+    at = bisect_left(commits, seq, hi=len(commits) - 1, key=lambda commit: commit.cursor)
+    return commits[at].stored_at_us if at or seq > _trimmed_cursor(commits) else 0
+
+
+def _cursor_at(commits: _AvailableMessages, time_us: int) -> int:
+    """Return the last seq whose call has ended by that time, or at an unknown time."""
+    if commits.newest.stored_at_us <= time_us:
+        return commits.newest.cursor
+    count = bisect_right(commits, time_us, key=lambda commit: commit.stored_at_us)
+    return commits[count - 1].cursor if count else _trimmed_cursor(commits)
+
+
+def _trimmed_cursor(commits: _AvailableMessages) -> int:
+    """Estimate the cursor before the oldest available commit.
+
+    That commit is taken to have ended a call, unless the actor has timers, whose commits would renew the key for ever.
+    """
+    if commits.seqs.start == 1:
+        return 0
+    oldest = commits[0]
+    return oldest.cursor if has_timers(oldest.body) else oldest.cursor - 1

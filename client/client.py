@@ -532,7 +532,11 @@ class Client:
         self._owner.check_open()
         if sender is None and self._sender is None:
             sender = rights.name if (rights := self._outbox.rights()) is not None else "operator"
-        return await parts_of(self).batches.delete(session, self._outbox.name(sender), expected_seq)
+        parts = parts_of(self)
+        try:
+            return await parts.batches.delete(session, self._outbox.name(sender), expected_seq)
+        finally:
+            parts.caller.originals.drop_session(session)
 
     async def forget(self, session: str) -> int:
         """Permanently delete the session's messages, and its states, timers, results and old commits in every handler group.
@@ -545,7 +549,11 @@ class Client:
 
         After `Unavailable` or a crash, the session may be partly forgotten and paused. Repeat the call to finish.
         """
-        return await forget(parts_of(self), session)
+        parts = parts_of(self)
+        try:
+            return await forget(parts, session)
+        finally:
+            parts.caller.originals.drop_session(session)
 
     async def edits(self, session: str, after: int = 0) -> list[Edit]:
         """Return the session's current edits after revision `after`, in order, for readers that cache messages.

@@ -6,7 +6,9 @@
 3. On a new connection, the client lists the acked calls that it still waits for (AWAIT). It also lists each call once when that
    has waited for `REMIND_S`. It repeats the whole list only if the SessionActor has dropped a wait, or is too old to say so.
 4. A timeout or a cancellation only ends the wait. The call is still stored and run.
-5. Until such a call is acked, a repeat with its key and body takes over its message, so that repeats add no load.
+5. A repeat with the same key and body joins its original, so that repeats add no load (``originals``).
+6. After very many calls with keys have timed out together, the next such timeouts are postponed. Otherwise the repeats could
+   occupy the event loop until they time out again, and leave it no time to send the calls and read their results.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import unpack_call
 from trilogue.client.calls.events import EventSource
 from trilogue.client.calls.interface import MethodInterface
+from trilogue.client.calls.originals import CallIdentity, OriginalCall, Originals
 from trilogue.client.calls.pending_schedules import PendingSchedule
 from trilogue.client.calls.repeats import original_body
 from trilogue.client.connection.links import Links, PartitionLink
@@ -41,6 +44,10 @@ DEFAULT_SENDER: Final = "caller"
 REMIND_S: Final = 5.0
 SWEEP_GAP_S: Final = 0.02
 """The minimum interval between two scans for calls that have timed out."""
+BURST_TIMEOUTS_MIN: Final = 256
+BURST_PAUSE_FACTOR: Final = 3
+BURST_PAUSE_S_MAX: Final = 5.0
+"""Rule 6 postpones timeouts by `BURST_PAUSE_FACTOR` times as long as the last burst has taken, up to this duration."""
 AWAIT_CALLS_MAX: Final = 2_000
 """The maximum number of calls in one AWAIT message."""
 QUERY_MS_MAX: Final = 86_400_000
@@ -76,6 +83,7 @@ class _Wait:
         "future",
         "group",
         "is_listed",
+        "original",
         "queue",
         "round",
         "seq",
@@ -95,6 +103,7 @@ class _Wait:
         self.seq = 0
         self.is_listed = False  # True once a reminder has listed the call (rule 3).
         self.queue: SenderQueue | None = None  # Set if this client has sent the call.
+        self.original: OriginalCall | None = None  # Set if the call has a key.
         self.round = 0  # Identifies the group of calls in which the `Pacer` counts this call's result as outstanding.
 
     def done(self) -> bool:
@@ -125,6 +134,7 @@ class Caller:
     def __init__(self, links: Links, outbox: Outbox, sender: str | None) -> None:
         self.loop = asyncio.get_running_loop()
         self.acts_for_members = False  # If true, all calls count as restricted, although this client's token is not.
+        self.originals = Originals(self._join_acked)
         self._links = links
         self._outbox = outbox
         self._sender = sender
@@ -137,6 +147,8 @@ class Caller:
         self._timer = Timer(self._sweep)
         self._sweep_at_s = math.inf
         self._reminded_s = 0.0
+        self._postponed_until_s = -math.inf  # See rule 6.
+        self._relisted_s = -math.inf  # When the awaited calls were last listed again, which omits those without a caller.
 
     async def call(
         self,
@@ -152,10 +164,10 @@ class Caller:
         if tracer.spans is not None:
             return cast(bytes, await self._run_traced(group, session, body, key, timeout_s, sender, method, True))
         try:
-            outcome: bytes = await self._wait(self._enqueue(group, session, body, key, timeout_s, sender, True))
+            outcome: bytes = await self._wait(self._enqueue(group, session, body, key, timeout_s, sender, True, method))
         except ConflictingKey as conflict:
             body = await self._original(conflict, group, session, body, timeout_s, method)
-            outcome = await self._run(group, session, body, key, timeout_s, sender, True)
+            outcome = await self._run(group, session, body, key, timeout_s, sender, True, method)
         return outcome
 
     def begin(self, group: str, session: str, body: bytes, timeout_s: float | None) -> Awaitable[bytes]:
@@ -176,10 +188,10 @@ class Caller:
         if tracer.spans is not None:
             return cast(Ack, await self._run_traced(group, session, body, key, timeout_s, sender, method, False))
         try:
-            ack: Ack = await self._run(group, session, body, key, timeout_s, sender, False)
+            ack: Ack = await self._run(group, session, body, key, timeout_s, sender, False, method)
         except ConflictingKey as conflict:
             body = await self._original(conflict, group, session, body, timeout_s, method)
-            ack = await self._run(group, session, body, key, timeout_s, sender, False)
+            ack = await self._run(group, session, body, key, timeout_s, sender, False, method)
         return ack
 
     async def outcome(self, group: str, session: str, seq: int, timeout_s: float | None, method: str = "") -> bytes:
@@ -199,9 +211,7 @@ class Caller:
         self._links.notify(self)
         self._check_version(session)
         self.expect(wait := _Wait(self, group, session, timeout_s, True), seq)
-        if not self._unannounced:
-            self.loop.call_soon(self._announce)
-        self._unannounced.setdefault(link, []).append((session, group, seq))
+        self._request(link, wait)
         outcome: bytes = await self._wait(wait)
         return outcome
 
@@ -281,6 +291,7 @@ class Caller:
     def close(self, error: TrilogueError) -> None:
         """Fail the waits for acked calls. The outbox fails the waits for calls that are not yet acked."""
         self._timer.stop()
+        self.originals.close()
         for wait in self._waits:
             if wait.seq and not wait.done():
                 wait.set_exception(type(error)(f"call {wait.seq} to {wait.session!r} is stored and may still run, but {error}"))
@@ -296,12 +307,16 @@ class Caller:
     def divided(self) -> None:
         """Open the new links of the awaited calls, which `opened` then declares there."""
         self._outdated.clear()
+        self._relisted_s = self.loop.time()
         for session, _ in self._expected:
             self._links.link_of(session)
 
     def returned(self, results: list[Any]) -> None:
         """Pass the outcomes to their callers."""
         for session, seq, outcome in results:
+            if self.originals.kept:
+                is_taken = any(not wait.done() for wait in self._expected.get((session, seq), ()))
+                self.originals.returned(session, seq, None if is_taken else outcome)
             for wait in self._expected.pop((session, seq), ()):
                 if wait.future.done():
                     continue
@@ -349,7 +364,7 @@ class Caller:
         span, content = spans.begin_call(session, body, bytes_max)
 
         async def attempt(content: Content) -> Any:
-            wait = self._enqueue(group, session, content, key, timeout_s, sender, waits)
+            wait = self._enqueue(group, session, content, key, timeout_s, sender, waits, method)
             try:
                 return await self._wait(wait)
             finally:
@@ -366,7 +381,15 @@ class Caller:
         return spans.until(span, run())
 
     def _enqueue(
-        self, group: str, session: str, body: Content, key: str | None, timeout_s: float | None, sender: str | None, waits: bool
+        self,
+        group: str,
+        session: str,
+        body: Content,
+        key: str | None,
+        timeout_s: float | None,
+        sender: str | None,
+        waits: bool,
+        method: MethodInterface | None = None,
     ) -> _Wait:
         rights = self._outbox.rights()
         if waits:
@@ -385,23 +408,46 @@ class Caller:
                 HeadedBody(body.body, marked(body.headers)) if isinstance(body, HeadedBody) else HeadedBody(body, marked(b""))
             )
         wait = _Wait(self, group, session, timeout_s, waits)
-        if key is not None and waits and self._takes_over(wait, sender, key, body):
+        if key is None:
+            wait.queue = self._outbox.enqueue(session, body, sender, wait, time_ns() // 1000, None, True)
             return wait
-        wait.queue = self._outbox.enqueue(session, body, sender, wait, time_ns() // 1000, key, True)
+        identity = CallIdentity(group, session, sender, key, body.body if isinstance(body, HeadedBody) else body)
+        original = self.originals.find(identity)
+        has_joined = original is not None
+        if original is None:
+            # JSON comes from other programs, which may get the result elsewhere and then expect the key to be free.
+            original = OriginalCall(self.originals, identity, keeps_outcome=method is not None)
+            original.queue = self._outbox.enqueue(session, body, sender, original, time_ns() // 1000, key, True)
+            original.requested_s = wait.began_s if waits else -math.inf
+            self.originals.calls[identity] = original
+        wait.original = original
+        wait.queue = original.queue
+        if original.ack is None:
+            original.waits[wait] = has_joined
+        else:
+            self._join_acked(original, wait)
         return wait
 
-    def _takes_over(self, wait: _Wait, sender: str | None, key: str, body: Content) -> bool:
-        """Apply rule 5, and return whether there was such a call."""
-        queue = self._outbox.find_queue(wait.session, sender)
-        if queue is None or queue.first_n + queue.shift >= queue.abandoned_below:
-            return False
-        for at in queue.positions_of(key, body):
-            former = queue.futures[at]
-            if isinstance(former, _Wait) and former.wants_outcome and former.group == wait.group and former.done():
-                queue.futures[at] = wait
-                wait.queue = queue
-                return True
-        return False
+    def _join_acked(self, original: OriginalCall, wait: _Wait) -> None:
+        """Respond to a repeat, or let it wait for its original's result."""
+        ack = original.ack
+        assert ack is not None
+        if not wait.wants_outcome or original.outcome:
+            self.originals.drop(ack.session, ack.seq)
+            wait.seq = ack.seq
+            wait.future.set_result(original.outcome if wait.wants_outcome else ack._replace(duplicate=True))
+            return
+        wait.set_result(ack)
+        # No reminder of rule 3 covers a call whose callers each wait only briefly.
+        if original.requested_s <= max(self._relisted_s, wait.began_s - REMIND_S):
+            original.requested_s = self.loop.time()
+            self._request(self._links.link_of(wait.session), wait)
+
+    def _request(self, link: PartitionLink, wait: _Wait) -> None:
+        """Add an acked call to the next AWAIT."""
+        if not self._unannounced:
+            self.loop.call_soon(self._announce)
+        self._unannounced.setdefault(link, []).append((wait.session, wait.group, wait.seq))
 
     async def _wait(self, wait: _Wait) -> Any:
         self._waits[wait] = None
@@ -411,10 +457,12 @@ class Caller:
         try:
             return await wait.future
         except BaseException:
-            if not wait.seq and wait.queue is not None:
-                wait.queue.abandoned_below = wait.queue.next_n + wait.queue.shift
+            if wait.original is not None:
+                wait.original.waits.pop(wait, None)
             if wait in (others := self._expected.get((wait.session, wait.seq), [])):
                 others.remove(wait)
+                if wait.original is not None:
+                    self.originals.keep(wait.original)
                 if not others:
                     del self._expected[wait.session, wait.seq]
             raise
@@ -426,17 +474,29 @@ class Caller:
         now_s = self.loop.time() + 0.001  # uvloop's timers have a resolution of 1 ms
         if now_s - self._reminded_s >= REMIND_S:
             self._reminded_s = now_s
+            self.originals.shrink()
             self._remind(self._links.notify(self), now_s - REMIND_S)
         next_s = self._reminded_s + REMIND_S if self._waits else math.inf
+        keyed_timeouts = 0
         for wait in self._waits:
-            if (due_s := wait.began_s + wait.timeout_s) > now_s:
+            due_s = wait.began_s + wait.timeout_s
+            if wait.original is not None and due_s < self._postponed_until_s:
+                due_s = self._postponed_until_s
+            if due_s > now_s:
                 if due_s < next_s:
                     next_s = due_s
             elif not wait.done():
                 wait.set_exception(self._timeout(wait))
+                keyed_timeouts += wait.original is not None
+        if keyed_timeouts >= BURST_TIMEOUTS_MIN:
+            self.loop.call_soon(self._postpone_timeouts, now_s)  # It runs after the callers have made their repeats.
         self._sweep_at_s = max(next_s, now_s + max(SWEEP_GAP_S, SCAN_GAP_S_EACH * len(self._waits)))
         if self._waits:
             self._timer.at(self._sweep_at_s)
+
+    def _postpone_timeouts(self, burst_began_s: float) -> None:
+        now_s = self.loop.time()
+        self._postponed_until_s = now_s + min(BURST_PAUSE_FACTOR * (now_s - burst_began_s), BURST_PAUSE_S_MAX)
 
     def _timeout(self, wait: _Wait) -> CallTimeout:
         if wait.seq:
@@ -450,6 +510,8 @@ class Caller:
     def _remind(self, links: list[PartitionLink], began_before_s: float) -> None:
         calls = {link.log: list[Any]() for link in links}
         unsure = {link.log for link in links if _may_have_dropped_waits(link)}
+        if unsure:
+            self._relisted_s = self.loop.time()
         for (session, seq), waits in self._expected.items():
             is_due = not waits[-1].is_listed and waits[0].began_s <= began_before_s
             if is_due or unsure:

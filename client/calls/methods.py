@@ -14,7 +14,7 @@ from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.events import CallEvents, SyncCallEvents
 from trilogue.client.calls.interface import MethodInterface
-from trilogue.client.calls.pending_schedules import ScheduledCall
+from trilogue.client.calls.pending_schedules import ScheduledCall, listed_arguments
 from trilogue.client.calls.schedules import Duration, check_schedule_name, new_schedule
 from trilogue.client.calls.unfinished import ClientExpression, Expression, Scheduler
 from trilogue.client.connection.queries import SEQ_MAX, check_count
@@ -69,9 +69,9 @@ class ActorMethod(Generic[P, R]):
         """Return this method with other options: ``await account.deposit.options(key="payment-7")(amount)``.
 
         Args:
-            key: An idempotency key. If any process calls this actor with the same key within 24 hours, that call does not run,
-                and gets the first call's result. It raises `ConflictingKey` if its method or arguments differ. The
-                key of a token with rights applies only to calls under the same sender name.
+            key: An idempotency key. If any process calls this actor with the same key within 24 hours, or while the first call
+                is unfinished, that call does not run, and gets the first call's result. It raises `ConflictingKey` if its
+                method or arguments differ. The key of a token with rights applies only to calls under the same sender name.
             timeout_s: How long to wait, or None for no limit. The default is 60 s.
         """
         self._use()
@@ -155,7 +155,7 @@ class ActorMethod(Generic[P, R]):
         """
         self._use()
         found = await self._caller().stored.schedules(self._group, self._session, self._method.name, self._timeout_s)
-        return [one.public(self._method.decode(one.call.arguments, one.call.is_json)) for one in found]
+        return [one.public(listed_arguments(self._method, one.call)) for one in found]
 
     def __repr__(self) -> str:
         return f"<method {self._method.name} of actor {self._session!r}>"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -9,6 +11,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
 from trilogue.client.calls.call_messages import SCHEDULE, CallMessage, unpack_call
+from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.parties import OWN, party_of_timer
 from trilogue.client.calls.schedules import Schedule, schedule_of
 
@@ -28,7 +31,7 @@ class ScheduledCall:
     timezone: str
     """The time zone of `cron`."""
     arguments: dict[str, Any]
-    """The call's arguments, by parameter."""
+    """The call's arguments, by parameter. Those that no longer fit the method have their stored names and values."""
 
 
 class PendingSchedule(NamedTuple):
@@ -56,6 +59,24 @@ class PendingSchedule(NamedTuple):
             timezone=repeats.timezone if repeats else "UTC",
             arguments=arguments,
         )
+
+
+def listed_arguments(method: MethodInterface, call: CallMessage) -> dict[str, Any]:
+    """Decode a schedule's arguments, even if they were stored for another version of the method."""
+    with contextlib.suppress(Exception):  # A validator may raise anything.
+        return method.decode(call.arguments, call.is_json)
+    return {name: _stale_argument(method, name, encoded) for name, encoded in call.arguments.items()}
+
+
+def _stale_argument(method: MethodInterface, name: str, encoded: bytes | str) -> Any:
+    """Return the value with its declared type, or else as it was stored, or else still encoded."""
+    from trilogue.client.values.codec import ValueCodec  # It loads pydantic, which is slow.
+
+    with contextlib.suppress(Exception):
+        return method.values[name].load_accepted(encoded)
+    with contextlib.suppress(Exception):
+        return json.loads(encoded) if isinstance(encoded, str) else ValueCodec().load(encoded)
+    return encoded
 
 
 def method_of(timer: str) -> str:

@@ -75,10 +75,6 @@ class Outbox:
 
     # ------------------------------------------------------------------ enqueueing
 
-    def find_queue(self, session: str, sender: str | None) -> SenderQueue | None:
-        """Return the sender queue that `enqueue` has used for these names, if it is still known."""
-        return self._named.get((session, sender))
-
     def enqueue(
         self,
         session: str,

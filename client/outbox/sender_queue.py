@@ -20,7 +20,6 @@ from trilogue.client.outbox.submit_pacing import Pacer
 
 MESSAGE_OVERHEAD_BYTES = 16
 RUN_OVERHEAD_BYTES = 48
-SEARCHED_MESSAGES_MAX = 256
 
 GIVEN_UP_BEFORE = GivenUp("a previous process gave up this message and already reported it", False)
 """The entry in `refusals` for a number that the outbox file records as given up."""
@@ -99,7 +98,6 @@ class SenderQueue:
     """
 
     __slots__ = (
-        "abandoned_below",
         "back_to",
         "batches",
         "bodies",
@@ -163,7 +161,6 @@ class SenderQueue:
         self.back_to = 0  # The message number that resending last restarted from, or 0 after progress.
         self.tried_at = 0.0
         self.tries = 0
-        self.abandoned_below = 0  # No unacked call has lost its caller from this `n + shift` on.
         self.conflicted = False
         self.stopped: TrilogueError | None = None
         self.refusals: dict[int, TrilogueError] = {}  # Given-up numbers, with the errors for their waiters.
@@ -189,13 +186,6 @@ class SenderQueue:
     def next_n(self) -> int:
         """The number that the next enqueued message gets."""
         return self.first_n + len(self.bodies)
-
-    def positions_of(self, key: str, content: Content) -> list[int]:
-        """Return the indexes of the recent messages with this key and body. There are none while any message is refused."""
-        if self.refusals or self.early or self.conflicted or self.stopped is not None:
-            return []
-        first, recent = self.first_n + self.shift, range(len(self.bodies))[-SEARCHED_MESSAGES_MAX:]
-        return [at for at in recent if self.keys.get(first + at) == key and _body_of(self.bodies[at]) == _body_of(content)]
 
     def submittable_upto(self) -> int:
         """Return the index below which messages may be submitted now. A run ends before a given-up number."""
@@ -334,7 +324,3 @@ class SenderQueue:
                 break
             del self.flushes[0]
             flush.passed()
-
-
-def _body_of(content: Content) -> bytes:
-    return content if isinstance(content, bytes) else content.body

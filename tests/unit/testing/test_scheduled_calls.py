@@ -88,3 +88,21 @@ def test_repeating_an_idempotency_key_returns_the_original_result_for_a_day(syst
     assert note.options(key="k0")("x") == 1
     system.advance(minutes=2)
     assert note.options(key="k0")("x") == 41
+
+
+def test_schedules_are_listed_although_their_arguments_no_longer_fit(system):
+    @App("diary").actor(name="Diary")
+    @dataclass
+    class Changed:
+        def note(self, words: str) -> None: ...
+
+        def remind(self, seconds: list[str]) -> None: ...
+
+        def fail(self, why: str) -> None: ...
+
+    old, new = system.client.actor(Diary, "ann"), system.client.actor(Changed, "ann")
+    old.note.schedule(after=60)("x")
+    old.remind.schedule(after=60)(1.5)
+    old.fail.schedule(after=60)()
+    listed = [one.arguments for method in (new.note, new.remind, new.fail) for one in method.schedules()]
+    assert listed == [{"text": "x"}, {"seconds": 1.5}, {}]

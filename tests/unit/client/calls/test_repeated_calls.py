@@ -6,7 +6,8 @@ from dataclasses import dataclass
 import pytest
 
 from in_process_system import in_system
-from trilogue.client import ConflictingKey
+from trilogue.client import CallTimeout, ConflictingKey
+from trilogue.client.calls import originals
 from trilogue.cluster import App
 
 app = App("repeats")
@@ -47,3 +48,69 @@ async def test_a_repeat_of_an_unacked_call_with_other_arguments_conflicts(system
         with pytest.raises(ConflictingKey):
             await add(2)
         assert await add(1) == 1
+
+
+@pytest.mark.parametrize("form", ["send", "start"])
+@in_system
+async def test_repeated_sends_and_starts_share_one_message(system, form):
+    store = getattr(system.client.actor(Counter, "a").add.options(key="x"), form)
+    for _ in range(20):
+        abandon(store(1))
+    assert system.client.state.waiting == 1
+    assert [one.seq for one in await asyncio.gather(store(1), store(1))] == [1, 1]
+    assert await messages_sent(system) == 1
+
+
+@in_system
+async def test_only_the_send_that_has_joined_is_a_duplicate(system):
+    add = system.client.actor(Counter, "a").add.options(key="x")
+    assert [ack.duplicate for ack in await asyncio.gather(add.send(1), add.send(1))] == [False, True]
+
+
+@in_system
+async def test_a_call_that_joins_an_acked_start_gets_the_result(system):
+    add = system.client.actor(Counter, "a").add.options(key="x")
+    abandon(add.start(1))
+    async with system.working(app):
+        await app.state(system.client, "Counter/a", after=1)
+        assert await add(1) == 1
+
+
+async def messages_sent(system):
+    """Return how many messages the client has sent to the counter, including those that repeated a key."""
+    return (await system.client.actor(Counter, "a").add.send(0)).n - 1
+
+
+async def with_late_result(system):
+    """Give up on a call three times, and then let it and one other call run."""
+    add = system.client.actor(Counter, "a").add
+    for _ in range(3):
+        with pytest.raises(CallTimeout):
+            await add.options(key="x", timeout_s=0.01)(1)
+        await system.client.flush()
+    async with system.working(app):
+        await add(10)
+    return add.options(key="x")
+
+
+@pytest.mark.parametrize("bound", [None, "KEPT_US", "KEPT_CALLS_MAX", "KEPT_BYTES_MAX"])
+def test_repeats_of_an_acked_call_are_sent_only_beyond_a_bound(tmp_path, monkeypatch, bound):
+    @in_system
+    async def check(system):
+        add = await with_late_result(system)
+        assert await add(1) == 1
+        assert await messages_sent(system) == (5 if bound else 2)
+
+    monkeypatch.setattr(originals, "KEPT_US", 10**9)
+    if bound:
+        monkeypatch.setattr(originals, bound, 0)
+    check(tmp_path, monkeypatch)
+
+
+@in_system
+async def test_a_late_result_is_not_given_to_other_arguments_or_after_a_forget(system):
+    add = await with_late_result(system)
+    with pytest.raises(ConflictingKey):
+        await add(2)
+    await system.client.forget("Counter/a")
+    assert (await add.start(1)).seq == 3

@@ -13,8 +13,10 @@ from soak import failures_of, play_seeds, play_until_covered
 
 from trilogue.durable.handlers.limit import _LimitUse
 from trilogue.durable.replay.attempt_timeouts import TimeoutHold
+from trilogue.durable.replay.unstarted_calls import UnstartedCalls
 from trilogue.durable.workers.call_needs import CallNeeds
 from trilogue.durable.workers.call_tasks import RunningCalls
+from trilogue.durable.workers.stop_holds import StopHolds
 
 SEEDS, SEEDS_MAX = 6, 60
 EXPECTED_COVERAGE = [
@@ -29,6 +31,8 @@ BUGS = {
     "held up: a queued call keeps its permit": Bug(14, CallNeeds, "lend_permit", "self.permit.lend()", "pass"),
     "held up: a use waits for a lent permit": Bug(15, RunningCalls, "_acquire_with_permit", "LEND_PERMIT_S", "3_600"),
     "no turn: all jobs share one turn": Bug(2, RunningCalls, "path_of", "if one is None else", "if True else"),
+    "not stopped: a job's calls are not held": Bug(0, StopHolds, "holder_of", "in chain if", "in () if"),
+    "not stopped: a cancelled call leaves one-way": Bug(12, UnstartedCalls, "is_withdrawn", "return ", "return False  # "),
     "repeated: a leaving worker begins steps": Bug(18, RunningCalls, "leave", "self._is_leaving = True", "return"),
 }
 """Each name begins with the check that must detect the bug."""

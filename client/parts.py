@@ -13,6 +13,7 @@ from trilogue.client.direct.batches import Batches
 from trilogue.client.direct.grants import Grants
 from trilogue.client.direct.mutation_requests import MutationSender
 from trilogue.client.direct.read_positions import Positions
+from trilogue.client.direct.value_store import ValueStore
 from trilogue.client.direct.write_requests import Writes
 from trilogue.client.outbox.outbox import Outbox
 from trilogue.client.outbox.sqlite_file import OutboxOnDisk
@@ -34,6 +35,7 @@ class ClientParts:
         self.history = History(links)
         self.writes = Writes(self.history, tasks)
         self.mutations = MutationSender(self.history)
+        self.values = ValueStore(links)
         self.bulk = BulkReader(self.history)
         self.batches = Batches(links, outbox, self.mutations)
         self.caller = Caller(links, outbox, sender)

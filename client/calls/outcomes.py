@@ -46,6 +46,8 @@ from trilogue.client.values.value_format import BadValue, Memory, split
 VALUE: Final = b"\x00"
 JSON: Final = b"\x01"
 ERROR: Final = b"\x02"
+LARGE: Final = ERROR + b"\xdc"
+"""The first two bytes of an outcome that refers to a large value (``large_values``). No failure has this long array header."""
 ARE_EQUAL: Final = JSON + b"true"
 """The outcome of a comparison (see ``call_messages``) if the two calls are equal."""
 MESSAGE_CHARACTERS_MAX: Final = 2_000
@@ -175,7 +177,9 @@ def _without(classes: list[str], hidden: tuple[type, ...]) -> list[str]:
 
 def failure_in(outcome: bytes) -> Failure | None:
     """Return the failure that an outcome describes, or None if the call has returned a value."""
-    return Failure(*msgpack.unpackb(outcome[1:])[: len(Failure._fields)]) if outcome[:1] == ERROR else None
+    if outcome[:1] != ERROR or outcome[:2] == LARGE:
+        return None
+    return Failure(*msgpack.unpackb(outcome[1:])[: len(Failure._fields)])
 
 
 def error_of_failure(failure: Failure) -> CallFailed:

@@ -76,9 +76,9 @@ class MutationSender:
         self._links = history.links
         self._channels: list[Channel] = []  # The idle channels.
 
-    async def look(self, session: str) -> MutationResult:
-        """Return the session's last seq and properties."""
-        return await self._ask(Mutation(session))
+    async def look(self, session: str, layout: Layout | None = None) -> MutationResult:
+        """Return the session's last seq and properties. `layout` is as for `History`."""
+        return await self._ask(Mutation(session), layout)
 
     async def once(self, mutation: Mutation, sender: str, layout: Layout | None = None) -> MutationResult:
         """Apply the mutation exactly once, under a number that this client allocates. `layout` is as for `History`."""

@@ -41,6 +41,8 @@ FORMER: Final = ""
 """The key of a model's former validators (``upgrades``) among its unknown fields."""
 UNEXPECTED_FIELD: Final = "got an unexpected field"
 """Workers recognize by these words that a later deploy may accept the call."""
+VALUE_BYTES_MAX: Final = (64 << 20) + (64 << 10)
+"""The encoded size of a call's arguments, a result or a state's plain fields: 64 MiB of data, and some room for its framing."""
 _MAP32: Final = b"\xdf"
 _UNCOMPRESSED_MARK_BYTES_MAX: Final = 256
 _MARK_BYTES_MAX: Final = 64 << 20
@@ -129,6 +131,14 @@ class Memory:
         """How often the decoder has supplied a missing field whose value may differ the next time."""
         self.unknown = {} if unknown is None else unknown
         """A state shares this table with all its durable collections, so that an instance can move between them."""
+
+
+def over_limit_text(what: str, size_bytes: int) -> str:
+    """Return the error text for a value above `VALUE_BYTES_MAX`. `what` is, for example, "the result of Model.fit"."""
+    return (
+        f"{what} would take {size_bytes:,} bytes ({size_bytes / (1 << 20):.1f} MiB), but the limit is 64 MiB: "
+        "split the data into smaller parts, or keep it in a file or an object store and use its path"
+    )
 
 
 def unpack_plain(packed: bytes) -> Any:

@@ -11,17 +11,20 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from enum import StrEnum
+from functools import lru_cache
 from hashlib import blake2b
 from typing import Final
 
 import msgpack
 
 from trilogue.actors.protocol.errors import TerminalError
-from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, RESERVED, partition_of
+from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, RESERVED, SLOTS, partition_of
 
 COMMITS: Final = f"{RESERVED}commits/"
 RESULTS: Final = f"{RESERVED}results/"
 STATES: Final = f"{RESERVED}states/"
+VALUES: Final = f"{STATES}:values:"
+"""The prefix of the sessions that hold large values. No release expires `STATES`, and each divides it."""
 ALARMS: Final = f"{RESERVED}alarms/"
 CHECKPOINTS: Final = f"{RESERVED}checkpoints/"
 PARKED: Final = f"{RESERVED}parked/"
@@ -93,6 +96,31 @@ def name_in_partition(name: str, partition: int, partitions: int) -> str:
     while partition_of(f"{name}~{k}", partitions) != partition:
         k += 1
     return f"{name}~{k}"
+
+
+def values_of_class(class_name: str) -> str:
+    """Return the prefix of the sessions that hold the large values of a class's actors."""
+    return VALUES + blake2b(class_name.encode(), digest_size=6).hexdigest()
+
+
+def values_of(actor: str) -> str:
+    """Return the prefix of the sessions that hold an actor's large values."""
+    return values_of_class(actor.partition("/")[0]) + blake2b(actor.encode(), digest_size=8).hexdigest()
+
+
+def value_name(actor: str, digest: bytes, partitions: int) -> str:
+    """Return the name of the session that holds the actor's large value with this digest."""
+    name = f"{values_of(actor)}{digest[:16].hex()}/{_name_in_same_slot(actor)}"
+    return name_in_partition(name, partition_of(actor, partitions), partitions)
+
+
+@lru_cache(1024)
+def _name_in_same_slot(session: str) -> str:
+    """Like `plain_name`, but the result is in the session's partition under every layout.
+
+    A division can attribute a mere digest only after the session's first message, which a value may precede.
+    """
+    return session if plain_name(session) is session else name_in_partition("$", partition_of(session, SLOTS), SLOTS)
 
 
 def results_in_commit(body: bytes) -> tuple[int, Results, bool, Sequence[int]]:

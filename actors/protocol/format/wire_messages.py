@@ -466,6 +466,9 @@ AWAIT_AGAIN_SINCE: Final = 10
 WITHDRAW_SINCE: Final = 11
 """The first wire version with WITHDRAW."""
 
+LARGE_VALUES_SINCE: Final = 12
+"""The first wire version whose processes support arguments and results that are stored in pieces."""
+
 SLOW_SYNCS_SINCE: Final = 10
 """The first wire version in which STORED may have `sync_us`, and ACKED `pace_us`."""
 

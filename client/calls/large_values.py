@@ -1,0 +1,118 @@
+"""The forms in which a call or an outcome refers to a *large value*, which ``value_store`` keeps in pieces. Pure.
+
+A *reference* is the value's SHA-256 digest and its size, so equal calls have equal bodies.
+
+    call      The value is the msgpack map of all arguments. In the body, that map has the single entry `LARGE_ARGUMENTS`. No
+              parameter can have this name, so a worker of an earlier release fails the call, and quotes the name.
+    outcome   The value is the whole outcome. In its place stands a `Failure` that begins with `LARGE` and ends with the
+              reference. A client of an earlier release raises that failure.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from hashlib import sha256
+from typing import Final, NamedTuple
+
+import msgpack
+
+from trilogue.client.calls.call_messages import Arguments, CallMessage, pack_call, unpack_call
+from trilogue.client.calls.outcomes import LARGE, Failure
+
+LARGE_ARGUMENTS: Final = "<large arguments: upgrade trilogue>"
+DIGEST_BYTES: Final = 32
+REF_BYTES: Final = DIGEST_BYTES + 4
+_BIN32: Final = b"\xc6"
+_STR32: Final = b"\xdb"
+_PACKED_NAME: Final = LARGE_ARGUMENTS.encode()
+_FOR_OLDER_CLIENTS: Final = Failure(
+    "VersionMismatch", "the call has succeeded, but its result is too large for this release: upgrade trilogue to read it"
+)
+
+
+class ValueRef(NamedTuple):
+    """Identifies a large value among those of one actor."""
+
+    digest: bytes
+    size_bytes: int
+
+    def packed(self) -> bytes:
+        """Return the stored form, which has `REF_BYTES`."""
+        return self.digest + self.size_bytes.to_bytes(REF_BYTES - DIGEST_BYTES)
+
+
+def unpack_ref(packed: bytes) -> ValueRef:
+    """Decode `ValueRef.packed`."""
+    return ValueRef(packed[:DIGEST_BYTES], int.from_bytes(packed[DIGEST_BYTES:]))
+
+
+class LargeValue(NamedTuple):
+    """A value that is to be written. It is the concatenation of `parts`, which are never joined, to spare a copy."""
+
+    ref: ValueRef
+    parts: Sequence[bytes]
+
+    def piece(self, start: int, size_bytes: int) -> bytes:
+        """Return up to `size_bytes` of the value from the offset `start`."""
+        found = []
+        for part in self.parts:
+            if start < len(part) and start + size_bytes > 0:
+                found.append(part[max(start, 0) : start + size_bytes])
+            start -= len(part)
+        return b"".join(found)
+
+    def __repr__(self) -> str:
+        return f"LargeValue({self.ref})"
+
+
+def large_value(*parts: bytes) -> LargeValue:
+    """Compute a value's reference. Hashing releases the GIL, so a thread can keep it off an event loop."""
+    digest = sha256()
+    for part in parts:
+        digest.update(part)
+    return LargeValue(ValueRef(digest.digest(), sum(map(len, parts))), parts)
+
+
+def detach_arguments(arguments: Arguments) -> tuple[Arguments, LargeValue]:
+    """Return what a call has in the place of these arguments, and the value to which that refers."""
+    parts = [msgpack.Packer().pack_map_header(len(arguments))]
+    for name, value in arguments.items():
+        kind, data = (_STR32, value.encode()) if isinstance(value, str) else (_BIN32, value)
+        parts += (msgpack.packb(name) + kind + len(data).to_bytes(4), data)
+    large = large_value(*parts)
+    return {LARGE_ARGUMENTS: large.ref.packed()}, large
+
+
+def detach_call(call: CallMessage) -> tuple[bytes, LargeValue]:
+    """Return the small body that stands for this call, and the value to which it refers."""
+    arguments, large = detach_arguments(call.arguments)
+    return pack_call(*call._replace(arguments=arguments)), large
+
+
+def ref_of_call(call: CallMessage) -> ValueRef | None:
+    """Return the reference that stands for the call's arguments, or None if the call has them itself."""
+    packed = call.arguments.get(LARGE_ARGUMENTS)
+    return unpack_ref(packed) if type(packed) is bytes and len(packed) == REF_BYTES else None
+
+
+def ref_of_body(body: bytes) -> ValueRef | None:
+    """Like `ref_of_call`, for the body of any message or timer."""
+    call = unpack_call(body) if _PACKED_NAME in body else None
+    return None if call is None else ref_of_call(call)
+
+
+def with_arguments(call: CallMessage, value: bytes) -> CallMessage:
+    """Return the whole call, given the value to which it refers."""
+    return call._replace(arguments=msgpack.unpackb(value))
+
+
+def detach_outcome(*parts: bytes) -> tuple[bytes, LargeValue]:
+    """Return the small outcome that stands for the outcome with these parts, and the value to which it refers."""
+    large = large_value(*parts)
+    items = [*_FOR_OLDER_CLIENTS, large.ref.packed()]
+    return LARGE + len(items).to_bytes(2) + b"".join(map(msgpack.packb, items)), large
+
+
+def ref_of_outcome(outcome: bytes) -> ValueRef | None:
+    """Return the reference that stands for the outcome, or None if the outcome is whole."""
+    return unpack_ref(outcome[-REF_BYTES:]) if outcome[:2] == LARGE else None

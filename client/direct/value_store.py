@@ -1,0 +1,207 @@
+"""Writes and reads large values (``large_values``). Each has an internal session in the partition of its actor. Rules:
+
+1. After its last deletion, the session has a `ValueHeader`, then the value's *pieces* in order, and then any `ValueNote`s.
+2. The header and each piece are appended only at their own seq. So the writers of equal values share the work, a writer
+   continues where a killed one has stopped, and a stored value is not written again.
+3. A writer ends with a note, and only then stores the reference. The collector (``value_collector``) deletes a session only at
+   the last seq that it has reviewed. So either it sees the note, or the writer notices the deletion and begins again.
+4. A client has a bounded number of pieces under way, however many values it transfers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+from collections import deque
+from collections.abc import AsyncGenerator, Coroutine, Iterable
+from contextlib import aclosing, suppress
+from enum import IntEnum
+from functools import partial
+from hashlib import sha256
+from typing import Any, Final, NamedTuple, TypeVar
+
+import msgpack
+
+from trilogue.actors.protocol.errors import HistoryTrimmed, Unavailable
+from trilogue.actors.protocol.format.handler_sessions import value_name
+from trilogue.actors.protocol.layout import Layout
+from trilogue.actors.protocol.sequencing.mutations import ANY, APPEND, DELETE, Mutation, MutationOutcome, MutationResult
+from trilogue.client.calls.large_values import LargeValue, ValueRef
+from trilogue.client.connection.links import Links
+from trilogue.client.connection.queries import History
+from trilogue.client.direct.mutation_requests import MutationSender
+
+PIECE_BYTES_MAX: Final = 256 << 10
+PIECES_AT_ONCE_MAX: Final = 8
+"""How many pieces a client may be writing, and how many it may be reading."""
+LEASE_S: Final = 3_600
+"""How long a value waits for the call that refers to it, unless its writer asks for another time."""
+_SENDER: Final = "$"
+T = TypeVar("T")
+
+
+class ValueHeader(NamedTuple):
+    """The first message of a value. The order of the fields is the stored format."""
+
+    actor: str
+    digest: bytes
+    size_bytes: int
+    piece_bytes: int
+
+    @property
+    def ref(self) -> ValueRef:
+        """The value's reference."""
+        return ValueRef(self.digest, self.size_bytes)
+
+    @property
+    def pieces(self) -> int:
+        """The number of the value's pieces."""
+        return -(-self.size_bytes // self.piece_bytes)
+
+
+class ValueUse(IntEnum):
+    """What a `ValueNote` says."""
+
+    LEASE = 0  # A call or a schedule that refers to the value is about to be stored.
+    ARGUMENTS = 1  # The call `seq` refers to the value. This ends one lease.
+    RESULT = 2  # The value is about to become the outcome of the call `seq`.
+
+
+class ValueNote(NamedTuple):
+    """Tells the collector where to look for a reference. The order of the fields is the stored format."""
+
+    use: int
+    seq: int = 0
+    holder: str = ""  # The sender name of the handler whose commit will have the leased call, if any.
+    lease_s: int = 0
+
+
+class ValueStore:
+    """One client's access to large values. `actor` is the called actor's session. Any call can raise `Unavailable`."""
+
+    def __init__(self, links: Links) -> None:
+        self._links = links
+        self._mutations = MutationSender(History(links))  # Its few channels keep the senders of each session few.
+        self._writing = asyncio.Semaphore(PIECES_AT_ONCE_MAX)
+        self._reading = asyncio.Semaphore(PIECES_AT_ONCE_MAX)
+
+    async def write_arguments(self, actor: str, value: LargeValue, holder: str = "", lease_s: int = LEASE_S) -> None:
+        """Store the arguments of a call that will be stored within `lease_s`, or be in the commit of `holder` by then."""
+        note = ValueNote(ValueUse.LEASE, holder=holder, lease_s=lease_s)
+        await self._links.across(partial(self._write, actor, value, note))
+
+    async def write_result(self, actor: str, value: LargeValue, seq: int) -> None:
+        """Store the outcome of the unfinished call `seq`."""
+        await self._links.across(partial(self._write, actor, value, ValueNote(ValueUse.RESULT, seq)))
+
+    async def note_use(self, actor: str, ref: ValueRef, seq: int) -> None:
+        """Keep a value for as long as the message `seq`, which refers to it. Call this before that message is handled."""
+
+        async def under(layout: Layout) -> None:
+            name = value_name(actor, ref.digest, layout.partitions)
+            now = await self._mutations.look(name, layout)
+            header = await header_at(History(self._links, layout), name, now.properties.after)
+            if header is not None and now.head > now.properties.after + header.pieces:
+                await self._append(name, now, ANY, msgpack.packb(ValueNote(ValueUse.ARGUMENTS, seq)), layout)
+
+        await self._links.across(under)
+
+    async def read(self, actor: str, ref: ValueRef) -> bytes | None:
+        """Return the value, or None if it is not stored, for example because it has expired or was erased."""
+        return await self._links.across(partial(self._read, actor, ref))
+
+    async def _write(self, actor: str, value: LargeValue, note: ValueNote, layout: Layout) -> None:
+        name = value_name(actor, value.ref.digest, layout.partitions)
+        while True:
+            now = await self._mutations.look(name, layout)
+            after = now.properties.after
+            header: ValueHeader | None
+            if now.head == after:
+                header = ValueHeader(actor, *value.ref, min(PIECE_BYTES_MAX, self._links.limits.body_bytes_max))
+                if not await self._append(name, now, after, msgpack.packb(header), layout):
+                    continue
+            elif (header := await header_at(History(self._links, layout), name, after)) is None:
+                await self._mutations.once(Mutation(name, DELETE, if_head=now.head), _SENDER, layout)  # It was trimmed.
+                continue
+            is_whole = await self._write_pieces(name, now, header, value, layout)
+            if is_whole and await self._append(name, now, ANY, msgpack.packb(note), layout):
+                return
+
+    async def _write_pieces(
+        self, name: str, now: MutationResult, header: ValueHeader, value: LargeValue, layout: Layout
+    ) -> bool:
+        """Append the missing pieces. Return False if one did not get its seq, as after a failover or beside another writer."""
+        header_seq = now.properties.after + 1
+        is_in_order = True
+
+        async def write(index: int) -> None:
+            nonlocal is_in_order
+            async with self._writing:
+                if is_in_order:
+                    piece = value.piece(index * header.piece_bytes, header.piece_bytes)
+                    if not await self._append(name, now, header_seq + index, piece, layout):
+                        is_in_order = False
+
+        missing = range(max(0, now.head - header_seq), header.pieces)
+        async for _ in _pipelined(write(index) for index in missing if is_in_order):
+            pass
+        return is_in_order
+
+    async def _append(self, name: str, now: MutationResult, if_head: int, body: bytes, layout: Layout) -> bool:
+        """Append a message after the seq `if_head`, unless the session was deleted since `now`. Return True on success."""
+        mutation = Mutation(name, APPEND, body=body, life=now.properties.life, if_head=if_head)
+        outcome = MutationOutcome((await self._mutations.once(mutation, _SENDER, layout)).outcome)
+        if outcome not in (MutationOutcome.DONE, MutationOutcome.OVERTAKEN, MutationOutcome.OTHER_LIFE):
+            raise Unavailable(f"a piece of a large value was refused: {outcome.name}")
+        return outcome == MutationOutcome.DONE
+
+    async def _read(self, actor: str, ref: ValueRef, layout: Layout) -> bytes | None:
+        name = value_name(actor, ref.digest, layout.partitions)
+        history = History(self._links, layout)
+        head, after = await history.extent(name)
+        header = await header_at(history, name, after)
+        if header is None or header.ref != ref or head <= after + header.pieces:
+            return None
+
+        async def read(index: int) -> bytes:
+            async with self._reading:
+                return await _body_after(history, name, after + 1 + index)
+
+        value = io.BytesIO()  # It hands its buffer over without a copy.
+        digest = sha256()
+        async with aclosing(_pipelined(map(read, range(header.pieces)))) as pieces:
+            async for piece in pieces:
+                value.write(piece)
+                digest.update(piece)
+        return value.getvalue() if digest.digest() == ref.digest else None
+
+
+async def header_at(history: History, name: str, deleted_upto: int) -> ValueHeader | None:
+    """Return the header that follows a session's deleted messages, or None if there is none."""
+    body = await _body_after(history, name, deleted_upto)
+    return ValueHeader(*msgpack.unpackb(body)[: len(ValueHeader._fields)]) if body else None
+
+
+async def _body_after(history: History, name: str, after: int) -> bytes:
+    """Return the body of the message after this seq, or no bytes if that is missing."""
+    with suppress(HistoryTrimmed):
+        runs, _ = await history.page(name, after, 1)
+        if runs:
+            return runs[0].bodies[0]
+    return b""
+
+
+async def _pipelined(requests: Iterable[Coroutine[Any, Any, T]]) -> AsyncGenerator[T, None]:
+    """Begin the requests in order, up to `PIECES_AT_ONCE_MAX` at a time, and yield their results in order."""
+    running: deque[asyncio.Task[T]] = deque()
+    try:
+        for request in requests:
+            running.append(asyncio.create_task(request))
+            if len(running) == PIECES_AT_ONCE_MAX:
+                yield await running.popleft()
+        while running:
+            yield await running.popleft()
+    finally:
+        for task in running:
+            task.cancel()
+        await asyncio.gather(*running, return_exceptions=True)

@@ -1,0 +1,46 @@
+"""The references to large values, and the writing and reading of their pieces."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+
+import msgpack
+
+from in_process_system import in_system
+from trilogue.actors.protocol.format.handler_sessions import value_name
+from trilogue.client.calls import large_values
+from trilogue.client.calls.call_messages import CALL, CallMessage, unpack_call
+from trilogue.client.calls.outcomes import VALUE, failure_in
+from trilogue.client.client import parts_of
+
+DATA = random.Random(1).randbytes(3_000_000)
+LARGE = large_values.large_value(DATA[:5], DATA[5:700_000], b"", DATA[700_000:])
+PIECES = 12
+
+
+def test_a_call_comes_back_from_its_reference_and_its_value():
+    call = CallMessage(CALL, "put", {"a": DATA, "b": "é"}, detail=["A/1"])
+    body, value = large_values.detach_call(call)
+    assert len(body) < 100
+    assert large_values.ref_of_body(body) == value.ref
+    assert large_values.with_arguments(unpack_call(body), b"".join(value.parts)) == call
+
+
+def test_the_reference_of_an_outcome_is_a_failure_only_for_an_earlier_release():
+    outcome, value = large_values.detach_outcome(VALUE, DATA)
+    assert large_values.ref_of_outcome(outcome) == value.ref
+    assert failure_in(outcome) is None
+    assert "upgrade trilogue" in msgpack.unpackb(outcome[1:])[1]
+
+
+@in_system
+async def test_concurrent_and_later_writers_of_a_value_store_each_piece_once(system):
+    parts = parts_of(system.client)
+    assert await parts.values.read("A/1", LARGE.ref) is None
+    await asyncio.gather(*(parts.values.write_arguments("A/1", LARGE) for _ in range(3)))
+    await parts.values.write_result("A/1", LARGE, 1)
+    await parts.values.note_use("A/1", LARGE.ref, 1)
+    assert await parts.values.read("A/1", LARGE.ref) == DATA
+    name = value_name("A/1", LARGE.ref.digest, parts.links.known_layout.partitions)
+    assert await parts.history.heads([name]) == {name: 1 + PIECES + 5}

@@ -13,9 +13,8 @@ from collections.abc import Sequence
 from datetime import date, timedelta
 from typing import Any, Final
 
-from trilogue.client.values.value_format import BadValue, Mismatch
+from trilogue.client.values.value_format import LARGE_BYTES_MIN, VALUE_BYTES_MAX, BadValue, Mismatch, over_limit_text
 
-ARRAY_BYTES_MAX: Final = 16 << 20
 EMPTY_ARRAY_ROWS_MAX: Final = 1 << 16
 """An empty array has no bytes, whatever its other dimensions, but each of its rows becomes a list in JSON."""
 _DIMENSIONS_MAX: Final = 32
@@ -45,10 +44,12 @@ def load_numpy() -> Any:
     return numpy
 
 
-def dump_array(value: Any) -> tuple[bytes, list[Any]]:
+def dump_array(value: Any) -> tuple[memoryview, list[Any]]:
     """Return the data and the detail of an array or a scalar. Raises `BadValue`."""
     _check(value.dtype, value.shape)
-    return value.tobytes(), [dtype_text(value.dtype), [*value.shape] if is_array(type(value)) else None]
+    is_in_place = value.nbytes >= LARGE_BYTES_MIN and value.ndim and value.flags.c_contiguous
+    data = value.reshape(-1).view("u1") if is_in_place else value.tobytes()
+    return memoryview(data), [dtype_text(value.dtype), [*value.shape] if is_array(type(value)) else None]
 
 
 def load_array(data: Any, detail: Any) -> Any:
@@ -88,8 +89,8 @@ def _check(dtype: Any, shape: Sequence[int]) -> None:
         raise BadValue(f"an array with the dtype {dtype} cannot be stored: convert it with `astype` or `tolist`")
     if len(shape) > _DIMENSIONS_MAX or any(type(one) is not int or one < 0 for one in shape):
         raise BadValue(f"an array's shape must have at most {_DIMENSIONS_MAX} sizes")
-    if (size_bytes := math.prod(shape) * dtype.itemsize) > ARRAY_BYTES_MAX:
-        raise BadValue(f"the array takes {size_bytes:,} bytes, but the limit is {ARRAY_BYTES_MAX:,}: keep it elsewhere")
+    if (size_bytes := math.prod(shape) * dtype.itemsize) > VALUE_BYTES_MAX:
+        raise BadValue(over_limit_text("the array", size_bytes))
     if not size_bytes and math.prod(one or 1 for one in shape) > EMPTY_ARRAY_ROWS_MAX:
         raise BadValue(f"the other sizes of an empty array may multiply to at most {EMPTY_ARRAY_ROWS_MAX:,}")
 

@@ -15,6 +15,7 @@ import msgpack
 from trilogue.client.values.decoder import Decoder
 from trilogue.client.values.encoder import Encoder
 from trilogue.client.values.hints import Hint
+from trilogue.client.values.placeholders import filled_in
 from trilogue.client.values.value_format import BadValue, Mark, Memory, join, pack_exact, split
 
 
@@ -67,11 +68,14 @@ class ValueCodec:
 
     def _dump(self, value: Any, memory: Memory, is_careful: bool) -> bytes:
         encoder = Encoder(memory, is_careful, self._msgpack_compatible, True)
+        encoder.placeholders = {}
         data, mark = encoder.encode(value, self.hint)
         if encoder.needs_overlay:
             encoder.omits_unset = True
             data, mark = encoder.encode(value, self.hint)
-        return join(data, mark, sealed=self._msgpack_compatible and not encoder.is_msgpack, pack=memory.pack_root or pack_exact)
+        is_sealed = self._msgpack_compatible and not encoder.is_msgpack
+        packed = join(data, mark, sealed=is_sealed, pack=memory.pack_root or pack_exact)
+        return filled_in(packed, encoder.placeholders) if encoder.placeholders else packed
 
     @contextmanager
     def naming(self) -> Iterator[None]:

@@ -33,11 +33,13 @@ from trilogue.client.values.hints import (
 )
 from trilogue.client.values.models import RecordSchema, hints_within, record_of
 from trilogue.client.values.overlay import overlay_of
+from trilogue.client.values.placeholders import Placeholders, placeholder_for
 from trilogue.client.values.scalars import SCALARS
 from trilogue.client.values.value_format import (
     ARRAY,
     DECLARED,
     FORMER,
+    LARGE_BYTES_MIN,
     OVERLAY,
     PRIMITIVES,
     BadValue,
@@ -127,7 +129,16 @@ class Encoder:
     instance that cannot be stored otherwise is stored as if its class were declared.
     """
 
-    __slots__ = ("_is_careful", "_may_declare", "_memory", "_tuples_as_lists", "is_msgpack", "needs_overlay", "omits_unset")
+    __slots__ = (
+        "_is_careful",
+        "_may_declare",
+        "_memory",
+        "_tuples_as_lists",
+        "is_msgpack",
+        "needs_overlay",
+        "omits_unset",
+        "placeholders",
+    )
 
     def __init__(
         self, memory: Memory, is_careful: bool = False, tuples_as_lists: bool = False, may_declare: bool = False
@@ -142,6 +153,8 @@ class Encoder:
         """Whether a custom serializer has lost something that no enclosing class has put into its ``overlay`` yet."""
         self.omits_unset = False
         """Whether custom serializers leave out unset fields. That replaces the overlay where no class encloses them."""
+        self.placeholders: Placeholders | None = None
+        """If set, large buffers are collected here, and the data has ``placeholders`` for them."""
 
     def encode(self, value: Any, hint: Hint) -> Encoded:
         """Return the data and the type annotation of a value that is declared with this hint."""
@@ -228,8 +241,13 @@ class Encoder:
         self.is_msgpack = False
         if option.parts and not hint.is_ambiguous:
             value = as_numpy(value, option)
-        data, detail = dump_array(value)
-        return data, [ARRAY, detail, None]
+        buffer, detail = dump_array(value)
+        return self._bytes_of(buffer), [ARRAY, detail, None]
+
+    def _bytes_of(self, buffer: memoryview) -> bytes:
+        if self.placeholders is None or len(buffer) < LARGE_BYTES_MIN:
+            return bytes(buffer)
+        return placeholder_for(buffer, self.placeholders)
 
     def _as_declared(self, value: Any) -> Encoded | None:
         """Encode an undeclared instance with the hints and serializers of its class. Return None if that fails too."""
@@ -320,7 +338,11 @@ class Encoder:
         return data, detail or None, marks
 
     def _attributes(self, attributes: dict[str, Any]) -> list[Any]:
-        return [*self._fields(attributes, dict.fromkeys(attributes, ANY))]
+        outer, self.placeholders = self.placeholders, None  # Attributes are part of a mark, which may be compressed.
+        try:
+            return [*self._fields(attributes, dict.fromkeys(attributes, ANY))]
+        finally:
+            self.placeholders = outer
 
     def _items(self, items: Sequence[Any], option: Option, cls: type) -> Encoded:
         if not (option.is_fixed or self._is_careful) and option.parts and option.parts[0].exact.issuperset(map(type, items)):

@@ -19,7 +19,7 @@ from trilogue.client.values.hints import Hint
 from trilogue.client.values.json_hints import json_hint
 from trilogue.client.values.json_values import JsonDecoder, has_conversions, has_foreign_types, with_foreign_types
 from trilogue.client.values.models import hints_within
-from trilogue.client.values.value_format import BadValue, Memory, pack_exact
+from trilogue.client.values.value_format import BadValue, Memory, pack_exact, pack_small
 
 # An encoded map, array or type-annotated value starts with one of these bytes.
 _CONTAINER_BYTES = frozenset((*range(0x80, 0xA0), 0xC1, *range(0xDC, 0xE0)))
@@ -48,7 +48,7 @@ class TypedValue:
         """Serialize a value in the binary format of `ValueCodec`."""
         if type(value) in self._dumped_as_is:
             try:
-                packed: bytes = pack_exact(value)
+                packed: bytes = pack_exact(value) if type(value) in (str, bytes) else pack_small(value)
                 return packed
             except (OverflowError, ValueError, TypeError):
                 pass  # The full codec handles huge integers and invalid text.

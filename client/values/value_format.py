@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable
+from io import BytesIO
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -43,12 +44,17 @@ UNEXPECTED_FIELD: Final = "got an unexpected field"
 """Workers recognize by these words that a later deploy may accept the call."""
 VALUE_BYTES_MAX: Final = (64 << 20) + (64 << 10)
 """The encoded size of a call's arguments, a result or a state's plain fields: 64 MiB of data, and some room for its framing."""
+BIN32: Final = b"\xc6"
+LARGE_BYTES_MIN: Final = 1 << 18
+"""From this size, avoiding a copy is worth some work."""
+_SEALED_BIN32: Final = SEALED + b"\x92" + BIN32
 _MAP32: Final = b"\xdf"
 _UNCOMPRESSED_MARK_BYTES_MAX: Final = 256
 _MARK_BYTES_MAX: Final = 64 << 20
+_READ_BYTES: Final = 16 << 10  # The default buffer of 1 MiB is slow to create.
 
-pack_exact = msgpack.Packer(strict_types=True).pack
-"""Packs built-in types, but not their subclasses. It runs no Python code, so threads can share it."""
+pack_small = msgpack.Packer(strict_types=True).pack
+"""Like `pack_exact`, but it is faster and keeps its largest buffer. It runs no Python code, so threads can share it."""
 
 
 class BadValue(UsageError):
@@ -141,6 +147,14 @@ def over_limit_text(what: str, size_bytes: int) -> str:
     )
 
 
+def pack_exact(data: Any) -> bytes:
+    """Pack built-in types, but not their subclasses."""
+    if type(data) is bytes and len(data) >= LARGE_BYTES_MIN:
+        return BIN32 + len(data).to_bytes(4) + data
+    packed: bytes = msgpack.Packer(strict_types=True, buf_size=256).pack(data)
+    return packed
+
+
 def unpack_plain(packed: bytes) -> Any:
     """Deserialize plain msgpack, which has no type annotation."""
     return msgpack.unpackb(packed, strict_map_key=False)
@@ -173,8 +187,8 @@ def join(data: Any, mark: Mark, *, sealed: bool = False, pack: Callable[[Any], b
     else:
         entries = pack(data)
         header_bytes = 1 if len(data) < 16 else 3 if len(data) < 1 << 16 else 5
-        shadow = pack_exact(next(iter(data))) + pack_exact(pack_mark(mark))
-        packed = _MAP32 + (len(data) + 1).to_bytes(4) + shadow + entries[header_bytes:]
+        shadow = pack_small(next(iter(data))) + pack_small(pack_mark(mark))
+        packed = _MAP32 + (len(data) + 1).to_bytes(4) + shadow + memoryview(entries)[header_bytes:]
     return packed
 
 
@@ -182,15 +196,24 @@ def split(packed: bytes, ext_hook: Callable[[int, bytes], Any] = msgpack.ExtType
     """Return the data and the type annotation of a serialized value in any layout."""
     first = packed[:1]
     if first == SEALED:
-        data, mark = msgpack.unpackb(packed[1:], strict_map_key=False, ext_hook=ext_hook)
+        if packed[:3] == _SEALED_BIN32 and (array := _array_in_place(packed)) is not None:
+            return array
+        data, mark = msgpack.unpackb(memoryview(packed)[1:], strict_map_key=False, ext_hook=ext_hook)
         return data, unpack_mark(mark)
     data = msgpack.unpackb(packed, strict_map_key=False, ext_hook=ext_hook)
     if first != _MAP32 or int.from_bytes(packed[1:5]) == len(data):
         return data, None
-    reader = msgpack.Unpacker(strict_map_key=False, read_size=len(packed))  # The default buffer of 1 MiB is slow to create.
-    reader.feed(packed[5:])
+    reader = msgpack.Unpacker(BytesIO(packed), strict_map_key=False, read_size=_READ_BYTES)
+    reader.read_map_header()
     reader.skip()
     return data, unpack_mark(reader.unpack())
+
+
+def _array_in_place(packed: bytes) -> tuple[memoryview, Mark] | None:
+    """Split a value that is one large array, without copying its data."""
+    end = 7 + int.from_bytes(packed[3:7])
+    mark = unpack_mark(unpack_plain(packed[end:]))
+    return (memoryview(packed)[7:end], mark) if type(mark) is list and mark[:1] == [ARRAY] else None
 
 
 def with_mark_packed(packed: bytes, pack: Callable[[Mark], Mark]) -> bytes:
@@ -198,12 +221,15 @@ def with_mark_packed(packed: bytes, pack: Callable[[Mark], Mark]) -> bytes:
     if packed[:1] not in (SEALED, _MAP32):
         return packed
     is_sealed = packed[:1] == SEALED
-    reader = msgpack.Unpacker(strict_map_key=False, read_size=len(packed), max_buffer_size=len(packed))
-    start = 2 if is_sealed else 5
-    reader.feed(packed[start:])
+    reader = msgpack.Unpacker(BytesIO(packed), strict_map_key=False, read_size=_READ_BYTES, max_buffer_size=0)
+    reader.read_bytes(2 if is_sealed else 5)
     reader.skip()  # The data, or the first key.
-    before = start + reader.tell()
-    if not is_sealed and split(packed)[1] is None:
+    start = reader.tell()
+    stored = reader.unpack()
+    end = reader.tell()
+    del reader  # Its buffer may be as large as the data.
+    if not is_sealed and packed[end : end + start - 5] != packed[5:start]:  # The first key does not occur twice.
         return packed
-    mark: bytes = pack_exact(pack(unpack_mark(reader.unpack())))
-    return packed[:before] + mark + packed[start + reader.tell() :]
+    mark = pack_exact(pack(unpack_mark(stored)))
+    view = memoryview(packed)
+    return packed if mark == packed[start:end] else b"".join((view[:start], mark, view[end:]))

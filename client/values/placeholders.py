@@ -1,0 +1,30 @@
+"""Keeps the bytes of large arrays and tables out of msgpack, which would copy them twice.
+
+The encoder puts a random *placeholder* into the data. After packing, the real bytes replace it in a single copy.
+"""
+
+from __future__ import annotations
+
+from uuid import uuid4
+
+from trilogue.client.values.value_format import BIN32, pack_small
+
+Placeholders = dict[bytes, memoryview]
+
+
+def placeholder_for(buffer: memoryview, placeholders: Placeholders) -> bytes:
+    """Return a new placeholder for a buffer of at least `LARGE_BYTES_MIN`."""
+    placeholders[placeholder := uuid4().bytes] = buffer
+    return placeholder
+
+
+def filled_in(packed: bytes, placeholders: Placeholders) -> bytes:
+    """Return what msgpack would have made of the real bytes. The encoder may have discarded some of the placeholders."""
+    positions = sorted((at, one) for one in placeholders if (at := packed.find(pack_small(one))) >= 0)
+    parts: list[bytes | memoryview] = []
+    start = 0
+    for at, placeholder in positions:
+        buffer = placeholders[placeholder]
+        parts += memoryview(packed)[start:at], BIN32, len(buffer).to_bytes(4), buffer
+        start = at + len(pack_small(placeholder))
+    return b"".join((*parts, memoryview(packed)[start:]))

@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from trilogue.durable.lost_attributes.state_watch import CallWatch, StateWatch
 
 STATE_BYTES_MAX: Final = 256 << 20
+LONG_LIST_ITEMS_MIN: Final = 4
+LONG_DICT_ITEMS_MIN: Final = 32  # A shorter one is probably an instance of a class.
 MISSING_CHUNKS: Final = (
     "the state cannot be loaded: a part of its change log was deleted. Restore a backup, or forget the session"
 )
@@ -196,11 +198,21 @@ def _within_limit(state: SplitState) -> SplitState:
     return state
 
 
-def largest_fields(state: State) -> list[str]:
-    """Return the names of the fields or keys that take most of a state's root, the largest first."""
-    data, _ = split(root_of(state))
-    sizes = {repr(name)[:100]: len(pack_exact(one)) for name, one in data.items()} if type(data) is dict else {"the state": 1}
-    return [name for name in sorted(sizes, key=sizes.__getitem__, reverse=True) if 8 * sizes[name] >= max(sizes.values())][:4]
+def long_fields(state: State) -> list[str]:
+    """Return the names of the fields or keys whose many items take much of a state's root, the largest first."""
+    data, _ = split(root := root_of(state))
+    fields = {repr(name)[:100]: one for name, one in data.items()} if type(data) is dict else {}
+    if type(data) is not dict or len(data) >= LONG_DICT_ITEMS_MIN:
+        fields["the state"] = data
+    sizes = {name: len(msgpack.packb(one)) for name, one in fields.items() if _has_many_items(one)}
+    return [name for name in sorted(sizes, key=sizes.__getitem__, reverse=True) if 8 * sizes[name] >= len(root)][:4]
+
+
+def _has_many_items(data: Any) -> bool:
+    items = data.values() if type(data) is dict else data if type(data) is list else ()
+    return len(items) >= (LONG_DICT_ITEMS_MIN if type(data) is dict else LONG_LIST_ITEMS_MIN) or any(
+        map(_has_many_items, items)
+    )
 
 
 def are_same(kind: type, one: State, other: State) -> bool:

@@ -30,6 +30,8 @@ TAIL_BYTES_MAX: Final = 32 << 10
 TAIL_REWRITTEN_BYTES_MAX: Final = 32 << 10
 SLACK_BYTES: Final = 64 << 10  # A log may exceed twice the size of its contents by this, so that small ones rarely begin again.
 RANGES_MAX: Final = 32
+CHUNKS_AT_ONCE_MAX: Final = 4  # Forgetting relies on this bound, so it must not rise (``state_io``, rule 2).
+_BIN32: Final = b"\xc6"
 
 
 def all_states(names: GroupSessionNames, kind: LogKind = LogKind.STATE) -> str:
@@ -103,7 +105,7 @@ class Append:
     Write all `chunks`, if there are any, and then call `manifest`. That leaves the log's `cost_bytes` to the caller.
     """
 
-    def __init__(self, log: ChunkManifest, records: Iterable[bytes], room_bytes: int, limits: Limits) -> None:
+    def __init__(self, log: ChunkManifest, records: Iterable[bytes | memoryview], room_bytes: int, limits: Limits) -> None:
         self.former = log
         self.chunks: Iterator[bytes] | None = None
         self._crc = log.crc
@@ -111,10 +113,11 @@ class Append:
         self._tail = b""
         stream, tail = chain([log.tail], records), b""
         for part in stream:
-            tail += part
-            if len(tail) > (0 if log.has_old_tail else room_bytes):
-                self.chunks = self._counted(_chunks_of(chain([tail], stream), min(CHUNK_BYTES_MAX, limits.commit_bytes_max)))
+            if len(tail) + len(part) > (0 if log.has_old_tail else room_bytes):
+                chunk_bytes = min(CHUNK_BYTES_MAX, limits.commit_bytes_max)
+                self.chunks = self._counted(_chunks_of(chain([tail, part], stream), chunk_bytes))
                 return
+            tail += part
         self._tail = tail
 
     def _counted(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
@@ -138,14 +141,21 @@ class Append:
         return ChunkManifest(ranges, self._crc, cost_bytes, tail_commits, self._tail)
 
 
-def _chunks_of(records: Iterable[bytes], chunk_bytes: int) -> Iterator[bytes]:
+def packed_in_parts(data: bytes | memoryview) -> Sequence[bytes | memoryview]:
+    """Return strings that together are the msgpack form of `data`. Large data is not copied."""
+    return [pack(data)] if len(data) < 1 << 16 else [_BIN32 + len(data).to_bytes(4), data]
+
+
+def _chunks_of(records: Iterable[bytes | memoryview], chunk_bytes: int) -> Iterator[bytes]:
     """Cut a stream into chunks of this size. The last one may be smaller."""
     waiting = bytearray()
     for record in records:
-        waiting += record
-        while len(waiting) >= chunk_bytes:
-            yield bytes(waiting[:chunk_bytes])
-            del waiting[:chunk_bytes]
+        rest = memoryview(record)
+        while len(rest) >= (missing := chunk_bytes - len(waiting)):
+            yield b"".join([waiting, rest[:missing]])
+            waiting.clear()
+            rest = rest[missing:]
+        waiting += rest
     if waiting:
         yield bytes(waiting)
 
@@ -170,6 +180,7 @@ class ChunkReader:
         if self._crc != self.manifest.crc:
             return False
         self.add(self.manifest.tail)
+        del self._unpacker  # Its buffer is as large as the largest record.
         return True
 
     def _apply(self, record: Any) -> None:

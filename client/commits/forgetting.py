@@ -6,7 +6,7 @@
    commit moves results to the results session, that message is also stored first. Otherwise a slow worker could store it after
    the deletion.
 3. Messages, results, chunks and commits are *deleted* (``protocol.sequencing.mutations``), which makes the stores erase their
-   bodies. The next chunk's number is taken first, so that a slow worker cannot add a chunk afterwards (``state_io``).
+   bodies. The next chunks' numbers are taken first, so that a slow worker cannot add a chunk afterwards (``state_io``).
 4. A last commit ends the hold. Its state is empty, and its cursor is the session's last deleted seq. Commit numbers do not
    restart. The handler's sender id is derived from a commit number, so no sender id is reused.
 5. If anything else commits between the hold and the last commit, a new group appears, or the partitions are divided,
@@ -30,7 +30,7 @@ from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, POSITIONS, check_
 from trilogue.actors.protocol.sequencing.mutations import ANY, MutationOutcome
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.commits.amending import NumberedCommit, amend_commit
-from trilogue.client.commits.chunked_log import states_of
+from trilogue.client.commits.chunked_log import CHUNKS_AT_ONCE_MAX, states_of
 from trilogue.client.commits.commits import FORGETTING, GroupSessionNames, HandlerCommit, Parked, Send
 from trilogue.client.commits.partition_io import PartitionAccess, access_to
 from trilogue.client.parts import ClientParts
@@ -145,8 +145,10 @@ class _Forgetting:
 
     async def _delete_chunks(self, states: str, *, may_grow: bool) -> None:
         access = self.access
-        while may_grow and not await access.write_next(states, (await access.heads([states]))[states] + 1, b""):
-            pass  # A worker is writing a snapshot. It stops at the snapshot's end, or when this write gets a number first.
+        while may_grow:  # A worker that writes a snapshot stops at its end, or when this write gets the numbers first.
+            head = (await access.heads([states]))[states]
+            count = 1 if head < CHUNKS_AT_ONCE_MAX else CHUNKS_AT_ONCE_MAX
+            may_grow = not all([await access.write_next(states, n, b"") for n in range(head + 1, head + 1 + count)])
         await self._delete(states)
 
     async def _send(self, sender: str, send: Send) -> None:

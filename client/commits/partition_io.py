@@ -168,16 +168,17 @@ class PartitionAccess:
             return False
         return True
 
-    async def write_new(self, session: str, number: int, body: bytes) -> bool:
-        """Like `write_next`, but return whether this very write has certainly stored the message."""
-        done: asyncio.Future[RunOutcome | TrilogueError] = asyncio.get_running_loop().create_future()
-        self.writes.post(self.log, session, WRITER, number, [body], lambda one: None if done.done() else done.set_result(one))
-        outcome = await done
-        if isinstance(outcome, RunOutcome):
-            return not outcome.code and not outcome.duplicate
-        if isinstance(outcome, Unavailable):
-            return False
-        raise outcome
+    async def write_new(self, session: str, number: int, *bodies: bytes) -> int:
+        """Write messages from `number` on, all at once. Return how many of the first this very write has certainly stored."""
+        outcomes = [asyncio.Queue[RunOutcome | TrilogueError]() for _ in bodies]
+        for index, body in enumerate(bodies):
+            self.writes.post(self.log, session, WRITER, number + index, [body], outcomes[index].put_nowait)
+        for count, outcome in enumerate([await one.get() for one in outcomes]):
+            if not isinstance(outcome, RunOutcome | Unavailable):
+                raise outcome
+            if isinstance(outcome, Unavailable) or outcome.code or outcome.duplicate:
+                return count
+        return len(bodies)
 
     async def note(self, session: str, body: bytes) -> int:
         """Append a message to an internal `$trilogue/` session unconditionally, and return its seq."""

@@ -11,6 +11,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 from typing import Any, Final
 
 import msgpack
@@ -23,6 +24,7 @@ from trilogue.client.commits.chunked_log import (
     Append,
     ChunkReader,
     manifest_of,
+    packed_in_parts,
 )
 from trilogue.client.commits.commits import NO_LOGS, HandlerCommit, RecordLogs
 from trilogue.client.commits.timers import PlacedTimer, TimerIndex, UnreadTimers, first_due_us
@@ -41,7 +43,8 @@ class LogsWrite:
         # The tails take only room that nothing else needs.
         room_bytes = max(0, min(TAIL_BYTES_MAX, (limits.commit_bytes_max - commit.size_without_logs()) // 2))
         if commit.steps and (logs.journal or logs.new_entries):
-            self.appends[LogKind.JOURNAL] = Append(manifest_of(logs.journal), _packed(logs.new_entries), room_bytes, limits)
+            entries = chain.from_iterable(map(packed_in_parts, logs.new_entries))
+            self.appends[LogKind.JOURNAL] = Append(manifest_of(logs.journal), entries, room_bytes, limits)
         log = manifest_of(logs.timers)
         if type(timers) is UnreadTimers:
             self.appends[LogKind.TIMERS] = Append(log, _packed((name, None) for name in timers.dropped), room_bytes, limits)

@@ -2,7 +2,8 @@
 
 1. Chunks are numbered like commits, so a writer knows the seq of each one that it has stored.
 2. If a writer does not know the session's last seq, or finds its number taken, it reads that seq. It continues only if its
-   commit is still the newest after that. So once forgetting has replaced the commit and taken a number, no chunk can follow.
+   commit is still the newest after that. So once forgetting has replaced the commit, and has taken as many numbers as a
+   writer sends at once, no chunk can follow. A write's first chunks go singly, because an earlier release takes one number.
 3. A reader that misses a chunk has an outdated commit, unless that commit is still the newest.
 4. After a division, a writer continues in the session's new partition, as it does after an unknown outcome.
 """
@@ -12,10 +13,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 from trilogue.actors.protocol.format.handler_sessions import LogKind
-from trilogue.client.commits.chunked_log import Append, ChunkReader, is_manifest, states_of
+from trilogue.client.commits.chunked_log import CHUNKS_AT_ONCE_MAX, Append, ChunkReader, is_manifest, states_of
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess, partition_for
@@ -47,20 +49,21 @@ async def write_chunks(
     seqs: dict[LogKind, list[int]] = {}
     for kind, append in appends.items():
         head = append.former.last_seq or None
-        for chunk in append.chunks or ():
-            while True:
+        chunks = append.chunks or iter(())
+        while batch := [*islice(chunks, 1 if len(seqs.get(kind, ())) < CHUNKS_AT_ONCE_MAX else CHUNKS_AT_ONCE_MAX)]:
+            while batch:
                 log, commits = states_of(names, session, kind), names.commits(session)
                 try:
-                    if head is not None and await access.write_new(log, head + 1, chunk):
-                        break
-                    head = (await attempts(partial(access.heads, [log])))[log]
-                    if (await attempts(partial(access.heads, [commits])))[commits] > number:
-                        return None
+                    if head is not None and (count := await access.write_new(log, head + 1, *batch)):
+                        seqs.setdefault(kind, []).extend(range(head + 1, head + 1 + count))
+                        head, batch = head + count, batch[count:]
+                    if batch:
+                        head = (await attempts(partial(access.heads, [log])))[log]
+                        if (await attempts(partial(access.heads, [commits])))[commits] > number:
+                            return None
                 except Divided:
                     access, names = await partition_for(access.parts, names.group, session)
                     head = None
-            head += 1
-            seqs.setdefault(kind, []).append(head)
     return seqs
 
 

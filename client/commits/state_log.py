@@ -3,14 +3,15 @@
 1. Each record is a `Change`. Applied to an empty state, they give the state. The record [`ROOT`, delta] changes the root
    (``byte_delta``). A log begins with a *snapshot*: the records that build the whole state.
 2. A new log begins once the old one is twice as large as the state.
-3. A state without collections stays in the commit if it is small, or if most of it has changed.
+3. A state without collections stays in the commit if it is small, or if most of it has changed. A *large* root,
+   which would take over half of the commit, never does.
 4. A manifest begins with bytes that are no valid value, so an earlier release reports an error instead of misreading it. It is
    the commit's `state` field, which such a release preserves when it pauses a session or cancels a call.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
@@ -18,7 +19,7 @@ import msgpack
 
 from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.actors.protocol.limits import Limits
-from trilogue.client.commits.byte_delta import delta_bytes, delta_of, patched
+from trilogue.client.commits.byte_delta import LITERAL, Delta, PatchedString, delta_bytes, delta_of
 from trilogue.client.commits.chunked_log import (
     CHUNK_BYTES_MAX,
     NO_LOG,
@@ -28,8 +29,10 @@ from trilogue.client.commits.chunked_log import (
     ChunkManifest,
     ChunkReader,
     is_manifest,
+    packed_in_parts,
 )
 from trilogue.client.commits.commits import pack
+from trilogue.client.commits.large_delta import large_delta_of
 from trilogue.client.values.collections.references import (
     DROP,
     NEW_DICT,
@@ -47,14 +50,28 @@ ROOT: Final = -1
 INLINE_BYTES_MAX: Final = 4_096
 RECORD_BYTES: Final = 64 << 10  # A larger edit is cut into several records, so that a loader can pause between them.
 TAIL_SNAPSHOT_BYTES_MAX: Final = 2_048  # A state up to this size needs no chunk: its tail becomes a snapshot instead.
+COPIED_ROOT_BYTES_MAX: Final = 1 << 20  # A longer root is not copied or searched as a whole.
 CHUNK_OVERHEAD_BYTES: Final = 256
 CHANGE_OVERHEAD_BYTES: Final = 16
+_UNPACKED_ROOT_BYTES_MAX: Final = 8 << 20  # A loader leaves the type annotation of a longer root as it is.
 _FIELDS_BYTES_MAX: Final = 32 + 20 * RANGES_MAX
 
 
-def commit_bytes_of(state: State, limits: Limits) -> int:
-    """Return how much of a commit's room a state counts as taking."""
-    return len(state) if isinstance(state, bytes) else len(state.root) + _tail_bytes_max(limits) + _FIELDS_BYTES_MAX
+def is_large(state: State, limits: Limits) -> bool:
+    """Return whether the state's root is large (rule 3)."""
+    return len(root_of(state)) > max(INLINE_BYTES_MAX, limits.commit_bytes_max // 2)
+
+
+def commit_bytes_of(state: State, limits: Limits, may_be_large: Callable[[], bool] = lambda: False) -> int:
+    """Return how much of a commit's room a state counts as taking.
+
+    Unless `may_be_large()`, a root that fits into a commit counts in full, because an earlier release may put it there.
+    """
+    size_bytes = len(state) if isinstance(state, bytes) else len(state.root) + _tail_bytes_max(limits) + _FIELDS_BYTES_MAX
+    if 2 * size_bytes <= limits.commit_bytes_max or not is_large(state, limits):
+        return size_bytes
+    is_logged = len(root_of(state)) > limits.commit_bytes_max or may_be_large()
+    return _tail_bytes_max(limits) + _FIELDS_BYTES_MAX if is_logged else size_bytes
 
 
 def _tail_bytes_max(limits: Limits) -> int:
@@ -82,7 +99,7 @@ def inline(packed: bytes) -> StoredState:
 
 def _as_logged(root: bytes) -> bytes:
     """Decompress the root's type annotation, because a small change would alter all its compressed bytes."""
-    return with_mark_packed(root, lambda mark: mark)
+    return root if len(root) > COPIED_ROOT_BYTES_MAX else with_mark_packed(root, lambda mark: mark)
 
 
 class StateWrite(NamedTuple):
@@ -115,17 +132,24 @@ def next_write(former: StoredState, state: State, limits: Limits) -> StateWrite 
         return None
     log, has_log = former.manifest, is_manifest(former.packed)
     old_root = former.logged_root if has_log else _as_logged(former.packed)
-    logged_root = old_root if root == root_of(former.state) else _as_logged(root)
-    delta = () if logged_root == old_root else delta_of(old_root, logged_root)
+    is_unchanged = root == root_of(former.state)
+    if is_unchanged and isinstance(state, bytes):
+        state = root_of(former.state)  # The equal copy can be freed.
+    logged_root = old_root if is_unchanged else _as_logged(root)
+    compare = large_delta_of if max(len(old_root), len(logged_root)) > COPIED_ROOT_BYTES_MAX else delta_of
+    delta = () if logged_root == old_root else compare(old_root, logged_root)
     if isinstance(state, bytes) and 2 * delta_bytes(delta) > len(state):
-        return None
+        if not is_large(state, limits):
+            return None
+        if delta_bytes(delta) + CHUNK_BYTES_MAX > len(logged_root):  # For about the same price, the old chunks are freed.
+            return snapshot(state, limits)
     changes = _changes_between(former.state, state) if has_log else None
     if changes is None:
         return snapshot(state, limits)
     added_bytes = sum([CHANGE_OVERHEAD_BYTES + _size_of(change) for change in changes])
     if delta:
         changes.append((ROOT, delta))
-        added_bytes += delta_bytes(delta) + len(logged_root) // 1024  # A loader copies the root for each delta.
+        added_bytes += delta_bytes(delta) + min(len(logged_root), COPIED_ROOT_BYTES_MAX) // 1024  # For a loader's copying.
     if not changes:
         return StateWrite(state, logged_root, log)
     size_bytes = len(logged_root) + (0 if isinstance(state, bytes) else state.size_bytes - len(root))
@@ -172,13 +196,23 @@ def _size_of(change: Change) -> int:
     return sum(size_bytes + 4 for size_bytes in item_sizes(edit)) if len(edit) > 1 else 0
 
 
-def _records_of(changes: Iterable[Change]) -> Iterator[bytes]:
+def _records_of(changes: Iterable[Change]) -> Iterator[bytes | memoryview]:
     for number, edit in changes:
-        if number == ROOT or len(edit) == 1:
+        if number == ROOT and delta_bytes(edit) > RECORD_BYTES:
+            yield from _long_root_record(edit)
+        elif number == ROOT or len(edit) == 1:
             yield pack((number, edit))
         else:
             for part in in_parts(edit, RECORD_BYTES):
                 yield msgpack.packb((number, part), buf_size=1024)  # A shared packer would keep the buffer of its largest item.
+
+
+def _long_root_record(delta: Delta) -> Iterator[bytes | memoryview]:
+    """Yield the record [`ROOT`, delta] in parts, without copying its literal bytes."""
+    header = msgpack.Packer(buf_size=16).pack_array_header
+    yield header(2) + pack(ROOT) + header(len(delta))
+    for part in delta:
+        yield from packed_in_parts(part) if isinstance(part, LITERAL) else [pack(part)]
 
 
 class StateReader(ChunkReader):
@@ -187,19 +221,20 @@ class StateReader(ChunkReader):
     def __init__(self, packed: bytes) -> None:
         super().__init__(packed, use_list=True)
         self._packed = packed
-        self._root = b""
+        self._root = PatchedString()
         self._builders: dict[int, Any] = {}
 
     def stored(self) -> StoredState:
         """Return the state, after `finish`."""
-        root = with_mark_packed(self._root, pack_mark)
+        logged = self._root.joined()
+        root = logged if len(logged) > _UNPACKED_ROOT_BYTES_MAX else with_mark_packed(logged, pack_mark)
         collections = {number: builder.finish() for number, builder in self._builders.items()}
-        return StoredState(self._packed, SplitState(root, collections) if collections else root, self.manifest, self._root)
+        return StoredState(self._packed, SplitState(root, collections) if collections else root, self.manifest, logged)
 
     def _apply(self, record: Any) -> None:
         number, edit = record
         if number == ROOT:
-            self._root = patched(self._root, edit)
+            self._root.apply(edit)
         elif len(edit) > 1:
             self._builders[number].apply(edit)
         elif edit == [DROP]:

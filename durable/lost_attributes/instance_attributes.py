@@ -31,7 +31,7 @@ from trilogue.durable.lost_attributes.assignments import changes_in
 from trilogue.durable.lost_attributes.class_attributes import is_unstored, lost_text
 
 RESOURCE_ARRAY_BYTES_MIN: Final = 1 << 20
-"""An array of this size is larger than any state, so it counts as a resource."""
+"""An array of this size is costly to create at every load, so outside the fields it counts as a resource."""
 _SEARCHED_ITEMS_MAX: Final = 16
 _SEARCHED_DEPTH_MAX: Final = 3
 _CHEAP: Final = (

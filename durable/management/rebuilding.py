@@ -22,7 +22,7 @@ from trilogue.client.commits.chunked_log import is_manifest, manifest_of, states
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for, workers_of
 from trilogue.client.commits.state_io import read_state, write_chunks
-from trilogue.client.commits.state_log import StoredState, inline, snapshot
+from trilogue.client.commits.state_log import StoredState, commit_bytes_of, inline, snapshot
 from trilogue.client.commits.trails import trail_of
 from trilogue.client.connection.routes import Divided
 from trilogue.client.values.collections.references import State
@@ -168,9 +168,9 @@ class _SessionRebuild:
     async def _stored_form(self, state: State, commit: HandlerCommit, number: int) -> StoredState:
         """Write the new state's chunks, if it needs any. Only workers know when they may begin a session's first change log."""
         access, handled = self._access, self._handled
-        if isinstance(state, bytes):
+        if isinstance(state, bytes) and commit_bytes_of(state, access.limits, lambda: is_manifest(commit.state)) == len(state):
             return inline(state)
-        if not is_manifest(commit.state) and state.size_bytes <= access.limits.commit_bytes_max:
+        if not (isinstance(state, bytes) or is_manifest(commit.state)) and state.size_bytes <= access.limits.commit_bytes_max:
             return inline(in_full(handled.handler.state, state))
         write = snapshot(state, access.limits)
         seqs = await write_chunks(access, self._names, handled.session, number, write.appends)

@@ -145,7 +145,8 @@ class Replay:
         key = self._done.cursor, timer, at_us if timer else 0
         commit, journal = await self._with_steps(self._steps.get(key))
         effect = CallHandlerEffect(self._handled, commit, timer, [run] if run else (), CallMachine(), Claiming.NEVER)
-        call = HandlerCall(effect._replace(state=self._state, splits=True, journal=journal, may_log=True), self)
+        effect = effect._replace(state=self._state, splits=True, journal=journal, may_log=True, may_be_large=lambda: True)
+        call = HandlerCall(effect, self)
         loop_hooks.install(asyncio.get_running_loop())
         result = await asyncio.create_task(self._run(call))  # As in a worker, the event has its own context variables.
         if (task := asyncio.current_task()) is not None and task.cancelling():  # `run` has swallowed the cancellation.

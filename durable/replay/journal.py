@@ -23,7 +23,6 @@ from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.client.commits.commits import unpack
 
 JOURNAL_BYTES_MAX: Final = 256 << 20
-RESULT_BYTES_MAX: Final = 8 << 20
 REQUESTS_MAX: Final = 100_000
 ENTRIES_MAX: Final = 900_000
 

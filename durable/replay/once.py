@@ -31,7 +31,7 @@ from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.failures import describe, restore
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.inputs import Input, Inputs, are_same
-from trilogue.durable.replay.journal import RESULT_BYTES_MAX, JournalEntry, JournalFull, Kind, StepResult
+from trilogue.durable.replay.journal import JournalEntry, JournalFull, Kind, StepResult
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.step_runs import RunListener, StepRun, WithOwnVariables, current_run
 from trilogue.durable.retries import RetryPolicy, attempts_allowed_by
@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 in_step = ContextVar("in_step", default=False)
 UNSTORABLE: Final = SEALED + SEALED
 """The prefix of the record for a result that could not be stored. The reason follows it."""
+LARGE_RESULT_BYTES: Final = 1 << 20  # A larger result is in a log, and every reader of logs knows type annotations.
 _REASON_CHARS_MAX: Final = 400
 
 
@@ -209,14 +210,16 @@ class Steps:
     def _stored(self, name: str, result: Any) -> StepResult:
         try:
             packed = _results().dump(result, self._memory)
-            if len(packed) > RESULT_BYTES_MAX:
-                raise MessageTooLarge(f"it takes {len(packed):,} bytes, and the limit is {RESULT_BYTES_MAX:,}")
+            if is_large := len(packed) > LARGE_RESULT_BYTES:
+                self._attempt.recorder.check_large_result(len(packed))
             self._attempt.recorder.check_room(len(packed))
             _results().load(packed, self._memory)
         except (BadValue, MessageTooLarge) as error:
             if isinstance(error, JournalFull):
                 self._attempt.lacks_room(_unstorable(name), error)
             return StepResult(UNSTORABLE + str(error)[:_REASON_CHARS_MAX].encode(errors="replace"))
+        if is_large:
+            return StepResult(packed)
         data, mark = split(packed)
         return StepResult(join(data, None), pack_mark(mark)) if mark is not None and _is_msgpack(result) else StepResult(packed)
 

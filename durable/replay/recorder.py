@@ -10,11 +10,13 @@ from typing import Final
 
 from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.client.commits.commits import pack
+from trilogue.client.values.value_format import VALUE_BYTES_MAX, over_limit_text
 from trilogue.durable.replay.inline_form import NOTES, as_steps, journal_of
 from trilogue.durable.replay.journal import JournalEntry, Kind
 
 INLINE_BYTES_MAX: Final = 32 << 10
 INLINE_ENTRIES_MAX: Final = 256
+FORMER_RESULT_BYTES_MAX: Final = 8 << 20
 _INDECISIVE: Final = Kind.REQUESTED, Kind.SET, Kind.STORED, Kind.RETRIED, Kind.MESSAGE, Kind.STARTED
 _LOGGED: Final = {NOTES: pack(({}, {}))}  # A commit's `steps` must not be empty while its event is unfinished.
 
@@ -23,13 +25,19 @@ class Recorder:
     """The journal of one attempt. `room_bytes` returns how much the next commit has left for it."""
 
     def __init__(
-        self, steps: Mapping[str, bytes], logged: Sequence[bytes], may_log: bool, room_bytes: Callable[[], int]
+        self,
+        steps: Mapping[str, bytes],
+        logged: Sequence[bytes],
+        may_log: bool,
+        room_bytes: Callable[[], int],
+        may_be_large: Callable[[], bool] = lambda: False,
     ) -> None:
         self.journal = journal_of(steps, logged)
         self.is_logged = bool(logged)
         self.may_log = may_log or self.is_logged
         self.decisive = 0  # This many entries must be committed before further work begins, because it may depend on them.
         self._room_bytes = room_bytes
+        self._may_be_large = may_be_large
         self._steps = steps
         self._reported = len(self.journal.entries)
         self._repeated_bytes = 0  # What the commit's form has twice.
@@ -47,7 +55,18 @@ class Recorder:
         """Raise `MessageTooLarge` unless this many more bytes and requests can be stored."""
         self.journal.check_room(size_bytes, requests)
         if not self.may_log and self._inline_bytes + size_bytes > self._room_bytes():
+            if self._may_be_large():  # The call has begun before all partitions had reported their versions.
+                self.may_log = True
+                return
             text = f"steps and awaited calls take {self._inline_bytes + size_bytes:,} bytes, which do not fit into a commit"
+            raise MessageTooLarge(f"{text}: upgrade all workers and machines")
+
+    def check_large_result(self, size_bytes: int) -> None:
+        """Raise `MessageTooLarge` unless a step's result may have this size."""
+        if size_bytes > VALUE_BYTES_MAX:
+            raise MessageTooLarge(over_limit_text("it", size_bytes))
+        if size_bytes > FORMER_RESULT_BYTES_MAX and not self._may_be_large():
+            text = f"it takes {size_bytes:,} bytes, but the limit is {FORMER_RESULT_BYTES_MAX:,} while an older release runs"
             raise MessageTooLarge(f"{text}: upgrade all workers and machines")
 
     def add(self, entry: JournalEntry, *, is_decisive: bool = False) -> JournalEntry:

@@ -170,11 +170,12 @@ class Dispatcher:
         may_log: Callable[[], bool] = lambda: False,
         may_log_records: Callable[[], bool] = lambda: False,
         contested: Mapping[str, int] = {},
+        may_be_large: Callable[[], bool] = lambda: False,
     ) -> None:
         """`handler_of` returns None for a session that has no handler. `worker` and `token` identify this worker's claims.
 
         A worker's dispatchers share one `cache`. `may_log` returns whether states may have change logs (rule 29), and
-        `may_log_records` whether record logs may begin (rule 33).
+        `may_log_records` whether record logs may begin (rule 33). `may_be_large` is as in `CallHandlerEffect`.
         """
         self._is_careful = False
         self._may_log_records = may_log_records
@@ -193,7 +194,7 @@ class Dispatcher:
         self._unseen_after = NEVER  # No worker has seen the frames after this one (rule 7).
         self.scheduler = Scheduler(limits)
         self.backlog = self.scheduler.backlog
-        self.states = StateKeeper(names, limits, cache or StateCache(), may_log)
+        self.states = StateKeeper(names, limits, cache or StateCache(), may_log, may_be_large)
         self._failures = Failures(names.group, limits)
         self.progress = PartitionProgress(self, names, patterns, limits)
 
@@ -421,7 +422,7 @@ class Dispatcher:
         handled.has_had_call = True
         handled.enter(RUNNING)
         handled.machine, handled.called_us = machine, self.now_us
-        call = handled, commit, "", runs[:], machine, _ON_DEMAND, 0, state, splits, (), may_log
+        call = handled, commit, "", runs[:], machine, _ON_DEMAND, 0, state, splits, (), may_log, self.states.may_be_large
         self.effects.append(_new(CallHandlerEffect, call))
 
     def _block(self, handled: HandledSession, phase: Phase, effect: Effect) -> None:
@@ -499,9 +500,8 @@ class Dispatcher:
         journal = () if commit.logs is None else commit.logs.entries
         splits, may_log = self.states.splits(state), self._may_log_records()
         machine = CallMachine()
-        effect = _new(
-            CallHandlerEffect, (handled, commit, timer, runs, machine, _ON_DEMAND, 0, state, splits, journal, may_log)
-        )
+        call = handled, commit, timer, runs, machine, _ON_DEMAND, 0, state, splits, journal, may_log, self.states.may_be_large
+        effect = _new(CallHandlerEffect, call)
         if commit.claim is not None or self._is_careful or commit.cursor < handled.claims.singly_upto:
             effect = guarded(effect, self._is_careful)
             if effect.deaths >= DEATHS_MAX:

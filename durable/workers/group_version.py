@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from trilogue.actors.protocol.delivery.feeds import BEFORE_SHARES
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, SHARES_SINCE, unpack_shares
+from trilogue.actors.protocol.format.wire_messages import LARGE_VALUES_SINCE
 
 
 class GroupVersion:
@@ -12,6 +13,7 @@ class GroupVersion:
     def __init__(self) -> None:
         self.lowest = BEFORE_SHARES
         self._by_partition: list[int] = []
+        self._reported: dict[int, int] = {}  # By partition. It outlasts a division.
 
     def reset(self, partitions: int) -> None:
         """Await a report from each partition of a new layout."""
@@ -20,9 +22,14 @@ class GroupVersion:
 
     def report(self, partition: int, version: int) -> None:
         """Note the lowest version that a partition knows."""
+        self._reported[partition] = version
         if self._by_partition[partition] != version:
             self._by_partition[partition] = version
             self.lowest = min(self._by_partition)
+
+    def takes_large_values(self) -> bool:
+        """Return whether no partition has reported a release that lacks them. A silent partition must not make calls fail."""
+        return min(self._reported.values(), default=0) >= LARGE_VALUES_SINCE
 
 
 def shares_and_version(packed: bytes | None = None, has_outdated: bool = True, version: int = 0, *_: object) -> tuple[int, int]:

@@ -39,7 +39,8 @@ from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.calls.unfinished import Expression
 from trilogue.client.commits.commits import Parked
 from trilogue.client.commits.state_log import commit_bytes_of
-from trilogue.client.values.collections.references import State
+from trilogue.client.values.collections.references import State, root_of
+from trilogue.client.values.value_format import VALUE_BYTES_MAX, over_limit_text
 from trilogue.durable.call_machine import RUNNING, CallPhase
 from trilogue.durable.handlers.call_start import NO_START, CallStart
 from trilogue.durable.handlers.context import SEND_OVERHEAD_BYTES, Context
@@ -61,7 +62,7 @@ from trilogue.durable.replay.recorder import Recorder
 from trilogue.durable.replay.unstarted_calls import UnstartedCalls
 from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.retries import attempts_allowed_by
-from trilogue.durable.states import StateCodec, constant_new_state, dump_new_state, largest_fields
+from trilogue.durable.states import StateCodec, constant_new_state, dump_new_state, long_fields
 from trilogue.durable.workers.call_variables import have_changed, isolate
 from trilogue.durable.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
 from trilogue.durable.workers.event_requests import EventRequests
@@ -395,25 +396,33 @@ class HandlerCall:
     def check_size(self, state: State, other_bytes: int) -> bool:
         """Return whether a commit with this state would be half full. Raises `MessageTooLarge`."""
         limits = self.limits
-        state_bytes = len(state) if type(state) is bytes else commit_bytes_of(state, limits)
+        if type(state) is not bytes or 2 * (state_bytes := len(state)) > limits.commit_bytes_max:
+            state_bytes = commit_bytes_of(state, limits, self._effect.may_be_large)
+            if 2 * len(state if isinstance(state, bytes) else state.root) > limits.commit_bytes_max:
+                self._check_plain_fields(state)
         size, sends = state_bytes + other_bytes, len(self._done_sends) + len(self.sends)
         is_full = 2 * size > limits.commit_bytes_max or 2 * sends > limits.commit_sends_max
         if is_full:
             self._check_room(size, state_bytes, sends)
-            if 2 * state_bytes > limits.commit_bytes_max:
-                self._warn_of_size(state)
         return is_full
 
-    def _warn_of_size(self, state: State) -> None:
-        handler = self.handled.handler
-        text = f"the plain fields of {self.session!r} take over half of their limit of {self.limits.commit_bytes_max:,} bytes"
-        fields = ", ".join(largest_fields(state))
-        self.warn(f"large state {handler.pattern}", f"{text}, mostly in {fields}: {self._advice_on_size}")
+    def _check_plain_fields(self, state: State) -> None:
+        """Refuse plain fields that are too large, and warn when lists or dicts have made them large."""
+        size_bytes, former_bytes = len(root_of(state)), len(root_of(self._done_state))
+        what, commit_bytes = f"the plain fields of {self.session!r}", self.limits.commit_bytes_max
+        if size_bytes > VALUE_BYTES_MAX:
+            raise MessageTooLarge(f"{over_limit_text(what, size_bytes)}, or {self._advice_on_size}")
+        if former_bytes <= commit_bytes < size_bytes and not self._effect.may_be_large():
+            text = f"{what} would take {size_bytes:,} bytes, but the limit is {commit_bytes:,} while an older release runs"
+            raise MessageTooLarge(f"{text}: upgrade all workers and machines")
+        if 2 * former_bytes <= commit_bytes and (fields := ", ".join(long_fields(state))):
+            text = f"every call loads and saves {what}, which take {size_bytes:,} bytes, mostly in {fields}"
+            self.warn(f"large state {self.handled.handler.pattern}", f"{text}: {self._advice_on_size}")
 
     @property
     def _advice_on_size(self) -> str:
         advice = "declare the fields that grow as DurableList or DurableDict"
-        return advice if self._effect.splits else f"{advice}, and upgrade all workers and machines"
+        return advice if self._effect.may_be_large() else f"{advice}, and upgrade all workers and machines"
 
     def end(self, reason: str | None = None, attempts_max: int | None = None) -> CallResult:
         """Abort the current event and return the results to commit. With a `reason`, the event counts as failed."""
@@ -493,8 +502,8 @@ class HandlerCall:
     def own_requests(self) -> EventRequests:
         """Return the requests of the current event."""
         if self._requests is None:
-            commit = self._effect.commit
-            recorder = Recorder(self.stored_steps, self._effect.journal, self._effect.may_log, self._room_bytes)
+            effect, commit = self._effect, self._effect.commit
+            recorder = Recorder(self.stored_steps, effect.journal, effect.may_log, self._room_bytes, effect.may_be_large)
             has_begun = bool(self.stored_steps) or (commit.claim is not None and self.cursor == commit.cursor)
             may_lag = has_begun and commit.suspension is None
             self._requests = EventRequests(self, Attempt(self, recorder, self._own_scope().own_branches(), may_lag=may_lag))
@@ -598,8 +607,8 @@ class HandlerCall:
     # ------------------------------------------------------------------ commits
 
     def _room_bytes(self) -> int:
-        used_bytes = commit_bytes_of(self._done_state, self.limits) + self.sends_bytes + self.timers.commit_bytes
-        return self.limits.commit_bytes_max - used_bytes
+        used_bytes = commit_bytes_of(self._done_state, self.limits, self._effect.may_be_large) + self.timers.commit_bytes
+        return self.limits.commit_bytes_max - used_bytes - self.sends_bytes
 
     def _recount_sends(self) -> None:
         sends = (*self._done_sends, *self.sends)
@@ -608,7 +617,7 @@ class HandlerCall:
 
     def early_room(self) -> tuple[int, int]:
         """See `AwaitingHost`."""
-        used_bytes = commit_bytes_of(self._done_state, self.limits) + self.timers.commit_bytes
+        used_bytes = commit_bytes_of(self._done_state, self.limits, self._effect.may_be_large) + self.timers.commit_bytes
         used_bytes += sum(map(bytes_of_send, self._done_sends)) + sum(map(len, self.results.values()))
         return self.limits.commit_bytes_max - used_bytes, self.limits.commit_sends_max - len(self._done_sends)
 

@@ -9,6 +9,7 @@ from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.client.commits.commits import RecordLogs
 from trilogue.client.commits.state_log import StoredState
 from trilogue.client.commits.timers import TimerIndex
+from trilogue.client.values.collections.references import root_of
 
 CACHED_STATES_BYTES_MAX: Final = 512 << 20
 STATE_OVERHEAD_BYTES: Final = 2_048
@@ -35,7 +36,8 @@ class StateCache:
 
     def put(self, session: str, stored: StoredState) -> None:
         """Replace the session's state."""
-        size_bytes = stored.size_bytes + len(stored.logged_root) + 2 * len(stored.packed) + STATE_OVERHEAD_BYTES
+        logged_bytes = 0 if stored.logged_root is root_of(stored.state) else len(stored.logged_root)
+        size_bytes = stored.size_bytes + logged_bytes + 2 * len(stored.packed) + STATE_OVERHEAD_BYTES
         self._put(session, LogKind.STATE, _Entry(stored.packed, stored, size_bytes))
 
     def get_timers(self, session: str, manifest: bytes) -> TimerIndex | None:

@@ -4,7 +4,7 @@
 27. If a commit has a manifest, its state is loaded before a call begins. If that commit proves outdated, the newest is loaded.
 28. A result's chunks are stored before its commit is written. If that fails, the commit is outdated (rule 2).
 29. A change log is begun or continued only while `may_log` is true, because an earlier release cannot load it. Otherwise the
-    state returns to the commit, unless it has collections that do not fit there.
+    state returns to the commit, unless it does not fit there. A large root is logged while `may_be_large` is true.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import Callable
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.commits.chunked_log import is_manifest, manifest_of, states_of, trimmed_before
 from trilogue.client.commits.commits import GroupSessionNames
-from trilogue.client.commits.state_log import StoredState, inline, next_write
+from trilogue.client.commits.state_log import StoredState, commit_bytes_of, inline, next_write
 from trilogue.client.values.collections.references import SplitState, State
 from trilogue.durable.workers.effects import Effect, HandledSession, TrimSessionEffect, WriteChunksEffect
 from trilogue.durable.workers.state_cache import StateCache
@@ -23,9 +23,17 @@ from trilogue.durable.workers.state_cache import StateCache
 class StateKeeper:
     """Keeps `HandledSession.stored` equal to the state of the session's commit."""
 
-    def __init__(self, names: GroupSessionNames, limits: Limits, cache: StateCache, may_log: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        names: GroupSessionNames,
+        limits: Limits,
+        cache: StateCache,
+        may_log: Callable[[], bool],
+        may_be_large: Callable[[], bool],
+    ) -> None:
         self.cache = cache
         self.may_log = may_log
+        self.may_be_large = may_be_large
         self._names = names
         self._limits = limits
 
@@ -44,7 +52,12 @@ class StateKeeper:
         former = handled.stored if handled.stored is not None and handled.stored.packed == packed else inline(packed)
         if state is former.state and is_manifest(packed):
             return former
-        write = None if isinstance(state, bytes) and not self.may_log() else next_write(former, state, self._limits)
+        stays = (
+            isinstance(state, bytes)
+            and not self.may_log()
+            and commit_bytes_of(state, self._limits, self.may_be_large) == len(state)
+        )
+        write = None if stays else next_write(former, state, self._limits)
         if write is None:
             assert isinstance(state, bytes)
             return inline(state)

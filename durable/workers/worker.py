@@ -378,6 +378,7 @@ class _PartitionWorker:
             may_log=lambda: worker.version.lowest >= SHARES_SINCE,
             may_log_records=lambda: worker.version.lowest >= RECORD_LOGS_SINCE,
             contested=worker.contested.numbers,
+            may_be_large=worker.version.takes_large_values,
         )
         self.resources = worker.resources
         self._loop = self.loop = asyncio.get_running_loop()

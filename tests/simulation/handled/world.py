@@ -157,9 +157,9 @@ class Partition(PartitionAccess):
         self._unanswered.append(answer)
         self._do(self._sequencer.submit(PendingWrite(answer, 0, [run]), [run], self._world.now_us))
 
-    async def write_new(self, session: str, number: int, body: bytes) -> bool:
-        outcome = await self._world.write(session, WRITER, number, [body])
-        return outcome is not None and not outcome.code and not outcome.duplicate
+    async def write_new(self, session: str, number: int, *bodies: bytes) -> int:
+        outcomes = [await self._world.write(session, WRITER, n, [body]) for n, body in enumerate(bodies, number)]
+        return [*(one is not None and not one.code and not one.duplicate for one in outcomes), False].index(False)
 
     async def trim(self, session: str, before: int) -> None:
         while self._index.first_available(session) < before:  # A takeover may lose the record.

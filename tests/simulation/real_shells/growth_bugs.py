@@ -21,9 +21,9 @@ def _trims_one_more(former: Any, manifest: Any) -> int:
     return (seq := chunked_log.trimmed_before(former, manifest)) and seq + 1
 
 
-async def _always_stored(*arguments: Any, write: Any = PartitionAccess.write_new) -> bool:
-    await write(*arguments)
-    return True
+async def _always_stored(self: Any, session: str, number: int, *bodies: bytes, write: Any = PartitionAccess.write_new) -> int:
+    await write(self, session, number, *bodies)
+    return len(bodies)
 
 
 def _without_tail(self: Any, finish: Any = chunked_log.ChunkReader.finish) -> Any:

@@ -11,7 +11,7 @@ from trilogue.durable.workers import worker
 
 
 def watching_snapshots(on_chunk: Callable[[int, int], None]) -> list[tuple[Any, str, Any]]:
-    """Return patches that call `on_chunk(partition, count)` whenever a snapshot has stored a chunk, and `count` in all.
+    """Return patches that call `on_chunk(partition, count)` whenever a snapshot has taken a chunk to write, and `count` in all.
 
     At that moment the snapshot's commit is not written yet.
     """

@@ -166,7 +166,7 @@ async def test_a_call_past_the_limit_fails_and_the_actor_goes_on(system):
 
 
 @in_system
-async def test_a_plain_state_near_its_limit_gets_advice_and_continues_as_a_collection(system, caplog):
+async def test_a_long_plain_list_gets_advice_and_continues_as_a_collection(system, caplog):
     (plain, cls), (durable, _) = chats(list[Turn]), chats()
     chat = system.client.actor(cls, "a")
     async with system.working(plain):
@@ -174,10 +174,9 @@ async def test_a_plain_state_near_its_limit_gets_advice_and_continues_as_a_colle
         assert not caplog.text
         await chat.say(4, 1, 100_000)
         assert "mostly in 'turns': declare the fields that grow as DurableList or DurableDict" in caplog.text
-        with pytest.raises(CallFailed, match="DurableList"):
-            await chat.say(5, 10, 100_000)
+        assert await chat.say(5, 7, 100_000) == 12
     async with system.working(durable):
-        assert await chat.say(5, 10, 100_000) == 15
+        assert await chat.say(12, 3, 100_000) == 15
     assert [turn.text for turn in (await durable.state(system.client, "Chat/a")).turns] == [
         text_of(number, 100_000) for number in range(15)
     ]

@@ -303,11 +303,7 @@ async def cancelled(event: Event, ctx: Context) -> None:
         (lambda event, ctx: ctx.state.update(x=object()), dict, "the state cannot be kept"),
         (lambda event, ctx: ctx.state.update({object(): 3}), dict, "the state cannot be kept"),
         (lambda event, ctx: setattr(ctx.state, "size", -1), Cart, "the state cannot be kept"),
-        (
-            lambda event, ctx: ctx.state.update(x=bytes(1 << 20)),
-            dict,
-            "DurableList or DurableDict, and keep other large things in a session",
-        ),
+        (lambda event, ctx: ctx.state.update(x=bytes(65 << 20)), dict, "but the limit is 64 MiB"),
         (lambda event, ctx: [ctx.send("out", b"") for _ in range(5_000)], dict, "5,000 sends"),
         (lambda event, ctx: ctx.send("out", "text"), dict, "call body.encode()"),
         (lambda event, ctx: ctx.once("x", print), dict, "async def"),

@@ -50,6 +50,7 @@ from trilogue.durable.workers.effects import (
     WriteEffect,
 )
 from trilogue.durable.workers.pending_events import runs_up_to
+from trilogue.durable.workers.value_transfers import ValueRead
 from trilogue.durable.workers.worker import HandlerWorker, _PartitionWorker
 from trilogue.testing.crashes import SUSPENSION, Crashed, CrashPlan, Moment
 from trilogue.testing.loops import WorkerLoop
@@ -415,6 +416,9 @@ class ProbedPartition(_PartitionWorker):
                 return await super().use_limit(settings, cost if seen.applies_rates else 0)
             finally:
                 seen.effects += 1
+
+    async def read_value(self, handled: HandledSession, wanted: ValueRead) -> bytes | None:
+        return await self._job(super().read_value(handled, wanted))
 
     async def stop_call(self, call: OutgoingCall, seq: int) -> None:
         await self._job(super().stop_call(call, seq))

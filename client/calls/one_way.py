@@ -10,7 +10,7 @@ from typing import Any, Final, Generic, NamedTuple, NoReturn, ParamSpec, Protoco
 from typing_extensions import TypeVar
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.client.calls.call_messages import SCHEDULE, SEND, UNSCHEDULE, Arguments, ReplyTarget, check_name, pack_call
+from trilogue.client.calls.call_messages import SCHEDULE, SEND, UNSCHEDULE, Arguments, ReplyTarget, check_name
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
 from trilogue.client.calls.methods import DEFAULT_TIMEOUT_S, check_timeout
 from trilogue.client.calls.schedules import Duration, check_schedule_name, new_schedule
@@ -37,8 +37,8 @@ class OutgoingCall(NamedTuple):
 class OneWaySender(Protocol):
     """The running handler that makes the calls."""
 
-    def _send_call(self, session: str, kind: int, body: bytes) -> object:
-        """Add an encoded call to the current event's commit, and return what identifies it there."""
+    def _send_call(self, session: str, kind: int, method: str, arguments: Arguments, detail: Any) -> tuple[object, Arguments]:
+        """Add a call to the current event's commit. Return what identifies it there, and its arguments as they are stored."""
 
     def _await_call(self, call: OutgoingCall, value_of: Callable[[bytes], Any]) -> Awaitable[Any]:
         """Send a call of the current event at once, and return `value_of` its outcome."""
@@ -154,7 +154,7 @@ class OneWayMethod(Generic[P, R]):
         self._method = method
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> ActorCall[R]:
-        """Call the method exactly once. Raises `InvalidArguments`.
+        """Call the method exactly once. Raises `InvalidArguments`, or `MessageTooLarge` if the arguments exceed 64 MiB.
 
         If the call is not awaited, it is one-way, and leaves with the current event's commit. If it is awaited, it leaves at
         once, and returns the method's result. Its effect then survives a later failure of the caller, as a step's does (G12).
@@ -238,10 +238,10 @@ class OneWayMethod(Generic[P, R]):
         if self._expression is not None:
             self._expression.is_finished = True
 
-    def _send(self, kind: int, arguments: dict[str, bytes], detail: Any, no_result: str) -> ActorCall[R]:
+    def _send(self, kind: int, arguments: Arguments, detail: Any, no_result: str) -> ActorCall[R]:
         self._use()
         name = self._method.name
-        send = self._sender._send_call(self._session, kind, pack_call(kind, name, arguments, False, detail))
+        send, arguments = self._sender._send_call(self._session, kind, name, arguments, detail)
         call = OutgoingCall(
             self._group, self._session, name, arguments, self._timeout_s, send, self._name, self._has_default_timeout
         )

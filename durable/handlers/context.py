@@ -21,7 +21,7 @@ from trilogue.actors.protocol.format.headers import Content, HeadedBody, Headers
 from trilogue.actors.protocol.ids import check_writable
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls import tracer
-from trilogue.client.calls.call_messages import SEND, ActorId, check_name
+from trilogue.client.calls.call_messages import SEND, ActorId, Arguments, CallMessage, check_name, pack_call
 from trilogue.client.calls.interface import ActorInterface
 from trilogue.client.calls.one_way import ActorCall, OutgoingCall
 from trilogue.client.calls.references import OneWayRef
@@ -308,13 +308,15 @@ class Context:
         self._check_async("history")
         return self._call.history(check_count("last", last, 1, LIMIT_MAX))
 
-    def _send_call(self, session: str, kind: int, body: bytes) -> object:
+    def _send_call(self, session: str, kind: int, method: str, arguments: Arguments, detail: Any) -> tuple[object, Arguments]:
         """See `OneWaySender`."""
         self._check_committable("actor")
         if kind != SEND and session == self.session and (runner := self._call.runner) is not None:
-            runner.schedule_own(self._call, body)
-            return None
-        return self._send(session, body, None, is_call=True)
+            runner.schedule_own(self._call, CallMessage(kind, method, arguments, False, detail))
+            return None, arguments
+        if sum(map(len, arguments.values())) > self._call.limits.commit_bytes_max:
+            arguments = self._call.large_values().detached(session, method, arguments)
+        return self._send(session, pack_call(kind, method, arguments, False, detail), None, is_call=True), arguments
 
     def _await_call(self, call: OutgoingCall, value_of: Callable[[bytes], Any]) -> Awaitable[Any]:
         """See `OneWaySender`."""

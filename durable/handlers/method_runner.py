@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import cached_property
@@ -35,6 +35,7 @@ from trilogue.client.calls.call_messages import (
     CALL,
     SCHEDULE,
     SEND,
+    Arguments,
     CallMessage,
     ReplyTarget,
     pack_call,
@@ -42,10 +43,11 @@ from trilogue.client.calls.call_messages import (
     unpack_comparison,
 )
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
+from trilogue.client.calls.large_values import LARGE_ARGUMENTS
 from trilogue.client.calls.one_way import ActorCall
 from trilogue.client.calls.outcomes import ARE_EQUAL, JSON, Failure, describe_error, failure_in
 from trilogue.client.calls.parties import OWN, Party, StoredEvent, party_of_timer
-from trilogue.client.commits.commits import Parked, pack
+from trilogue.client.commits.commits import Parked, pack, unpack
 from trilogue.client.commits.state_log import commit_bytes_of
 from trilogue.client.values.collections.references import State
 from trilogue.client.values.value_format import PRIMITIVES
@@ -64,6 +66,7 @@ from trilogue.durable.handlers.resources import Resources, resource_in
 from trilogue.durable.handlers.running_call import FailureAnswer, RunningCall
 from trilogue.durable.handlers.tracebacks import traceback_of
 from trilogue.durable.replay.attempt_timeouts import attempt_timeout
+from trilogue.durable.replay.call_values import check_arguments
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.loop_hooks import Scope
 from trilogue.durable.retries import DEFAULT_RETRY, LETTER_START, DeadLetter, RetryPolicy, is_expected, needs_newer_code
@@ -150,10 +153,12 @@ class ActorRunner:
         call = unpack_call(body)
         return call is not None and call.kind <= SEND and call.method in self.async_methods
 
-    def with_defaults(self, start: CallStart, body: bytes) -> CallStart:
-        """Add the constant defaults of the running call that has this body."""
+    def with_defaults(self, start: CallStart, body: bytes, loaded: Sequence[str]) -> CallStart:
+        """Add the constant defaults of the running call that has this body. `loaded` names its large arguments."""
         call = unpack_call(body)
         assert call is not None
+        if loaded:
+            call = call._replace(arguments=dict.fromkeys(loaded, b""))
         return with_defaults(start, self.interface.methods[call.method], call)
 
     def _begin(self, event: Event, context: Context) -> tuple[CallMessage, MethodInterface, dict[str, Any]] | None:
@@ -209,9 +214,16 @@ class ActorRunner:
             method = self.interface.methods.get(call.method) or self.interface.method(call.method)
             if restricted:
                 _check_restricted(method, running.event.sender)
+            whole = call
+            if LARGE_ARGUMENTS in call.arguments:
+                if restricted:
+                    raise Forbidden(f"{method.label}: only actors and the system's own token may pass large arguments")
+                whole = running.large_values().whole(call)
+                if method.name in self.async_methods and varying_parameters(method, call.is_json):
+                    call = whole  # Otherwise the encoded arguments are freed before the method runs.
             if running.stored_steps:
-                return call, method, restored_arguments(running.start, method, call)
-            return call, method, method.decode(call.arguments, call.is_json)
+                return call, method, restored_arguments(running.start, method, whole)
+            return call, method, method.decode(whole.arguments, call.is_json)
         except Exception as error:
             running.is_refused = restricted
             running.is_outdated = isinstance(error, UsageError) and needs_newer_code(str(error))
@@ -227,7 +239,7 @@ class ActorRunner:
             running.results[event.seq] = outcome = method.outcome_of(value, call.is_json)
             running.sends_bytes += len(outcome)
         elif (receiver := _receivers(call, running.sender_id).reply_to) is not None:
-            context.send(receiver.session, _reply(receiver, method.reply_of(value)))
+            context.send(receiver.session, _reply(receiver, method.reply_of(value), running))
 
     async def _within_timeout(self, method: MethodInterface, running: Awaitable[Any], scope: Scope | None = None) -> Any:
         if (timeout_s := self._policies.get(method.name, self._retry).timeout_s) is None:
@@ -240,10 +252,11 @@ class ActorRunner:
                 raise TimeoutError(f"the attempt took longer than {timeout_s:g} s") from error.__cause__
             raise
 
-    def schedule_own(self, running: RunningCall, body: bytes) -> None:
+    def schedule_own(self, running: RunningCall, call: CallMessage) -> None:
         """Apply a SCHEDULE or UNSCHEDULE message that the running actor sends to itself. It is part of the current event."""
-        call = unpack_call(body)
-        assert call is not None
+        if call.kind == SCHEDULE:
+            check_arguments(running.session, call.method, call.arguments)  # The log of the timers holds large ones too.
+            call = call._replace(detail=unpack(pack(call.detail)))  # It must compare equal to a stored one.
         event_us, now_us = running.event_us, running.now_us()
         # A scheduled call that keeps scheduling itself for a past time must let the waiting calls run.
         set_at = scheduled_calls.SetAt(event_us, now_us, now_us if running.event.timer else event_us)
@@ -408,8 +421,11 @@ def _receiver(stored: Any) -> ReplyTarget | None:
     return None
 
 
-def _reply(receiver: ReplyTarget, value: bytes) -> bytes:
-    return pack_call(SEND, receiver.method, {receiver.parameter: value} if receiver.parameter else {})
+def _reply(receiver: ReplyTarget, value: bytes, running: RunningCall | None = None) -> bytes:
+    arguments: Arguments = {receiver.parameter: value} if receiver.parameter else {}
+    if running is not None and arguments and len(value) > running.limits.commit_bytes_max:
+        arguments = running.large_values().detached(receiver.session, receiver.method, arguments)
+    return pack_call(SEND, receiver.method, arguments)
 
 
 def _failure(error: BaseException | None, reason: str) -> Failure:

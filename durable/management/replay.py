@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextvars import Context
 from typing import Any, NoReturn
 
 from trilogue.actors.protocol.delivery.named_limits import LimitSettings
@@ -34,6 +35,7 @@ from trilogue.durable.management.replayed_answers import ReplayedAnswers
 from trilogue.durable.replay import loop_hooks
 from trilogue.durable.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession, PendingRun
 from trilogue.durable.workers.handler_call import HandlerCall
+from trilogue.durable.workers.value_transfers import ValueRead, first_read_of
 
 
 class Refusal(BaseException):
@@ -147,6 +149,8 @@ class Replay:
         effect = CallHandlerEffect(self._handled, commit, timer, [run] if run else (), CallMachine(), Claiming.NEVER)
         effect = effect._replace(state=self._state, splits=True, journal=journal, may_log=True, may_be_large=lambda: True)
         call = HandlerCall(effect, self)
+        if (read := first_read_of(effect)) is not None:
+            await call.load_arguments(read)
         loop_hooks.install(asyncio.get_running_loop())
         result = await asyncio.create_task(self._run(call))  # As in a worker, the event has its own context variables.
         if (task := asyncio.current_task()) is not None and task.cancelling():  # `run` has swallowed the cancellation.
@@ -224,6 +228,16 @@ class Replay:
 
     async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
         violated("a replay has sent a call")
+
+    async def read_value(self, handled: HandledSession, wanted: ValueRead) -> bytes | None:
+        read = self._access.parts.values.read(wanted.actor, wanted.ref)
+        try:
+            value = await Context().run(asyncio.create_task, read)  # The handler's replay must not see its tasks.
+        except Unavailable as error:
+            self._refuse(f"needs a large value, which could not be read: {error}")
+        if value is None and wanted.actor != handled.session:  # Missing arguments make the event fail by themselves.
+            self._refuse("awaits a call whose large result is not stored any more")
+        return value
 
     async def stop_call(self, call: OutgoingCall, seq: int) -> None:
         """Do nothing, because the worker has stopped the call."""

@@ -6,7 +6,8 @@
 2. The event's earlier one-way sends to the same actor leave just before it. Later attempts do not send them again.
 3. In a later attempt, a call takes an earlier call's record (``matching``), and gets that call's outcome. If it has taken the
    wrong one, the attempt starts again and avoids that. If new work may have relied on the wrong outcome, the attempt fails.
-4. An outcome never changes, and the called actor keeps it. So the handler may see it before it is committed.
+4. An outcome never changes, and the called actor keeps it. So the handler may see it before it is committed. Of a large
+   outcome, the journal has only the reference, and each attempt reads the value.
 5. If a call fails, and the attempt then fails without having acted on that, the next attempt makes a new call.
 6. The calls that were made before a stop are stopped once the handler gives them up (``stopping``). Until their stops
    are stored, the commit says that the stop is being *passed on*, and all workers hold them back (``workers.stop_holds``).
@@ -26,11 +27,13 @@ from trilogue.actors.protocol.errors import CallTimeout, MessageTooLarge, NoResu
 from trilogue.actors.protocol.format.headers import Content, HeadedBody
 from trilogue.client.calls.call_messages import CALL, pack_call, unpack_call
 from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
+from trilogue.client.calls.large_values import LARGE_ARGUMENTS, ValueRef, ref_of_outcome
 from trilogue.client.calls.one_way import OutgoingCall
-from trilogue.client.calls.outcomes import ERROR
+from trilogue.client.calls.outcomes import ERROR, LARGE
 from trilogue.client.commits.commits import listed_seqs, pack
 from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.attempt import Attempt
+from trilogue.durable.replay.call_values import CallValues, Send
 from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.journal import JOURNAL_BYTES_MAX, CallRecord, JournalEntry, JournalFull, Kind
 from trilogue.durable.replay.matching import CallMatcher, RecordTaken, SendMatcher, call_record, digest_of
@@ -45,8 +48,6 @@ CANCELLING_ITERATIONS: Final = 4 * QUIET_ITERATIONS  # A cancellation needs some
 INLINE_OUTCOMES_BYTES_MAX: Final = 64 * 1024  # While the journal must stay in the commit, it omits outcomes beyond this size.
 CALL_SEQ_BYTES: Final = 24  # An entry of a commit's `call_seqs`, without its session.
 SEND_BYTES: Final = 32  # An entry of a commit's `sends` or `headers`, without its session and its content.
-
-Send = tuple[str, Content]
 
 
 class AwaitingHost(Protocol):
@@ -65,6 +66,12 @@ class AwaitingHost(Protocol):
 
     async def outcome_of(self, call: OutgoingCall, seq: int) -> bytes:
         """Wait for the outcome of a stored call."""
+
+    def read_outcome(self, call: OutgoingCall, ref: ValueRef) -> Awaitable[bytes | None]:
+        """Return the large outcome of a call, or None if it is not stored."""
+
+    def large_values(self) -> CallValues:
+        """Return the call's large values."""
 
     def stop_call(self, call: OutgoingCall, seq: int) -> Awaitable[None]:
         """Cancel a stored call, or store a stop for it if it has begun."""
@@ -242,14 +249,29 @@ class AwaitedCalls:
                 raise NoResult(f"{call.session!r} has refused the call of {call.method}, and an operator has skipped it")
             outcome = await self._host.outcome_of(call, seq)
             attempt.check()
+        whole = await self._read_outcome(call, index, outcome) if outcome[:2] == LARGE else outcome
         if entry is None:
             bytes_max = JOURNAL_BYTES_MAX if recorder.may_log else INLINE_OUTCOMES_BYTES_MAX
             fits = self._journal.size_bytes + len(outcome) <= bytes_max
             entry = attempt.arrive(request, Kind.RETURNED, outcome if fits else None)
             attempt.commit_soon()
-        if outcome.startswith(ERROR):
+        if whole.startswith(ERROR):
             self._failed[index] = None
         await attempt.deliver(request, entry)
+        return whole
+
+    async def _read_outcome(self, call: OutgoingCall, index: int, reference: bytes) -> bytes:
+        ref = ref_of_outcome(reference)
+        assert ref is not None
+        self._attempt.stalls.reading.add(index)
+        try:
+            outcome = await self._host.read_outcome(call, ref)
+        finally:
+            self._attempt.stalls.reading.discard(index)
+        self._attempt.check()
+        if outcome is None:
+            text = f"the large result of the call of {call.method} to {call.session!r} is not stored any more"
+            raise NoResult(f"{text}: was that actor forgotten?")
         return outcome
 
     async def _seq_of(self, index: int) -> int:
@@ -314,6 +336,8 @@ class AwaitedCalls:
             wait.is_abandoned = True
             if self._waits.pop(id(call.send), None) is not None:  # A call that was meant to be awaited must not leave one-way.
                 self._dropped[id(call.send)] = call.send
+                if LARGE_ARGUMENTS in call.arguments:
+                    self._host.large_values().discard(call.arguments)
         if not isinstance(request.subject, int):
             advice = "await the calls to one actor in the order in which they were made, or with asyncio.gather"
             raise wait.error or UsageError(f"the call of {call.method} to {call.session!r} has left one-way: {advice}")
@@ -404,7 +428,7 @@ class AwaitedCalls:
             _wake(joined)
 
     def _take_turn(self, *, is_commit_empty: bool) -> None:
-        """Add as many of the leaving sends to the next commit as fit. Refuse one that an empty commit cannot hold."""
+        """Add as many of the leaving sends to the next commit as fit. Detach or refuse one that fits into no commit."""
         recorder, sends, positions = self._attempt.recorder, list[Send](), list[int]()
         room_bytes, room_sends = self._host.early_room()
         while self._leaving and len(sends) < room_sends:
@@ -422,6 +446,9 @@ class AwaitedCalls:
                 break
             try:
                 self._journal.check_room(record_bytes, wait is not None)
+                if size > left_bytes:
+                    send = self._host.large_values().detached_send(send)
+                    size = bytes_of_send(send) + len(session.encode()) + CALL_SEQ_BYTES
                 if size > left_bytes:
                     raise _too_large(record, size, left_bytes, may_log=recorder.may_log)
             except MessageTooLarge as error:

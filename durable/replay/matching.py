@@ -20,6 +20,7 @@ from hashlib import blake2b
 from typing import Final, Generic, TypeVar
 
 from trilogue.client.calls.call_messages import Arguments
+from trilogue.client.calls.large_values import LARGE_ARGUMENTS
 from trilogue.client.commits.commits import pack
 from trilogue.client.values.value_format import split
 from trilogue.durable.replay.journal import CallJournal, CallRecord, Kind
@@ -46,7 +47,10 @@ def digest_of(data: bytes) -> bytes:
 
 def call_record(session: str, method: str, arguments: Arguments, branch: bytes, name: str = "") -> CallRecord:
     """Describe a call that a branch makes."""
-    text = ", ".join(f"{parameter}={_shown(value)}" for parameter, value in arguments.items())
+    if LARGE_ARGUMENTS in arguments:
+        text = f"<large arguments, {digest_of(pack(arguments)).hex()}>"
+    else:
+        text = ", ".join(f"{parameter}={_shown(value)}" for parameter, value in arguments.items())
     shape = digest_of(_without_times_and_uuids(text).encode())
     return CallRecord(session, method, digest_of(pack(arguments)), branch, shape, name, text[:PREVIEW_CHARACTERS_MAX])
 

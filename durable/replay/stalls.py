@@ -3,6 +3,7 @@
 1. If all branches wait for the journal or for each other, the entry cannot come, and the replay continues at once.
 2. A branch that waits for anything else gets `PATIENCE_S`. The entry's own branch gets twice its recorded time on top of that.
    Whenever this has been in vain, the next wait is shorter, so that changed code costs a bounded time.
+   An entry whose large outcome is being read is awaited without a limit.
 3. The replay then does the first of these that applies, to keep as much of the order as it can:
    a. It inserts the deferred work that is likeliest to lead to the entry.
    b. If branches wait for locks or queues, which they may have reached in another order, it gives one outcome out of turn.
@@ -33,6 +34,7 @@ class Stalls:
     """Watches the replay of one attempt."""
 
     def __init__(self, journal: CallJournal, branches: Branches, order: ReplayOrder) -> None:
+        self.reading: set[Subject] = set()  # The calls whose large outcomes are being read.
         self._journal = journal
         self._branches = branches
         self._order = order
@@ -81,6 +83,8 @@ class Stalls:
         return self._branches.nearest(self._journal.origin_of(subject).branch)
 
     def _continue(self, entry: JournalEntry) -> bool:
+        if entry.subject in self.reading:
+            return False
         order, owner = self._order, self._owner_of(entry.subject)
         if owner.is_held and (equal := self._calls_like(entry, "digest")):  # A pool has given its work to another branch.
             order.insert(equal[0])

@@ -28,6 +28,7 @@ from trilogue.durable.workers.permits import Permit
 from trilogue.durable.workers.places import Places
 from trilogue.durable.workers.scheduling.parties import NO_PATH, Party, TurnPath
 from trilogue.durable.workers.stop_holds import StopHolds, first_chain_of, is_settled
+from trilogue.durable.workers.value_transfers import ValueRead
 
 CALL_TASK: Final = "trilogue-call "
 """A task that runs a call has this name, followed by the session."""
@@ -100,6 +101,7 @@ class _Running:
     call: HandlerCall
     party: Party
     needs: CallNeeds
+    read: ValueRead | None  # The large arguments of its first event.
     task: asyncio.Task[None] = field(init=False)
     began_s: float | None = None  # None while the call waits for a slot.
     queued_s: float = 0.0  # When it last began or ended a wait in a queue.
@@ -127,10 +129,10 @@ class RunningCalls:
         self._is_leaving = self._has_closed_queues = False
         self._sweep_timer = Timer(self._sweep)
 
-    def start(self, effect: CallHandlerEffect, permit: Permit | None, party: Party) -> None:
+    def start(self, effect: CallHandlerEffect, permit: Permit | None, party: Party, read: ValueRead | None) -> None:
         """Start a call in a task. If its actor class has a concurrency cap, the call holds `permit` while it runs."""
         needs = CallNeeds(effect, party, permit, self._slots, self._host.call_queued)
-        one = self._running[effect.handled] = _Running(self._host.new_call(effect), party, needs)
+        one = self._running[effect.handled] = _Running(self._host.new_call(effect), party, needs, read)
         work = self._work(effect, one) if permit is None else self._run_permitted(effect, one, permit)
         one.task = self._tasks.spawn(work, f"{CALL_TASK}{effect.handled.session}")
         self._watch(one)
@@ -226,6 +228,19 @@ class RunningCalls:
             self._count(one, wait, -1)
         one.needs.unbegun_steps += wait.precedes_step
         await self._await_hand_over(one)
+
+    @contextlib.asynccontextmanager
+    async def reading(self, handled: HandledSession) -> AsyncIterator[None]:
+        """Mark a block in which the session's call waits for a large value. Other calls can have its slot meanwhile."""
+        if (one := self._running.get(handled)) is None or one.began_s is not None:
+            async with self.waiting(handled, None):
+                yield
+            return
+        self._host.call_queued(handled, True)
+        self._slots.lend(one.needs.slot)
+        yield
+        self._slots.pool.reclaim(one.needs.slot)  # At once, so that no loaded value waits in memory.
+        self._host.call_queued(handled, False)
 
     def _count(self, one: _Running, wait: QueueWait, change: int) -> None:
         one.needs.count(wait, change)
@@ -415,6 +430,8 @@ class RunningCalls:
         call, handler = one.call, one.call.handled.handler
         await self._slots.take(one.needs.slot)
         try:
+            if one.read is not None:
+                await call.load_arguments(one.read)
             if self._host.holds.noticed and effect.claiming is not Claiming.FIRST:  # The job may need the `Isolation`.
                 await self._await_holds(effect, one)
             if self._host.owns(one.call.handled):

@@ -98,6 +98,7 @@ from trilogue.durable.workers.effects import (
     WriteCheckpointEffect,
     WriteChunksEffect,
     WriteCommitEffect,
+    WriteValuesEffect,
     named_run,
 )
 from trilogue.durable.workers.failures import Failures
@@ -824,6 +825,10 @@ class Dispatcher:
             violated("a call's cursor lies between the last cursor and the head")
         if cursor > last.cursor or (result.failure is None and waiter is None):
             handled.tries = 0
+        if result.values:
+            handled.results.insert(0, result._replace(values=()))
+            self._block(handled, Phase.WRITING_VALUES, WriteValuesEffect(handled, result.values))
+            return
         state = result.state
         if type(state) is not bytes or len(state) > INLINE_BYTES_MAX or handled.stored is not None:
             stored = result.stored or self.states.prepare(handled, last.state, b"" if result.forgets else state)
@@ -886,6 +891,11 @@ class Dispatcher:
             self._write_commit(handled, write.stored(seqs), waiter)
         else:
             handled.results[0] = handled.results[0]._replace(stored=write.stored(seqs))
+        self._advance(handled)
+
+    def values_written(self, handled: HandledSession) -> None:
+        """Resume a session whose next commit may now refer to its large values (``call_values``, rule 3)."""
+        handled.unblock(Phase.WRITING_VALUES)
         self._advance(handled)
 
     def logs_trimmed(self, handled: HandledSession) -> None:

@@ -19,6 +19,7 @@ from trilogue.client.commits.state_log import StateWrite, StoredState
 from trilogue.client.commits.timers import Timers
 from trilogue.client.values.collections.references import State
 from trilogue.durable.call_machine import CallMachine, WaitReport
+from trilogue.durable.replay.call_values import ValueWrite
 from trilogue.durable.workers.phases import BLOCKED, IDLE, READY, RUNNING, TRANSITIONS, Phase
 from trilogue.durable.workers.scheduling.parties import Party
 
@@ -83,6 +84,7 @@ class CallResult(NamedTuple):
     is_stopped: bool = False  # True if the event has ended because of its stop.
     is_undoing: bool = False  # True if it has failed because a request has failed after its stop.
     deaths: int = 0  # What the claim counts, unless `is_claim`.
+    values: Sequence[ValueWrite] = ()  # The large values to which `sends` and `results` refer, until they are written.
 
 
 RESULT_DEFAULTS: Final = (*CallResult._field_defaults.values(),)
@@ -255,6 +257,13 @@ class WriteChunksEffect(NamedTuple):
     waiter: CommitWaiter | None = None
 
 
+class WriteValuesEffect(NamedTuple):
+    """Write the large values of the session's next commit. Respond with `Dispatcher.values_written`."""
+
+    handled: HandledSession
+    values: Sequence[ValueWrite]
+
+
 class TrimLogsEffect(NamedTuple):
     """Trim the spent chunks of record logs (`trim_spent`). Respond with `Dispatcher.logs_trimmed`."""
 
@@ -390,6 +399,7 @@ Effect = (
     | ReadMessagesEffect
     | CallHandlerEffect
     | WriteChunksEffect
+    | WriteValuesEffect
     | LoadLogEffect
     | TrimLogsEffect
     | CancelCallEffect

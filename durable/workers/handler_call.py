@@ -10,7 +10,8 @@ A *call* runs a handler on one timer, or on the pending messages in order. It do
    already have run the step.
 5. A call takes no further message once it has run for `call_ms`, has run a step, has emitted, or has half filled a commit
    that has sends or results. It also ends before a message that was stored after a timer was due, when the session is
-   forgotten, and after an event that has changed a context variable (``call_variables``).
+   forgotten, and after an event that has changed a context variable (``call_variables``). A message with large arguments
+   begins a new call (``value_transfers``), and an event that has used a large value ends its call.
 6. Before a failed event is retried, its running steps get `LAST_STEPS_S_MAX` to end, so that the retry does not repeat them.
 7. An event is *stopped* if its handler has got a stop, and raises `CancelledError`. It may also return, or fail as usual. It
    fails too if a branch has ended with the error of a request after the stop, and nothing has awaited that branch.
@@ -34,6 +35,7 @@ from trilogue.actors.protocol.invariants import InvariantBroken, require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls import tracer
+from trilogue.client.calls.large_values import ValueRef
 from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.calls.unfinished import Expression
@@ -53,6 +55,7 @@ from trilogue.durable.handlers.tracebacks import traceback_of
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.awaited_calls import AwaitedCalls, bytes_of_send
 from trilogue.durable.replay.branches import Branch
+from trilogue.durable.replay.call_values import REFERENCE_MARK, CallValues
 from trilogue.durable.replay.compensation import STOP_MESSAGE
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.journal import Kind
@@ -68,6 +71,7 @@ from trilogue.durable.workers.effects import CallHandlerEffect, CallResult, Clai
 from trilogue.durable.workers.event_requests import EventRequests
 from trilogue.durable.workers.event_writers import EventWriters, may_have_stale_events
 from trilogue.durable.workers.stop_holds import StopHolds, chain_of
+from trilogue.durable.workers.value_transfers import ValueRead
 
 # A call with more messages than this always gets an asyncio task. That is cheaper than checking each for an async method.
 BODIES_CHECKED_MAX: Final = 16
@@ -109,6 +113,9 @@ class Host(Protocol):
     async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
         """Wait for the outcome of a stored call to an actor, and cancel the call if it has not begun within its timeout."""
 
+    async def read_value(self, handled: HandledSession, wanted: ValueRead) -> bytes | None:
+        """Return a large value, or None if it is not stored."""
+
     async def stop_call(self, call: OutgoingCall, seq: int) -> None:
         """Cancel a stored call to an actor, or store a stop for it if it has begun."""
 
@@ -129,6 +136,7 @@ class HandlerCall:
         "_holds",
         "_may_begin",
         "_requests",
+        "_values",
         "_writers",
         "chain",
         "cursor",
@@ -202,6 +210,7 @@ class HandlerCall:
         self._done_forgets = False
         self.stored_steps = commit.steps  # Those of the first event, until it has finished.
         self._requests: EventRequests | None = None
+        self._values: CallValues | None = None
         self.scope: Scope | None = None
 
     async def run(self) -> CallResult:
@@ -302,7 +311,8 @@ class HandlerCall:
         start = self.start
         if not (self._done_state or start.state):
             start = start._replace(state=constant_new_state(self.handled.handler.state) or b"")
-        return start if self.runner is None else self.runner.with_defaults(start, self.event.body)
+        loaded = () if self._values is None else self._values.argument_names
+        return start if self.runner is None else self.runner.with_defaults(start, self.event.body, loaded)
 
     # ------------------------------------------------------------------ the end of an event
 
@@ -381,7 +391,12 @@ class HandlerCall:
     def _finish_event(self, state: State) -> bool:
         """Add the current event to the next commit, and return whether that commit should take no further event (rule 5)."""
         timers = self.timers
-        is_full = self.check_size(state, self.sends_bytes + (timers.commit_bytes if timers.is_used else 0))
+        try:
+            is_full = self.check_size(state, self.sends_bytes + (timers.commit_bytes if timers.is_used else 0))
+        except MessageTooLarge:
+            is_full = None
+        if is_full is None:  # Outside of the handler above, a further error does not quote the first.
+            self.make_room(state)
         self.cursor = self.event.seq or self.cursor
         self._done_state = state
         self._done_forgets = self.forgets
@@ -391,7 +406,7 @@ class HandlerCall:
             self.sends = []
         if timers.is_used:
             timers.finish_event()
-        return (is_full and self.sends_bytes > 0) or self.forgets
+        return (is_full and self.sends_bytes > 0) or self.forgets or self._values is not None
 
     def check_size(self, state: State, other_bytes: int) -> bool:
         """Return whether a commit with this state would be half full. Raises `MessageTooLarge`."""
@@ -604,6 +619,29 @@ class HandlerCall:
             if phase is not CallPhase.STOP_DUE:
                 return
 
+    # ------------------------------------------------------------------ large values (``call_values``)
+
+    def large_values(self) -> CallValues:
+        """See `RunningCall`."""
+        if self._values is None:
+            self._values = CallValues(self.session, self._effect.may_be_large)
+        return self._values
+
+    async def load_arguments(self, wanted: ValueRead) -> None:
+        """Read the large arguments of the first event, before `run`."""
+        self.large_values().loaded = await self.host.read_value(self.handled, wanted)
+
+    def read_outcome(self, call: OutgoingCall, ref: ValueRef) -> Awaitable[bytes | None]:
+        """See `AwaitingHost`."""
+        return self.host.read_value(self.handled, ValueRead(call.session, ref))
+
+    def make_room(self, state: State) -> None:
+        """Detach results and arguments until they fit into a commit with this state. Raises `MessageTooLarge`."""
+        size_bytes = commit_bytes_of(state, self.limits, self._effect.may_be_large) + self.timers.commit_bytes
+        excess_bytes = size_bytes + self.sends_bytes - self.limits.commit_bytes_max
+        self.sends_bytes -= self.large_values().make_room(excess_bytes, self.results, self._done_sends, self.sends)
+        self.check_size(state, self.sends_bytes + self.timers.commit_bytes)
+
     # ------------------------------------------------------------------ commits
 
     def _room_bytes(self) -> int:
@@ -663,6 +701,8 @@ class HandlerCall:
         result = _new_result(
             CallResult, self.cursor, self._done_state, timers, self.stored_steps, self._effect.timer, sends, results, failure
         )
+        if self._values is not None:
+            result = result._replace(values=self._values.take_writes(results, sends))
         if self.machine.waits is not None:
             result = result._replace(waits=self.machine.report())
         if (requests := self._requests) is not None:
@@ -688,6 +728,8 @@ class HandlerCall:
                 if self.timers.is_used and seq > commit.cursor + 1 and self.timers.earliest_us < stored_at_us:
                     return
                 if seq > commit.cursor + 1 and (holds := self._holds) and holds.noticed and holds.holder_of(chain_of(body)):
+                    return
+                if seq > commit.cursor + 1 and self.runner is not None and REFERENCE_MARK in body:
                     return
                 if seq > commit.cursor + 1 and not self._may_begin(handled, seq):
                     return

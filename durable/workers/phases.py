@@ -31,6 +31,7 @@ class Phase(IntEnum):  # A plain `Enum` computes its hash in Python, which would
     CHECKING = auto()  # `CheckCommitEffect`
     DELAYED = auto()  # `DelayEffect`
     WRITING_CHUNKS = auto()  # `WriteChunksEffect`
+    WRITING_VALUES = auto()  # `WriteValuesEffect`
     COMMITTING = auto()  # `WriteCommitEffect`
     SENDING = auto()  # One or more of `SendEffect`
     REBASING = auto()  # `RebaseEffect`
@@ -50,7 +51,14 @@ _ONLY_BETWEEN_CALLS: Final = {
     Phase.SEARCHING,
     Phase.DELETING,
 }
-_ALSO_DURING_CALLS: Final = {Phase.CHECKING, Phase.DELAYED, Phase.WRITING_CHUNKS, COMMITTING, Phase.SENDING}
+_ALSO_DURING_CALLS: Final = {
+    Phase.CHECKING,
+    Phase.DELAYED,
+    Phase.WRITING_CHUNKS,
+    Phase.WRITING_VALUES,
+    COMMITTING,
+    Phase.SENDING,
+}
 
 BLOCKED: Final = frozenset({*_ONLY_BETWEEN_CALLS, *_ALSO_DURING_CALLS, Phase.REBASING})
 
@@ -67,6 +75,7 @@ TRANSITIONS: Final[Mapping[Phase, Set[Phase]]] = {
     Phase.CHECKING: {READY, RUNNING},
     Phase.DELAYED: {READY, RUNNING},
     Phase.WRITING_CHUNKS: {READY, RUNNING},
+    Phase.WRITING_VALUES: {READY, RUNNING},
     COMMITTING: {READY, RUNNING},
     Phase.SENDING: {READY, RUNNING},
     Phase.REBASING: {READY, RUNNING},

@@ -107,6 +107,7 @@ from trilogue.durable.workers.effects import (
     WriteChunksEffect,
     WriteCommitEffect,
     WriteEffect,
+    WriteValuesEffect,
 )
 from trilogue.durable.workers.event_writers import EventWriters
 from trilogue.durable.workers.group_start import begin_group, retention_warnings
@@ -127,6 +128,7 @@ from trilogue.durable.workers.state_loader import StateLoader
 from trilogue.durable.workers.step_threads import StepThreads, ThreadJob
 from trilogue.durable.workers.stop_holds import StopHolds, first_chain_of
 from trilogue.durable.workers.turns import BRIEF_COMMIT_BYTES_MAX, SHARED_TURN_MS, PartitionTurns
+from trilogue.durable.workers.value_transfers import ValueRead, ValueTransfers, first_read_of
 
 logger = logging.getLogger("trilogue.client.handlers.worker")  # Programs configure the handlers' loggers by name.
 T = TypeVar("T")
@@ -152,6 +154,7 @@ class HandlerWorker:
     holds: StopHolds
     resources: Resources
     turns: PartitionTurns
+    values: ValueTransfers
 
     def __init__(self, group: Group, client: Client, slot: WorkerSlot, wrap_step: StepWrapper | None = None) -> None:
         self.group = group
@@ -229,6 +232,7 @@ class HandlerWorker:
         self.turns = PartitionTurns(links.limits.worker_turn_ms / 1000)
         self.holds = StopHolds(self.client, group.name, self.tasks)
         self.outcomes = self._new_outcomes(parts)
+        self.values = ValueTransfers(parts.values, self.tasks)
         loop_hooks.install(asyncio.get_running_loop())
         self.tasks.spawn(self._follow_divisions(parts, layout, self._start_partitions(parts, layout)), "trilogue-divisions")
         self.tasks.spawn(self._report_held_back(), "trilogue-held-back")
@@ -651,12 +655,13 @@ class _PartitionWorker:
                 writer.then(partial(self._write_commit, effect), is_claim=effect.commit.claim is not None)
         elif isinstance(effect, CallHandlerEffect):
             needs_task = (effect.handled.handler.is_async and may_wait(effect)) or effect.claiming is _CLAIMS_FIRST
-            if self.holds.noticed and self.holds.holder_of(first_chain_of(effect)):
+            read = first_read_of(effect)
+            if read is not None or (self.holds.noticed and self.holds.holder_of(first_chain_of(effect))):
                 needs_task = True
             if needs_task or not self._dispatcher.begin_call(effect):
                 self._turns.task_started()
                 party = self._dispatcher.call_detached(effect)
-                self._calls.start(*self._worker.permits.for_effect(effect, party), party)
+                self._calls.start(*self._worker.permits.for_effect(effect, party), party, read)
             else:
                 self._call_at_once(effect)
         elif isinstance(effect, SendEffect):
@@ -684,7 +689,7 @@ class _PartitionWorker:
             self.tasks.spawn(self._write_bookmarks(effect), "trilogue-bookmarks")
         elif isinstance(effect, WarnEffect):
             self.warn(*effect)
-        elif isinstance(effect, LoadLogEffect | WriteChunksEffect | TrimLogsEffect):
+        elif isinstance(effect, LoadLogEffect | WriteChunksEffect | WriteValuesEffect | TrimLogsEffect):
             self.tasks.spawn(self._do_for_logs(effect), "trilogue-logs")
         else:
             self.tasks.spawn(self._do_async(effect), "trilogue-answer")
@@ -770,7 +775,7 @@ class _PartitionWorker:
             upto = await retry_forever(self._access.committed) if alarms and self._dispatcher.shares != ALL_SHARES else 0
             self._now().progress.alarms_loaded(effect, span, alarms, upto)
 
-    async def _do_for_logs(self, effect: LoadLogEffect | WriteChunksEffect | TrimLogsEffect) -> None:
+    async def _do_for_logs(self, effect: LoadLogEffect | WriteChunksEffect | WriteValuesEffect | TrimLogsEffect) -> None:
         session = effect.handled.session
         if isinstance(effect, LoadLogEffect):
             loaded = await self.in_partition_of(session, partial(self._worker.states.load_log, effect))
@@ -778,6 +783,9 @@ class _PartitionWorker:
         elif isinstance(effect, WriteChunksEffect):
             seqs = await write_chunks(*self._partition_of(session), session, effect.number, effect.write.appends, retry_forever)
             self._now().chunks_written(effect, seqs)
+        elif isinstance(effect, WriteValuesEffect):
+            await self._worker.values.write(effect.values, effect.handled.sender)
+            self._now().values_written(effect.handled)
         else:
             await self.in_partition_of(session, partial(trim_spent, session=session))
             self._now().logs_trimmed(effect.handled)
@@ -971,6 +979,10 @@ class _PartitionWorker:
         if self.now_us() - began_us >= LONG_AWAIT_US:
             self.call_permitted(handled)
         return outcome
+
+    async def read_value(self, handled: HandledSession, wanted: ValueRead) -> bytes | None:
+        async with self._calls.reading(handled):
+            return await self._worker.values.read(wanted)
 
     async def stop_call(self, call: OutgoingCall, seq: int) -> None:
         await self._worker.outcomes.stop(call, seq)

@@ -36,8 +36,10 @@ async def test_a_method_that_cancels_the_current_task_does_not_stop_its_worker(s
 @in_system
 async def test_a_result_that_is_too_large_gets_no_advice_about_the_state(system):
     async with system.working(app):
-        with pytest.raises(CallFailed, match="return or send only a reference"):
-            await system.client.actor(Canceller, "a").zeros(20_000_000)
+        with pytest.raises(
+            CallFailed, match=r"the result of .* would take 70,000,\d+ bytes .* limit is 64 MiB: .* use its path(\n|$)"
+        ):
+            await system.client.actor(Canceller, "a").zeros(70_000_000)
 
 
 @in_system

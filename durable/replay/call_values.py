@@ -1,0 +1,157 @@
+"""The large values (``large_values``) that one handler call receives and produces. Pure. Rules:
+
+1. What fits into its commit stays there. Arguments that no commit could hold are *detached* at once: a reference replaces them.
+2. If an event would overfill its commit, the largest results and calls are detached until the rest fits.
+3. A value is written before the commit that has its reference. The value of a call that never leaves is not written.
+4. Nothing is detached while a worker or a SessionActor runs an earlier release.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from operator import itemgetter
+from typing import Final, NamedTuple
+
+from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
+from trilogue.actors.protocol.format.headers import Content, HeadedBody
+from trilogue.client.calls.call_messages import Arguments, CallMessage, pack_call, unpack_call
+from trilogue.client.calls.large_values import (
+    LARGE_ARGUMENTS,
+    LargeValue,
+    ValueRef,
+    detach_arguments,
+    detach_outcome,
+    ref_of_body,
+    ref_of_outcome,
+    unpack_ref,
+    with_arguments,
+)
+from trilogue.client.values.value_format import VALUE_BYTES_MAX, over_limit_text
+
+DETACHED_BYTES_MIN: Final = 256  # A reference would save too little of a smaller value.
+REFERENCE_MARK: Final = LARGE_ARGUMENTS.encode()  # A body without these bytes has no reference.
+
+Send = tuple[str, Content]
+
+
+class ValueWrite(NamedTuple):
+    """A value that belongs to `actor`: the outcome of its call `seq`, or the arguments of a new call if `seq` is 0."""
+
+    actor: str
+    value: LargeValue
+    seq: int = 0
+
+
+def check_arguments(session: str, method: str, arguments: Arguments) -> None:
+    """Raise `MessageTooLarge` if the arguments of this call exceed the limit of all values."""
+    if (size_bytes := sum(map(len, arguments.values()))) > VALUE_BYTES_MAX:
+        raise MessageTooLarge(over_limit_text(f"the arguments of the call of {method} to {session!r}", size_bytes))
+
+
+class CallValues:
+    """The values of a call of the handler of `session`. `may_detach` returns False while rule 4 applies."""
+
+    def __init__(self, session: str, may_detach: Callable[[], bool]) -> None:
+        self.loaded: bytes | None = None  # The value to which the first event refers, until it is decoded.
+        self.argument_names: Sequence[str] = ()  # Those that were in `loaded`.
+        self._session = session
+        self._may_detach = may_detach
+        self._unwritten: dict[ValueRef, LargeValue] = {}  # Calls with equal arguments share one copy.
+        self._uses = Counter[ValueRef]()
+
+    def whole(self, call: CallMessage) -> CallMessage:
+        """Return the first event's call with its arguments, once. Raises `UsageError` if they are not stored."""
+        value, self.loaded = self.loaded, None
+        try:
+            whole = None if value is None else with_arguments(call, value)
+        except ValueError:  # The reference names another kind of value.
+            whole = None
+        if whole is None or type(whole.arguments) is not dict:
+            text = f"the large arguments of this call of {call.method} are not stored for {self._session!r}"
+            raise UsageError(f"{text}: they were deleted, or the message was copied without them. Make the call again")
+        self.argument_names = [*whole.arguments]
+        return whole
+
+    # ------------------------------------------------------------------ detaching
+
+    def detached(self, session: str, method: str, arguments: Arguments) -> Arguments:
+        """Return a reference to the arguments, or the arguments themselves under rule 4. Raises `MessageTooLarge`."""
+        check_arguments(session, method, arguments)
+        return self._detach_arguments(arguments) if self._may_detach() else arguments
+
+    def detached_send(self, send: Send) -> Send:
+        """Return the send with a reference to its arguments, or unchanged if it is no call. Raises `MessageTooLarge`."""
+        session, content = send
+        call = unpack_call(_body_of(content))
+        if call is None or not all(type(one) is bytes for one in call.arguments.values()):
+            return send
+        if (size_bytes := sum(map(len, call.arguments.values()))) < DETACHED_BYTES_MIN:
+            return send
+        self._check(f"the arguments of the call of {call.method} to {session!r}", size_bytes)
+        body = pack_call(*call._replace(arguments=self._detach_arguments(call.arguments)))
+        return session, HeadedBody(body, content.headers) if isinstance(content, HeadedBody) else body
+
+    def make_room(self, excess_bytes: int, results: dict[int, bytes], *sends: list[Send]) -> int:
+        """Apply rule 2 in place, as far as possible, and return how many bytes that saves. Raises `MessageTooLarge`."""
+        found = [(len(outcome), partial(self._detach_result, results, seq)) for seq, outcome in results.items()]
+        for some in sends:
+            found += [(len(content), partial(self._detach_at, some, at)) for at, (_, content) in enumerate(some)]
+        saved_bytes = 0
+        for size_bytes, detach in sorted(found, key=itemgetter(0), reverse=True):
+            if saved_bytes >= excess_bytes or size_bytes < DETACHED_BYTES_MIN:
+                break
+            saved_bytes += size_bytes - detach()
+        return saved_bytes
+
+    def _detach_result(self, results: dict[int, bytes], seq: int) -> int:
+        self._check(f"the result of call {seq} to {self._session!r}", len(results[seq]))
+        results[seq], value = detach_outcome(results[seq])
+        self._add(value)
+        return len(results[seq])
+
+    def _detach_at(self, sends: list[Send], at: int) -> int:
+        _, content = sends[at] = self.detached_send(sends[at])
+        return len(content)
+
+    def _detach_arguments(self, arguments: Arguments) -> Arguments:
+        reference, value = detach_arguments(arguments)
+        self._add(value)
+        return reference
+
+    def _check(self, what: str, size_bytes: int) -> None:
+        if size_bytes > VALUE_BYTES_MAX:
+            raise MessageTooLarge(over_limit_text(what, size_bytes))
+        if not self._may_detach():
+            text = f"the commit has no room for {what} ({size_bytes:,} bytes)"
+            raise MessageTooLarge(f"{text}, and an earlier release is running: upgrade all workers and machines")
+
+    def _add(self, value: LargeValue) -> None:
+        self._unwritten.setdefault(value.ref, value)
+        self._uses[value.ref] += 1
+
+    # ------------------------------------------------------------------ writing (rule 3)
+
+    def discard(self, reference: Arguments) -> None:
+        """Free the `detached` arguments of a call that will not leave."""
+        packed = reference[LARGE_ARGUMENTS]
+        assert isinstance(packed, bytes)
+        self._take(unpack_ref(packed))
+
+    def take_writes(self, results: Mapping[int, bytes], sends: Sequence[Send]) -> tuple[ValueWrite, ...]:
+        """Return what must be written before a commit with these results and sends."""
+        refs = [(self._session, ref_of_outcome(outcome), seq) for seq, outcome in results.items()]
+        refs += [(session, ref_of_body(_body_of(content)), 0) for session, content in sends]
+        return tuple(ValueWrite(actor, self._take(ref), seq) for actor, ref, seq in refs if ref in self._unwritten)
+
+    def _take(self, ref: ValueRef) -> LargeValue:
+        self._uses[ref] -= 1
+        if self._uses[ref]:
+            return self._unwritten[ref]
+        del self._uses[ref]
+        return self._unwritten.pop(ref)
+
+
+def _body_of(content: Content) -> bytes:
+    return content.body if isinstance(content, HeadedBody) else content

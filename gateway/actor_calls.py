@@ -44,7 +44,7 @@ from trilogue.actors.protocol.sequencing.restricted_calls import is_call, name_r
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.calls.call_messages import CALL, SEND, pack_call, session_of
-from trilogue.client.calls.outcomes import failure_in
+from trilogue.client.calls.outcomes import VALUE, failure_in
 from trilogue.client.client import parts_of
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.client.values.classes import name_of
@@ -77,6 +77,8 @@ T = TypeVar("T")
 CATALOGUE_FRESH_S: Final = 1.0
 CATALOGUE_PATIENCE_S: Final = 0.25
 """How long a request waits for the cached catalogue to be refreshed."""
+CONVERSION_S_PER_BYTE: Final = 100e-9
+"""About how long it takes to convert a Python caller's result to JSON."""
 WAIT_S_MIN: Final = 0.25
 WAIT_S_MAX: Final = 240.0
 CHECK_PARSINGS: Final = 16
@@ -254,7 +256,13 @@ class ActorRoutes:
             async with admitted.connection.cancelling(), admitted.access.cancelling(_MAY_RUN):
                 outcome = await waiting
         if (failure := failure_in(outcome)) is None:
-            return HttpResponse(200, [(b"content-type", JSON.encode()), NO_STORE], result_json(outcome))
+            is_slow = outcome[:1] == VALUE and len(outcome) > self._limits.commit_bytes_max
+            body = (
+                await self._work.run(admitted, CONVERSION_S_PER_BYTE * len(outcome), result_json, outcome)
+                if is_slow
+                else result_json(outcome)
+            )
+            return HttpResponse(200, [(b"content-type", JSON.encode()), NO_STORE], body)
         error = {"type": failure.type_name, "message": failure.message}
         partitions = (await parts_of(self._client).links.layout()).partitions
         if may_read_commits(admitted.rights, self._has_keys, group, session, partitions):

@@ -10,7 +10,7 @@ The system's own token may do everything. Any other token names a *principal* an
 3. A request that names several sessions needs the right for all of them. Submitted runs are checked individually. If a request
    has a pattern, that pattern matches only the sessions that the principal may read.
 4. A principal needs the right to read a durable actor's session in order to get a call's result or to make a read-only call.
-   That right covers the internal session with the events of the actor's calls.
+   That right covers the internal sessions with the events and the large values of the actor's calls.
 5. A principal that exceeds its rates is delayed, not refused.
 """
 
@@ -21,7 +21,16 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.format.handler_sessions import STATES, commits_name_for, described_by, is_events_name, plain_name
+from trilogue.actors.protocol.format.handler_sessions import (
+    STATES,
+    VALUES,
+    commits_name_for,
+    described_by,
+    is_events_name,
+    plain_name,
+    values_of,
+    values_of_class,
+)
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import (
     HIDDEN,
@@ -153,6 +162,8 @@ class Rights:
                 return not self._sender_refusal(session.removeprefix(POSITIONS))
             if what == "read" and is_events_name(session) and _covers_actor(patterns, described_by(session)):
                 return True
+            if what == "read" and session.startswith(VALUES) and _covers_value(patterns, session):
+                return True
             # A commit may hold only a part of its state, steps and timers, so the right to read it covers the rest.
             names = (session, commits_name_for(session)) if session.startswith(STATES) else (session,)
             return what == "read" and any(map(matcher(tuple(one for one in patterns if one.startswith(RESERVED))), names))
@@ -181,6 +192,18 @@ def _covers_actor(patterns: tuple[str, ...], actor: str) -> bool:
     if actor.startswith(RESERVED):
         return any(one == "*" or (not {*"*?["} & {*one} and plain_name(one) == actor != one) for one in patterns)
     return not actor.startswith(HIDDEN) and bool(matcher(patterns)(actor))
+
+
+def _covers_value(patterns: tuple[str, ...], session: str) -> bool:
+    """Return whether the patterns match the actor whose large value is in this session.
+
+    Of a long name, the session has only digests. They are matched by `*`, by `CLASS/*` and by the name itself.
+    """
+    if session.startswith(values_of(actor := described_by(session))):
+        return _covers_actor(patterns, actor)
+    prefixes = [values_of(one) for one in patterns if not {*"*?["} & {*one}]
+    prefixes += [values_of_class(one.removesuffix("/*")) for one in patterns if one.partition("/")[2] == "*"]
+    return "*" in patterns or session.startswith((*prefixes,))
 
 
 def caller_name(rights: Rights, sender: str) -> str:

@@ -9,6 +9,7 @@
 5. A repeat with the same key and body joins its original, so that repeats add no load (``originals``).
 6. After very many calls with keys have timed out together, the next such timeouts are postponed. Otherwise the repeats could
    occupy the event loop until they time out again, and leave it no time to send the calls and read their results.
+7. Large arguments and results travel in pieces (``large_calls``, and ``transfers`` for read-only calls).
 """
 
 from __future__ import annotations
@@ -28,14 +29,18 @@ from trilogue.actors.protocol.format.wire_messages import AWAIT_AGAIN_SINCE, SIN
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.sequencing.restricted_calls import CALLERS_SINCE, marked
-from trilogue.actors.runtime.tasks import Timer
+from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import unpack_call
 from trilogue.client.calls.events import EventSource
 from trilogue.client.calls.interface import MethodInterface
+from trilogue.client.calls.large_calls import DetachedBody, LargeCalls, StoredValues, whole_body
+from trilogue.client.calls.large_values import LargeValue, large_value
 from trilogue.client.calls.originals import CallIdentity, OriginalCall, Originals
+from trilogue.client.calls.outcomes import LARGE
 from trilogue.client.calls.pending_schedules import PendingSchedule
 from trilogue.client.calls.repeats import original_body
+from trilogue.client.calls.transfers import NOTICE, NOTICE_BYTES, Transfers
 from trilogue.client.connection.links import Links, PartitionLink
 from trilogue.client.connection.queries import History
 from trilogue.client.outbox.outbox import Outbox, SenderQueue, check_size
@@ -131,10 +136,13 @@ class Caller:
 
     stored: StoredCalls  # Set by the client.
 
-    def __init__(self, links: Links, outbox: Outbox, sender: str | None) -> None:
+    def __init__(self, links: Links, outbox: Outbox, sender: str | None, values: StoredValues, tasks: Tasks) -> None:
         self.loop = asyncio.get_running_loop()
         self.acts_for_members = False  # If true, all calls count as restricted, although this client's token is not.
         self.originals = Originals(self._join_acked)
+        self.large = LargeCalls(links, outbox, values, tasks)
+        self._transfers = Transfers(links.limits, tasks)
+        self._bytes_max = links.limits.body_bytes_max
         self._links = links
         self._outbox = outbox
         self._sender = sender
@@ -199,20 +207,22 @@ class Caller:
 
         `method` only names the span.
         """
-        work = self.untraced_outcome(group, session, seq, timeout_s)
+        work = self.untraced_outcome(group, session, seq, timeout_s, resolves=True)
         if (spans := tracer.spans) is not None:
             work = spans.until(spans.begin_result(session, method, seq), work)
         return await work
 
-    async def untraced_outcome(self, group: str, session: str, seq: int, timeout_s: float | None) -> bytes:
-        """Like `outcome`, for a caller that has its own span."""
+    async def untraced_outcome(
+        self, group: str, session: str, seq: int, timeout_s: float | None, *, resolves: bool = False
+    ) -> bytes:
+        """Like `outcome`, for a caller that has its own span. Unless it `resolves`, a large outcome stays a reference."""
         self._check_readable(session)
         link = self._links.link((await self._links.layout()).log_of(session))
         self._links.notify(self)
         self._check_version(session)
         self.expect(wait := _Wait(self, group, session, timeout_s, True), seq)
         self._request(link, wait)
-        outcome: bytes = await self._wait(wait)
+        outcome: bytes = await self._wait(wait, resolves)
         return outcome
 
     async def check_method(self, session: str, seq: int, method: str, timeout_s: float | None) -> None:
@@ -231,15 +241,20 @@ class Caller:
 
     async def query(self, group: str, session: str, body: bytes, timeout_s: float | None, sender: str | None = None) -> bytes:
         """Run a read-only call without storing it, and return its outcome. Also raises `MessageTooLarge`."""
-        if (spans := tracer.spans) is None:
-            return await self._query(group, session, body, timeout_s, sender)
-        span, body = spans.begin_query(session, body, self._links.limits.body_bytes_max)
-        outcome: bytes = await spans.until(span, self._query(group, session, body, timeout_s, sender))
+        value = None
+        if type(body) is not bytes or len(body) > self._bytes_max:
+            body = self.large.fit(session, body, self._is_restricted)
+            value = body.value if isinstance(body, DetachedBody) else None
+        if (spans := tracer.spans) is not None:
+            span, body = spans.begin_query(session, body, self._bytes_max)
+        work = self._query(group, session, body if value is None else whole_body(body, value), timeout_s, sender)
+        outcome: bytes = await (work if spans is None else spans.until(span, work))
         return outcome
 
-    async def _query(self, group: str, session: str, body: bytes, timeout_s: float | None, sender: str | None = None) -> bytes:
+    async def _query(
+        self, group: str, session: str, body: bytes | LargeValue, timeout_s: float | None, sender: str | None = None
+    ) -> bytes:
         self._check_readable(session)
-        check_size(len(body), self._links.limits)
         rights = self._outbox.rights()
         caller = sender or self._sender or (DEFAULT_SENDER if rights is None else rights.name), self.acts_for_members
         problem: object = "it has not returned"
@@ -249,7 +264,7 @@ class Caller:
             problem = error
             self._check_version(session)  # The first attempt may have opened the connection.
 
-        async def once(layout: Layout) -> bytes:
+        async def once(body: bytes, layout: Layout) -> bytes:
             link = self._links.link(layout.log_of(session))
             connection = await link.readable(self.loop.time() + self._links.limits.answer_s)
             outcome: bytes = await link.poll(
@@ -257,10 +272,16 @@ class Caller:
             )
             return outcome
 
+        def ask(body: bytes) -> Awaitable[bytes]:
+            return retry_until(math.inf, partial(self._links.across, partial(once, body)), failed)
+
         self._check_version(session)
         try:
             async with asyncio.timeout(timeout_s):
-                return await retry_until(math.inf, partial(self._links.across, once), failed)
+                response = await ask(body) if type(body) is bytes else b""
+                if response and response[:NOTICE_BYTES] != NOTICE:
+                    return response
+                return await self._transfers.finish(ask, body, response, failed)
         except TimeoutError:
             raise CallTimeout(f"a read-only call to {session!r} took over {timeout_s:g} s ({problem}): {ADVICE}") from None
 
@@ -330,6 +351,10 @@ class Caller:
 
     # ------------------------------------------------------------------ internals
 
+    @property
+    def _is_restricted(self) -> bool:
+        return self.acts_for_members or self._outbox.rights() is not None
+
     def _original(
         self,
         conflict: ConflictingKey,
@@ -339,8 +364,15 @@ class Caller:
         timeout_s: float | None,
         method: MethodInterface | None,
     ) -> Awaitable[bytes]:
-        judge = method or partial(self._query, group, session)
-        return original_body(conflict, History(self._links), session, body, judge, timeout_s)
+        def compare(comparison: bytes) -> Awaitable[bytes]:
+            if self._is_restricted:
+                check_size(len(comparison), self._links.limits)
+            return self._query(
+                group, session, large_value(comparison) if len(comparison) > self._bytes_max else comparison, None
+            )
+
+        large = None if self._is_restricted else self.large
+        return original_body(conflict, History(self._links), session, body, method or compare, timeout_s, large)
 
     def _run(self, *call: Any) -> Awaitable[Any]:
         return self._wait(self._enqueue(*call))
@@ -359,7 +391,9 @@ class Caller:
         """Implement `call` and `store` within one span."""
         spans, bytes_max = tracer.spans, self._outbox.limits.body_bytes_max
         assert spans is not None
-        if self.acts_for_members or self._outbox.rights() is not None:
+        if type(body) is not bytes or len(body) > bytes_max:
+            body = self.large.fit(session, body, self._is_restricted)
+        if self._is_restricted:
             bytes_max -= len(marked(b""))  # The mark of a restricted call is added later.
         span, content = spans.begin_call(session, body, bytes_max)
 
@@ -403,13 +437,19 @@ class Caller:
                 self._check_version(session)
         if sender is None and self._sender is None:
             sender = DEFAULT_SENDER if rights is None else rights.name
+        attachment = None
+        if type(body) is not bytes or len(body) > self._bytes_max:
+            body, attachment = self.large.split(group, session, body, self._is_restricted)
         if self.acts_for_members:
             body = (
                 HeadedBody(body.body, marked(body.headers)) if isinstance(body, HeadedBody) else HeadedBody(body, marked(b""))
             )
         wait = _Wait(self, group, session, timeout_s, waits)
         if key is None:
-            wait.queue = self._outbox.enqueue(session, body, sender, wait, time_ns() // 1000, None, True)
+            if attachment is None:
+                wait.queue = self._outbox.enqueue(session, body, sender, wait, time_ns() // 1000, None, True)
+            else:
+                wait.queue = self._outbox.enqueue_attached(attachment, session, body, sender, wait, time_ns() // 1000, None)
             return wait
         identity = CallIdentity(group, session, sender, key, body.body if isinstance(body, HeadedBody) else body)
         original = self.originals.find(identity)
@@ -417,7 +457,12 @@ class Caller:
         if original is None:
             # JSON comes from other programs, which may get the result elsewhere and then expect the key to be free.
             original = OriginalCall(self.originals, identity, keeps_outcome=method is not None)
-            original.queue = self._outbox.enqueue(session, body, sender, original, time_ns() // 1000, key, True)
+            if attachment is None:
+                original.queue = self._outbox.enqueue(session, body, sender, original, time_ns() // 1000, key, True)
+            else:
+                original.queue = self._outbox.enqueue_attached(
+                    attachment, session, body, sender, original, time_ns() // 1000, key
+                )
             original.requested_s = wait.began_s if waits else -math.inf
             self.originals.calls[identity] = original
         wait.original = original
@@ -449,13 +494,13 @@ class Caller:
             self.loop.call_soon(self._announce)
         self._unannounced.setdefault(link, []).append((wait.session, wait.group, wait.seq))
 
-    async def _wait(self, wait: _Wait) -> Any:
+    async def _wait(self, wait: _Wait, resolves: bool = True) -> Any:
         self._waits[wait] = None
         if (due_s := wait.began_s + (wait.timeout_s if wait.timeout_s < REMIND_S else REMIND_S)) < self._sweep_at_s:
             self._sweep_at_s = due_s
             self._timer.at(due_s)
         try:
-            return await wait.future
+            response = await wait.future
         except BaseException:
             if wait.original is not None:
                 wait.original.waits.pop(wait, None)
@@ -468,6 +513,9 @@ class Caller:
             raise
         finally:
             del self._waits[wait]
+        if wait.wants_outcome and response[:2] == LARGE and resolves:
+            return await self.large.result(wait.session, wait.seq, response, wait.began_s + wait.timeout_s)
+        return response
 
     def _sweep(self) -> None:
         """Fail the waits that have timed out, and repeat AWAIT (rule 3). One shared timer is cheaper than one per call."""
@@ -505,7 +553,8 @@ class Caller:
             why = "its SessionActor is too old for calls, so upgrade trilogue there" if link in self._outdated else ADVICE
             return CallTimeout(f"{text}: {why}", wait.seq)
         text = f"a call to {wait.session!r} was not acked within {wait.timeout_s:g} s, and may still run"
-        return CallTimeout(f"{text}: {self._links.trouble or 'repeat a call only with the same key, and a longer timeout'}")
+        trouble = self._links.trouble or self.large.troubles.get(wait.session)
+        return CallTimeout(f"{text}: {trouble or 'repeat a call only with the same key, and a longer timeout'}")
 
     def _remind(self, links: list[PartitionLink], began_before_s: float) -> None:
         calls = {link.log: list[Any]() for link in links}

@@ -8,12 +8,14 @@ from typing import Any, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast
 
 from trilogue.actors.protocol.errors import InvalidRange
 from trilogue.actors.protocol.ids import check_key
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Ack
 from trilogue.client.calls import tracer
-from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, check_name, pack_call
+from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage, check_name, pack_call
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.events import CallEvents, SyncCallEvents
 from trilogue.client.calls.interface import MethodInterface
+from trilogue.client.calls.large_calls import detached
 from trilogue.client.calls.pending_schedules import ScheduledCall, listed_arguments
 from trilogue.client.calls.schedules import Duration, check_schedule_name, new_schedule
 from trilogue.client.calls.unfinished import ClientExpression, Expression, Scheduler
@@ -23,6 +25,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 DEFAULT_TIMEOUT_S: Final = 60.0
+_PACKED_BYTES_MAX: Final = DEFAULT_LIMITS.body_bytes_max  # Packing larger arguments would only copy them.
 _UNCHANGED: Final[Any] = ...
 
 
@@ -45,6 +48,9 @@ class ActorMethod(Generic[P, R]):
 
     One client's calls to one actor run in the order in which they were made, each exactly once. Wrong arguments raise
     `InvalidArguments` before anything is stored. Cancelling a call only ends the wait.
+
+    The arguments and the result may each take 64 MiB. Larger arguments raise `MessageTooLarge`, as do those above 2 MiB for a
+    token with rights. Arguments above 2 MiB raise `VersionMismatch` while an earlier release serves the actor.
     """
 
     _expression: Expression | None = None  # Set on the result of `options`, until that is used.
@@ -167,7 +173,13 @@ class ActorMethod(Generic[P, R]):
     def _body(self, kind: int, args: Any, kwargs: Any, detail: Any = None) -> bytes:
         if self._expression is not None:
             self._expression.is_finished = True
-        return pack_call(kind, self._method.name, self._method.encode(args, kwargs), False, detail)
+        arguments = self._method.encode(args, kwargs)
+        size_bytes = 0
+        for name in arguments:
+            size_bytes += len(arguments[name])
+        if size_bytes > _PACKED_BYTES_MAX:
+            return detached(CallMessage(kind, self._method.name, arguments, False, detail))
+        return pack_call(kind, self._method.name, arguments, False, detail)
 
     async def _call(self, body: bytes) -> R:
         if self._method.is_internal:

@@ -16,13 +16,14 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from trilogue.actors.protocol.errors import CallTimeout, ConflictingKey, Forbidden, HistoryTrimmed, MessageTooLarge, Unavailable
-from trilogue.client.calls.call_messages import Arguments, pack_comparison, unpack_call
+from trilogue.client.calls.call_messages import Arguments, CallMessage, pack_call, pack_comparison, unpack_call
 from trilogue.client.calls.interface import MethodInterface
+from trilogue.client.calls.large_calls import LargeCalls, detached, whole_call
 from trilogue.client.calls.outcomes import ARE_EQUAL
 from trilogue.client.connection.queries import History
 from trilogue.client.values.json_marks import without_marks
 
-Query = Callable[[bytes, None], Awaitable[bytes]]
+Query = Callable[[bytes], Awaitable[bytes]]
 """Sends a body to the actor's worker, without a timeout, and returns the outcome."""
 
 
@@ -33,16 +34,19 @@ async def original_body(
     body: bytes,
     judge: MethodInterface | Query,
     timeout_s: float | None,
+    large: LargeCalls | None,
 ) -> bytes:
     """If `body` repeats the call that first used the idempotency key, return that call's body. Otherwise raise `conflict`.
 
-    Raises `CallTimeout` if the calls could not be compared in time.
+    Raises `CallTimeout` if the calls could not be compared in time. Without `large`, large arguments are not compared.
     """
     try:
         async with asyncio.timeout(timeout_s):
             found = await history.history(session, conflict._original_seq - 1, 1, None) if conflict._original_seq else []
-            if found and await _is_repeat(found[0].body, body, judge):
-                return found[0].body
+            if found and (stored := unpack_call(found[0].body)) is not None:
+                original = stored if large is None else await large.resolved(session, stored)
+                if original is not None and await _is_repeat(original, whole_call(body), judge):
+                    return found[0].body if original is stored else detached(original)
     except (Forbidden, HistoryTrimmed, MessageTooLarge):
         pass  # The arguments cannot be compared, so the conflict stands.
     except (TimeoutError, Unavailable):
@@ -51,9 +55,8 @@ async def original_body(
     raise conflict
 
 
-async def _is_repeat(original_body: bytes, body: bytes, judge: MethodInterface | Query) -> bool:
-    original, call = unpack_call(original_body), unpack_call(body)
-    if original is None or call is None:
+async def _is_repeat(original: CallMessage, call: CallMessage | None, judge: MethodInterface | Query) -> bool:
+    if call is None:
         return False
     if (original.kind, original.method, original.detail) != (call.kind, call.method, call.detail):
         return False
@@ -61,7 +64,7 @@ async def _is_repeat(original_body: bytes, body: bytes, judge: MethodInterface |
         return _unmarked(original.arguments) == _unmarked(call.arguments)
     if isinstance(judge, MethodInterface):
         return judge.has_equal_arguments(original, call)
-    return await judge(pack_comparison(original_body, body), None) == ARE_EQUAL
+    return await judge(pack_comparison(pack_call(*original), pack_call(*call))) == ARE_EQUAL
 
 
 def _unmarked(arguments: Arguments) -> Arguments:

@@ -77,7 +77,11 @@ class CommittedCalls:
             read = partial(with_partition_for, self._parts, group, session, partial(_newest_with_timers, session))
             commit = await retry_until(self._parts.links.deadline(), read)
         timers = {name: timer for name, timer in commit.timers.items() if method_of(name) == method}
-        return [*filter(None, starmap(pending_schedule, by_due_time(timers)))]
+        found = []
+        for schedule in filter(None, starmap(pending_schedule, by_due_time(timers))):
+            whole = await self._parts.caller.large.resolved(session, schedule.call)
+            found.append(schedule._replace(call=whole or schedule.call._replace(arguments={})))
+        return found
 
     async def _commit(self, group: str, session: str) -> HandlerCommit:
         _, commit = await with_partition_for(

@@ -21,13 +21,13 @@ form a *batch*. A message is *settled* once it has an outcome. A `SenderQueue` i
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.errors import ClientClosed, OutboxDiskFull, OutboxUnusable, TrilogueError, counted
 from trilogue.actors.protocol.limits import OUTBOX_DELETABLE_MAX, OUTBOX_DISK_TRIES, Limits
 from trilogue.client.outbox.outbox import OnDurable, Outbox, logger
-from trilogue.client.outbox.sender_queue import GIVEN_UP_BEFORE, SenderQueue
+from trilogue.client.outbox.sender_queue import GIVEN_UP_BEFORE, Attachment, SenderQueue
 
 PIGGYBACK_QUEUES_MAX = 64
 
@@ -37,6 +37,17 @@ CursorRow = tuple[str, str, int]  # name, session, the last confirmed seq
 StoredRun = list[Any]
 """[session, sender, outbox_id, first_n, [sent_at_us …], [body …]], followed by [key or None …] if any message has a key or
 headers, and then by [packed headers …] if any has headers."""
+
+
+class AttachmentRow(NamedTuple):
+    """The `Attachment` of one message in the file."""
+
+    session: str
+    sender: str
+    outbox_id: str
+    n: int
+    group: str
+    parts: Sequence[bytes]
 
 
 class OutboxCommit(NamedTuple):
@@ -52,6 +63,7 @@ class OutboxCommit(NamedTuple):
     given_up: tuple[NumberRow, ...] = ()
     settled: tuple[NumberRow, ...] = ()  # In each sender queue, `given_up` rows below this number can be deleted.
     prune: tuple[int, ...] = ()  # The batches to rewrite without their settled messages.
+    attachments: tuple[AttachmentRow, ...] = ()  # Those of `runs`.
 
 
 class OutboxContents(NamedTuple):
@@ -62,6 +74,7 @@ class OutboxContents(NamedTuple):
     batches: list[tuple[int, list[StoredRun]]]  # In commit order.
     given_up: tuple[NumberRow, ...] = ()
     log_is_lost: bool = False  # True if the WAL file was lost, so the last commits may be missing.
+    attachments: tuple[AttachmentRow, ...] = ()
 
 
 class FileBatch:
@@ -251,6 +264,10 @@ class FileOutbox(Outbox):
             given = self.queues.get((session, sender))
             if given is not None and given.outbox_id == outbox_id and given.first_n <= n < given.next_n:
                 given.refusals[n] = GIVEN_UP_BEFORE
+        for row in stored.attachments:
+            owner = self.queues.get((row.session, row.sender))
+            if owner is not None and owner.outbox_id == row.outbox_id and owner.first_n <= row.n < owner.next_n:
+                self.attach(owner, row.n, Attachment(row.group, row.parts))
         for queue in self.queues.values():
             queue.submitted_n = queue.next_n - 1  # A previous process may have submitted all these messages.
             self.saved(queue, len(queue.bodies), queue.size_bytes)
@@ -342,12 +359,18 @@ class FileOutbox(Outbox):
             self._next_batch += 1
             self._live += 1
         runs: list[StoredRun] = []
+        attachments: tuple[AttachmentRow, ...] = ()
         for queue, outbox_id, messages, _ in saving:
             first = queue.saved
             end = queue.saved + messages
             is_plain = not queue.keys and not queue.has_headers
             columns = (queue.times[first:end], queue.bodies[first:end]) if is_plain else queue.columns(first, end)
             runs.append([queue.session, queue.sender, outbox_id, queue.first_n + first, *columns])
+            if queue.attachments:
+                attachments += tuple(
+                    AttachmentRow(queue.session, queue.sender, outbox_id, place - queue.shift, one.group, one.parts)
+                    for place, one in queue.attachments_of(first, end).items()
+                )
         cursors, self._cursors = self._cursors, {}
         self._confirming, self._confirmers = self._confirmers, []
         commit = OutboxCommit(
@@ -361,6 +384,7 @@ class FileOutbox(Outbox):
             given_up=self._given_up.take({one.queue: one.messages for one in saving}) if self._given_up.due else (),
             settled=self._given_up.settled(rows),
             prune=tuple([one.id for one in prunable]),
+            attachments=attachments,
         )
         self._in_flight = (commit, saving, marks)
         self._start(commit)
@@ -496,9 +520,11 @@ class FileOutbox(Outbox):
         refused = self.refuse_unsaved([queue for queue in self.queues.values() if queue not in in_file], error)
         self.dirty = [queue for queue in self.dirty if queue.dirty]
         self._given_up.drop()
+        kept_names = {(one.queue.session, one.queue.sender) for one, _ in kept}
         commit = commit._replace(
             batch_id=commit.batch_id if kept else 0,
             runs=[run for _, run in kept],
+            attachments=tuple(row for row in commit.attachments if (row.session, row.sender) in kept_names),
             given_up=self._without_freed(commit.given_up),
             outbox_id=commit.outbox_id or self._stored_id,  # Force a write: only a write shows whether there is space.
         )

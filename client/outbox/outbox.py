@@ -8,6 +8,8 @@ partition (``partition_flow``). ``durable`` adds a file, and ``deadlines`` gives
    renumbered under a new *outbox id*. That is a random id which is sent with the sender name, and has its own sequence of
    numbers.
 2. Idle queues are evicted when there are too many. Their numbering is never continued: new queues get a new outbox id.
+3. Attachments have their own bounds: `drain` waits above `ATTACHED_BYTES_HIGH`, and new ones are refused at
+   `ATTACHED_BYTES_MAX`.
 """
 
 from __future__ import annotations
@@ -25,12 +27,15 @@ from trilogue.actors.protocol.rights import Rights
 from trilogue.client.outbox.bulk_window import BulkWindow
 from trilogue.client.outbox.heads import Heads
 from trilogue.client.outbox.partition_flow import PartitionFlow
-from trilogue.client.outbox.sender_queue import MESSAGE_OVERHEAD_BYTES, Flush, SenderQueue, Waiter
+from trilogue.client.outbox.sender_queue import MESSAGE_OVERHEAD_BYTES, Attachment, Flush, SenderQueue, Waiter
 from trilogue.client.outbox.submit_pacing import Pacer
 
 __all__ = ["OnDurable", "Outbox", "SenderQueue", "as_bytes", "check_size", "logger", "with_headers"]
 
 logger = logging.getLogger(__name__)
+
+ATTACHED_BYTES_HIGH = 128 << 20
+ATTACHED_BYTES_MAX = 2 << 30
 
 OnDurable = Callable[[TrilogueError | None], None]
 """A callback that receives None once a change is durable, or the error that prevents this."""
@@ -61,10 +66,13 @@ class Outbox:
         self.rights: Callable[[], Rights | None] = lambda: None  # Returns the rights of the client's token.
         self.on_trouble: Callable[[], object] = lambda: None  # Called when `trouble` changes.
         self.new_pacer: Callable[[], Pacer] = Pacer  # Creates each partition's `Pacer`; the default never delays.
+        # Returns whether the attachment at this place is in the system. If not, it schedules the queue once that is so.
+        self.prepare: Callable[[SenderQueue, int], bool] = lambda _queue, _place: False
         self.window = BulkWindow()
         self.conflicts: deque[str] = deque(maxlen=CONFLICTS_KEPT_MAX)
         self.drainers: list[Waiter] = []  # `drain` calls that wait until the outbox is half empty.
         self._named: dict[tuple[str, str | None], SenderQueue] = {}  # Queues by a call's (session, sender) arguments.
+        self._attached: tuple[SenderQueue, ...] = ()  # Includes all queues that have attachments.
         self._sender = sender
         self._fresh_id = fresh_id
         self._wake = wake
@@ -128,6 +136,35 @@ class Outbox:
                 self._is_woken = True
                 self._wake()
         return queue
+
+    def enqueue_attached(
+        self,
+        attachment: Attachment,
+        session: str,
+        body: Content,
+        sender: str | None,
+        waiter: Waiter,
+        now_us: int,
+        key: str | None,
+    ) -> SenderQueue:
+        """Like `enqueue`, for a message with an attachment."""
+        if (size := self._attached_bytes()) >= ATTACHED_BYTES_MAX:
+            text = f"the outbox is full: its calls have {size:,} bytes of large arguments"
+            raise Overloaded(f"{text}; await client.drain(), then make the call again")
+        queue = self.enqueue(session, body, sender, waiter, now_us, key)
+        self.attach(queue, queue.next_n - 1, attachment)
+        return queue
+
+    def attach(self, queue: SenderQueue, n: int, attachment: Attachment) -> None:
+        """Give message number `n` an attachment. No later message of the queue may have one yet."""
+        if not queue.attachments:
+            self._attached = (*(one for one in self._attached if one.attachments), queue)
+        queue.attachments = {**(queue.attachments or {}), n + queue.shift: attachment}
+
+    def _attached_bytes(self) -> int:
+        """Return the size of all attachments, counting shared parts once. Thread-safe."""
+        distinct = {id(one.parts): one.parts for queue in self._attached for one in (queue.attachments or {}).values()}
+        return sum(len(part) for parts in distinct.values() for part in parts)
 
     def check(self, session: str, body: bytes, sender: str | None) -> bytes:
         """Validate the names and the body's type, and return the body as bytes. Thread-safe."""
@@ -304,11 +341,15 @@ class Outbox:
     @property
     def has_room(self) -> bool:
         """Whether there is room for a message of any size."""
+        if self._attached and self._attached_bytes() > ATTACHED_BYTES_HIGH:
+            return False
         return self.messages < self._messages_max and self.bytes + self._size_bytes_max + KEY_BYTES_MAX <= self._bytes_max
 
     @property
     def is_half_empty(self) -> bool:
         """Whether the outbox is at most half full, so that `drain` calls can return."""
+        if self._attached and self._attached_bytes() > ATTACHED_BYTES_HIGH:
+            return False
         return self.messages <= self._messages_max // 2 and self.bytes <= self._bytes_max // 2
 
     def wake_drainers(self) -> None:

@@ -4,7 +4,7 @@ Pure: events are method calls that receive `now`, and `PartitionFlow.take` retur
 
 *Submissions*
 1. A message is submitted only after it is saved. An in-memory outbox counts it as saved immediately. With an outbox file, it is
-   saved once its commit returns.
+   saved once its commit returns. A message with an `Attachment` also waits, each time, until that is in the system.
 2. A *submission* is one request that carries messages to a SessionActor. Nothing is submitted before the SessionActor sends
    OPEN, or if the SessionActor's epoch is below the highest epoch seen. After each OPEN, a queue restarts from its lowest
    unsettled number.
@@ -84,6 +84,7 @@ class FlowOwner(Protocol):
     new_pacer: Callable[[], Pacer]
     window: BulkWindow
     flows: dict[int, PartitionFlow]
+    prepare: Callable[[SenderQueue, int], bool]
 
     def settled(self, queue: SenderQueue) -> None: ...
 
@@ -223,6 +224,8 @@ class PartitionFlow:
             upto = queue.saved
             if queue.conflicted or queue.refusals or queue.held or queue.stopped is not None:
                 upto = queue.submittable_upto()
+            if queue.attachments:
+                upto = self._prepared_upto(queue, upto)
             if upto <= first:
                 continue
             if queue.refusals and queue.first_n + first in queue.refusals:
@@ -235,6 +238,14 @@ class PartitionFlow:
         for queue in unfinished:
             self.ready(queue)
         return runs, given_up
+
+    def _prepared_upto(self, queue: SenderQueue, upto: int) -> int:
+        """Return the index of the first unsent message whose attachment is not in the system, or at most `upto`."""
+        for place in queue.attachments_of(queue.sent, upto):
+            n = place - queue.shift
+            if n not in queue.refusals and not self._outbox.prepare(queue, place):
+                return n - queue.first_n
+        return upto
 
     def _add_run(
         self, runs: list[list[Any]], queue: SenderQueue, upto: int, messages_left: int, bytes_left: int, now: float

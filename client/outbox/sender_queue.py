@@ -50,6 +50,18 @@ class SubmitOutcome(NamedTuple):
     machines: int = 1
 
 
+class Attachment:
+    """A large value that must be in the system before its message is submitted. The workers of `group` will read it."""
+
+    __slots__ = ("group", "is_being_written", "parts", "written_us")
+
+    def __init__(self, group: str, parts: Sequence[bytes]) -> None:
+        self.group = group
+        self.parts = parts
+        self.is_being_written = False
+        self.written_us = 0
+
+
 class SavedBatch(Protocol):
     """Messages that were committed to the file together. `unsettled` counts the queues with a pending message in it."""
 
@@ -98,6 +110,7 @@ class SenderQueue:
     """
 
     __slots__ = (
+        "attachments",
         "back_to",
         "batches",
         "bodies",
@@ -148,6 +161,7 @@ class SenderQueue:
         self.times: list[int] = []
         self.futures: list[Waiter | None] = []
         self.keys: dict[int, str] = {}  # Idempotency keys by `n + shift`; most messages have none.
+        self.attachments: dict[int, Attachment] | None = None  # By `n + shift`, in ascending order.
         self.size_bytes = 0
         self.saved_bytes = 0
         self.sent_bytes = 0
@@ -224,6 +238,11 @@ class SenderQueue:
         keys = [self.keys.get(place + k) for k in range(start, end)]
         return keys if any(key is not None for key in keys) else []
 
+    def attachments_of(self, start: int, end: int) -> dict[int, Attachment]:
+        """Return the attachments of the messages from index `start` to `end`, by their places."""
+        first = self.first_n + self.shift
+        return {place: one for place, one in (self.attachments or {}).items() if start <= place - first < end}
+
     def columns(self, start: int, end: int) -> list[list[Any]]:
         """Return a run's per-message columns (times, bodies, any keys and headers) for the messages from `start` to `end`."""
         return [self.times[start:end], *run_columns(self.bodies[start:end], self.keys_of(start, end))]
@@ -290,6 +309,8 @@ class SenderQueue:
                 self.sent -= messages
                 self.sent_bytes -= size
         self.first_n += messages
+        if self.attachments:
+            self.attachments = self.attachments_of(0, len(self.bodies))
         if self.flushes:
             self._notify_flushes()
         return futures, size + key_bytes
@@ -302,6 +323,7 @@ class SenderQueue:
         del self.bodies[saved:], self.times[saved:], self.futures[saved:]
         self.refusals = {n: error for n, error in self.refusals.items() if n < self.next_n}
         self.size_bytes = self.saved_bytes
+        self.attachments = self.attachments_of(0, saved)
         if self.flushes:
             last = self.next_n - 1 + self.shift
             for place, flush in self.flushes:

@@ -25,7 +25,8 @@ thread and executes the commits that ``durable`` prepares. Rules:
 10. Settled messages are wiped from disk: deleted batches are zeroed, and a *scrub* empties the WAL within `SCRUB_S`.
     A batch that still has pending messages is rewritten without its settled ones (``durable``, rule 8).
 11. The file normally has format 3, which an earlier release can open. The first message with headers switches it to format 4.
-    It returns to format 3 when it is closed with no messages in it.
+    The first attachment switches it to format 5 (``attachment_table``). It returns to format 3 when it is closed with no
+    messages in it.
 
     outbox   one row: the outbox id for new sender queues
     lanes    (session, sender, outbox_id) -> next_n, retired
@@ -63,6 +64,13 @@ from trilogue.actors.runtime.green_threads import require_running_threads
 from trilogue.actors.runtime.locks import holder_of
 from trilogue.actors.runtime.sqlite import FileKind, OlderFormat, OtherFile, open_sqlite
 from trilogue.actors.runtime.tasks import Timer
+from trilogue.client.outbox.attachment_table import (
+    ATTACHMENTS_FORMAT,
+    delete_settled_attachments,
+    has_attachments,
+    insert_attachments,
+    load_attachments,
+)
 from trilogue.client.outbox.durable import FileOutbox, OutboxCommit, OutboxContents, QueueRow, StoredRun
 
 logger = logging.getLogger(__name__)
@@ -100,8 +108,9 @@ _KIND = FileKind(
         " PRIMARY KEY (session, sender, outbox_id, n)) WITHOUT ROWID",
     ),
     keeps_journal_mode=True,  # rule 7
-    extended_format=4,  # rule 11
+    extended_format=ATTACHMENTS_FORMAT,  # rule 11
 )
+_HEADERS_FORMAT = 4
 _HEADED_RUN_ITEMS = 8
 _SETTLE = "DELETE FROM given_up WHERE session = ? AND sender = ? AND outbox_id = ? AND n < ?"
 _NEXT_N = "SELECT next_n FROM lanes WHERE session = ? AND sender = ? AND outbox_id = ?"
@@ -124,6 +133,7 @@ class OutboxFile:
         self._log = f"{self.path}-wal"
         self._database, log_is_lost = _opened(self.path, self._log, fresh_id())
         self._pid = os.getpid()
+        self._may_have_attachments = has_attachments(self._database)  # Spares other files a query in each commit.
         self._hold()
         if log_is_lost:
             try:
@@ -153,10 +163,17 @@ class OutboxFile:
                 execute("DELETE FROM batches WHERE id IN (SELECT value FROM json_each(?))", (f"[{numbers}]",))
             for number in commit.prune:
                 self._prune(number)
+            if self._may_have_attachments and (commit.delete or commit.prune):
+                delete_settled_attachments(self._database)
             if commit.batch_id:  # Insert after the deletes, so that freed pages are reused instead of zeroed.
                 self._put_batch(commit.batch_id, commit.runs, "INSERT")
-                if _HEADED_RUN_ITEMS in map(len, commit.runs):
-                    execute(f"PRAGMA user_version = {_KIND.extended_format}")
+                if commit.attachments:
+                    self._may_have_attachments = True
+                    insert_attachments(self._database, commit.batch_id, commit.attachments)
+                if _HEADED_RUN_ITEMS in map(len, commit.runs) and not (
+                    self._may_have_attachments and has_attachments(self._database)
+                ):
+                    execute(f"PRAGMA user_version = {_HEADERS_FORMAT}")
             if commit.forget_retired:
                 execute("DELETE FROM lanes WHERE retired = 1")
                 execute("DROP TABLE IF EXISTS log_is_lost")
@@ -269,6 +286,7 @@ class OutboxFile:
         execute = self._database.execute
         if execute("PRAGMA user_version").fetchone() != (_KIND.format,) and not execute("SELECT 1 FROM batches").fetchall():
             execute(f"PRAGMA user_version = {_KIND.format}")
+            execute("DROP TABLE IF EXISTS attachments")
 
     def _try_recreate(self) -> bool:
         """Recreate the removed file, and return whether that worked. A failure is raised only if the file held messages."""
@@ -371,9 +389,10 @@ def _load(path: str, database: sqlite3.Connection) -> OutboxContents:
         batches = [(number, _runs(path, number, payload, crc)) for number, payload, crc in rows]
         given_up = database.execute("SELECT * FROM given_up").fetchall()
         log_is_lost = bool(database.execute("SELECT 1 FROM sqlite_master WHERE name = 'log_is_lost'").fetchone())
+        attachments = load_attachments(database)
     except (sqlite3.Error, TypeError, ValueError) as error:
         raise _unusable(path, error) from error
-    return OutboxContents(outbox_id, queues, batches, tuple(given_up), log_is_lost)
+    return OutboxContents(outbox_id, queues, batches, tuple(given_up), log_is_lost, attachments)
 
 
 def _runs(path: str, number: int, payload: bytes, crc: int) -> list[StoredRun]:
@@ -538,6 +557,7 @@ class OutboxOnDisk:
         with contextlib.suppress(RuntimeError):  # The loop was closed before the client. Process exit releases the lock.
             while (job := self._jobs.get()) is not None:
                 job()
+                del job  # It may refer to large attachments.
 
     def _open(self, path: str) -> tuple[str, OutboxContents]:
         self._file = OutboxFile(path, self._fresh_id)

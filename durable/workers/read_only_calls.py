@@ -5,27 +5,31 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import decimal
+import secrets
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from trilogue.actors.net.connection import Connection
-from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.runtime.tasks import Tasks
+from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import kind_and_method
 from trilogue.client.calls.outcomes import describe_error
 from trilogue.client.calls.parties import UNKNOWN, Party
+from trilogue.client.calls.transfers import BUSY, LOST, RUN, STEP, TOKEN_BYTES, unpack_step
 from trilogue.client.commits.chunked_log import is_manifest
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.partition_io import PartitionAccess, retry_forever
 from trilogue.client.values.collections.references import State
+from trilogue.client.values.value_format import VALUE_BYTES_MAX, over_limit_text
 from trilogue.durable.handlers.group import Group, Handler
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.workers.call_tasks import CALL_TASK
 from trilogue.durable.workers.call_variables import isolate
+from trilogue.durable.workers.held_values import TICK_S, HeldValues
 from trilogue.durable.workers.imports import awaits_decision
 from trilogue.durable.workers.permits import Permits
 from trilogue.durable.workers.places import Places
@@ -62,14 +66,33 @@ class ReadOnlyServer:
         self._waiting: dict[tuple[Connection, int], asyncio.Task[None]] = {}  # The calls that have not begun, by ticket.
         self._beginning = asyncio.Lock()
         self._yields_at_s = 0.0
+        self._held = HeldValues()
+        self._ticker = Timer(self._tick)
         access.links.link(access.log).on_withdrawn = self._withdrawn
 
     def asked(self, connection: Connection, ticket: int, session: str, number: int, call: bytes | list[Any]) -> None:
         """Start a read-only call that arrived in an ASKED message. The SessionActor limits how many such calls are pending."""
         items: list[Any] = [call, *UNKNOWN] if isinstance(call, bytes) else call
         body, *caller = items
-        answering = self._answer(connection, ticket, session, number, body, Party._make(caller))
-        self._waiting[connection, ticket] = self._tasks.spawn(answering, f"{CALL_TASK}{session}")
+        party = Party._make(caller)
+        step = unpack_step(body) if body[:1] == STEP else None
+        if step is not None:
+            self._ticker.after(TICK_S)
+            if step.action != RUN:
+                connection.send([MessageType.ANSWER, ticket, self._held.respond(session, step, party.is_restricted)])
+                return
+            if (body := self._held.begin_call(session, step.token)) is None:
+                connection.send([MessageType.ANSWER, ticket, LOST])
+                return
+        answering = self._answer(connection, ticket, session, number, body, party)
+        task = self._waiting[connection, ticket] = self._tasks.spawn(answering, f"{CALL_TASK}{session}")
+        if step is not None:
+            task.add_done_callback(lambda _: self._held.end_call(session, step.token))
+
+    def _tick(self) -> None:
+        self._held.tick()
+        if self._held.values:
+            self._ticker.after(TICK_S)
 
     def _withdrawn(self, connection: Connection, ticket: int) -> None:
         if (task := self._waiting.pop((connection, ticket), None)) is not None:
@@ -87,25 +110,30 @@ class ReadOnlyServer:
         isolate(decimal.getcontext())
         handler = self._group.handler_of(session)
         permit = None if handler is None else self._permits.for_body(handler, body)
-        path = f"{session.partition('/')[0]} {kind_and_method(body)!r}", caller.sender
+        method = f"{session.partition('/')[0]} {kind_and_method(body)!r}"
+        path = method, caller.sender
         async with permit or contextlib.nullcontext(), self._slots.holding(path):
             await self._take_turn()
             del self._waiting[connection, ticket]
-            if not connection.closed:
+            if self._held.values and self._held.is_crowded_by(method, caller.is_restricted):
+                connection.send([MessageType.ANSWER, ticket, BUSY])
+            elif not connection.closed:
                 work = self._outcome(handler, session, number, body, caller)
                 if (spans := tracer.spans) is not None and handler is not None:
                     work = spans.until(spans.begin_answer(handler, self._group.name, session, body), work)
-                connection.send([MessageType.ANSWER, ticket, await work])
+                if len(outcome := await work) > self._access.limits.commit_bytes_max:
+                    outcome = self._held.hold(session, secrets.token_bytes(TOKEN_BYTES), method, outcome, caller.is_restricted)
+                    self._ticker.after(TICK_S)
+                connection.send([MessageType.ANSWER, ticket, outcome])
 
     async def _outcome(self, handler: Handler | None, session: str, number: int, body: bytes, caller: Party) -> bytes:
-        bytes_max = self._access.limits.commit_bytes_max
         if handler is None or handler.runner is None:
             return _refusal(f"the worker of {self._group.name} has no actor class for {session!r}: deploy the code that has it")
         if (state := await self._state(handler, session, number) if number else b"") is None:
             return _refusal(f"{session!r} has no state until its imported calls have run: see `trilogue handlers status`")
         outcome = await handler.runner.read(session, state, body, self._resources, caller)
-        if len(outcome) > bytes_max:
-            return _refusal(f"the result takes {len(outcome):,} bytes, but {bytes_max:,} are allowed: return it in parts")
+        if len(outcome) > VALUE_BYTES_MAX:
+            return describe_error(MessageTooLarge(over_limit_text("the result", len(outcome)))).to_outcome()
         return outcome
 
     async def _state(self, handler: Handler, session: str, number: int) -> State | None:

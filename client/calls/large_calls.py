@@ -1,0 +1,222 @@
+"""The caller's side of large arguments and results (``large_values``). Rules:
+
+1. A call whose arguments do not fit a message enters the outbox at once, with a reference in its body and the value as its
+   `Attachment`. So it keeps its place in the order, and an outbox file saves both in one transaction.
+2. The value is written when the call is due to be submitted, whether or not its caller still waits. The call is submitted or
+   resubmitted only within `FRESH_US` after that. Later, the write is repeated, which renews the lease or restores the value.
+3. Calls with equal arguments share one copy of them in a process.
+4. A restricted caller cannot pass large arguments.
+5. A call's timeout does not interrupt the reading of its result, which a caller with short timeouts could never finish.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from typing import Any, Final, Protocol
+from weakref import WeakValueDictionary
+
+import msgpack
+
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.net.request_strategies import retry_until
+from trilogue.actors.protocol.errors import (
+    CallTimeout,
+    MessageTooLarge,
+    NoResult,
+    ProofOfLoss,
+    TrilogueError,
+    Unavailable,
+    VersionMismatch,
+)
+from trilogue.actors.protocol.format.headers import Content, HeadedBody, content_of
+from trilogue.actors.protocol.format.wire_messages import LARGE_VALUES_SINCE, MessageType
+from trilogue.actors.runtime.clocks import wall_us
+from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client.calls.call_messages import CallMessage, pack_call, unpack_call
+from trilogue.client.calls.large_values import (
+    LARGE_ARGUMENTS,
+    LargeValue,
+    ValueRef,
+    detach_call,
+    ref_of_body,
+    ref_of_call,
+    ref_of_outcome,
+    with_arguments,
+)
+from trilogue.client.connection.links import Links
+from trilogue.client.outbox.outbox import Outbox
+from trilogue.client.outbox.sender_queue import Attachment, SenderQueue
+from trilogue.client.values.value_format import VALUE_BYTES_MAX, over_limit_text
+
+FRESH_US: Final = 300_000_000
+"""This is far shorter than a lease, so that a submitted call has ample time to be stored."""
+VALUES_AT_ONCE_MAX: Final = 4
+"""How many values a client may be writing, and how many results it may be reading."""
+
+
+class StoredValues(Protocol):
+    """What a caller needs from ``direct.value_store``."""
+
+    async def write_arguments(self, actor: str, value: LargeValue) -> None:
+        """Store a value under a lease."""
+
+    async def read(self, actor: str, ref: ValueRef) -> bytes | None:
+        """Return a value, or None if it is not stored."""
+
+
+class DetachedBody(bytes):
+    """A call's body with a reference, which carries its value until the call is enqueued."""
+
+    value: LargeValue
+
+
+class _SharedParts(list[bytes]):
+    """Unlike a plain list, this can be referenced weakly."""
+
+
+_shared: Final[WeakValueDictionary[ValueRef, _SharedParts]] = WeakValueDictionary()
+
+
+def detached(call: CallMessage) -> DetachedBody:
+    """Encode a call with large arguments. Any thread may call this."""
+    small, (ref, parts) = detach_call(call)
+    body = DetachedBody(small)
+    body.value = LargeValue(ref, _shared.setdefault(ref, _SharedParts(parts)))
+    return body
+
+
+def whole_body(body: bytes, value: LargeValue) -> LargeValue:
+    """Return the parts of the body with the arguments in place of their reference. The result has no digest."""
+    head, _, tail = body.partition(msgpack.packb({LARGE_ARGUMENTS: value.ref.packed()}))
+    return LargeValue(ValueRef(b"", len(head) + value.ref.size_bytes + len(tail)), [head, *value.parts, tail])
+
+
+def whole_call(body: bytes) -> CallMessage | None:
+    """Like `unpack_call`, also for a `DetachedBody`."""
+    return unpack_call(b"".join(whole_body(body, body.value).parts) if isinstance(body, DetachedBody) else body)
+
+
+def _body_in(content: Content) -> bytes:
+    """Return a message's body without its headers."""
+    return content.body if isinstance(content, HeadedBody) else content
+
+
+class LargeCalls:
+    """Writes the large arguments of one client's calls, and reads their large results."""
+
+    def __init__(self, links: Links, outbox: Outbox, values: StoredValues, tasks: Tasks) -> None:
+        self.troubles: dict[str, str] = {}  # Why a call's arguments are not written yet, by session.
+        self._links = links
+        self._values = values
+        self._tasks = tasks
+        self._bytes_max = links.limits.body_bytes_max
+        self._writing = asyncio.Semaphore(VALUES_AT_ONCE_MAX)
+        self._reading = asyncio.Semaphore(VALUES_AT_ONCE_MAX)
+        outbox.prepare = self._prepare
+
+    def fit(self, session: str, body: bytes, is_restricted: bool) -> bytes:
+        """Return the plain body if it fits a message, and otherwise a `DetachedBody`. Raises `MessageTooLarge`."""
+        if not isinstance(body, DetachedBody) or body.value.ref.size_bytes <= self._bytes_max:
+            call = whole_call(body)
+            assert call is not None
+            if isinstance(body, DetachedBody) and len(plain := pack_call(*call)) <= self._bytes_max:
+                return plain
+            body = detached(call)
+        what = f"the arguments of a call to {session!r}"
+        size_bytes = body.value.ref.size_bytes
+        if is_restricted:
+            text = f"{what} take {size_bytes:,} bytes, but HTTP and tokens with rights allow {self._bytes_max:,} for a call"
+            raise MessageTooLarge(f"{text}: send the data in parts, or call from Python with the system's own token")
+        if size_bytes > VALUE_BYTES_MAX:
+            raise MessageTooLarge(over_limit_text(what, size_bytes))
+        return body
+
+    def split(self, group: str, session: str, content: Content, is_restricted: bool) -> tuple[Content, Attachment | None]:
+        """Return the message that the outbox gets for a call, and its attachment. Raises like `fit`."""
+        body = _body_in(content)
+        if type(body) is bytes and len(body) <= self._bytes_max:
+            return content, None
+        body = self.fit(session, body, is_restricted)
+        attachment = Attachment(group, body.value.parts) if isinstance(body, DetachedBody) else None
+        return content_of(bytes(body), content.headers if isinstance(content, HeadedBody) else b""), attachment
+
+    async def result(self, session: str, seq: int, outcome: bytes, deadline: float) -> bytes:
+        """Return the outcome to which `outcome` refers. Raises `NoResult`, or `CallTimeout` if it fails after `deadline`."""
+        ref = ref_of_outcome(outcome)
+        assert ref is not None
+
+        async def once() -> bytes | None:
+            async with self._reading:
+                return await self._values.read(session, ref)
+
+        try:
+            whole = await retry_until(deadline, once)
+        except Unavailable as error:
+            raise CallTimeout(f"call {seq} to {session!r} has returned, but its result is not readable: {error}", seq) from None
+        if whole is None:
+            raise NoResult(f"call {seq} to {session!r} has no result: it has expired or was forgotten")
+        return whole
+
+    async def resolved(self, session: str, call: CallMessage) -> CallMessage | None:
+        """Return a stored call with its whole arguments, or None if they are gone. Raises `Unavailable`."""
+        if (ref := ref_of_call(call)) is None:
+            return call
+        value = await self._values.read(session, ref)
+        try:
+            return None if value is None else with_arguments(call, value)
+        except ValueError:  # A forged reference may name a result.
+            return None
+
+    def _prepare(self, queue: SenderQueue, place: int) -> bool:
+        """Implement `Outbox.prepare`. It uses the wall clock, which also runs while the machine is suspended."""
+        assert queue.attachments is not None
+        attachment = queue.attachments[place]
+        if abs(wall_us() - attachment.written_us) < FRESH_US:
+            return True
+        if not attachment.is_being_written:
+            attachment.is_being_written = True
+            ref = ref_of_body(_body_in(queue.bodies[place - queue.shift - queue.first_n]))
+            assert ref is not None
+            self._tasks.spawn(self._write(queue, place, attachment, ref), "trilogue-arguments")
+        return False
+
+    async def _write(self, queue: SenderQueue, place: int, attachment: Attachment, ref: ValueRef) -> None:
+        session = queue.session
+
+        async def once() -> None:
+            await self._check_versions(attachment.group, session, ref)
+            async with self._writing:
+                await self._values.write_arguments(session, LargeValue(ref, attachment.parts))
+
+        assert queue.flow is not None
+        self.troubles[session] = "large arguments are still being sent"
+        try:
+            await retry_until(math.inf, once, lambda error: self.troubles.update({session: str(error)}))
+            attachment.written_us = wall_us()
+        except ProofOfLoss:
+            return  # The client closes itself, and an outbox file keeps the call.
+        except TrilogueError as error:
+            if place in (queue.attachments or ()):
+                queue.flow.give_up(queue, [place - queue.shift], error.with_traceback(None))
+        finally:
+            self.troubles.pop(session, None)
+        attachment.is_being_written = False
+        queue.flow.ready(queue)
+        self._links.pump()
+
+    async def _check_versions(self, group: str, session: str, ref: ValueRef) -> None:
+        def require(version: int, who: str) -> None:
+            if version < LARGE_VALUES_SINCE:
+                text = (
+                    f"the arguments of a call to {session!r} take {ref.size_bytes:,} bytes, but {who} runs an earlier release"
+                )
+                raise VersionMismatch(f"{text}, which allows {self._bytes_max:,}: nothing was stored; upgrade trilogue there")
+
+        def check(connection: Connection) -> None:
+            require(connection.version, "its SessionActor")
+
+        def read(status: Any) -> int:
+            return int(status.get("worker_versions", {}).get(group, LARGE_VALUES_SINCE))
+
+        require(await self._links.ask(session, read, MessageType.STATUS, check=check), f"a worker of {group}")

@@ -235,7 +235,7 @@ class Replay:
             value = await Context().run(asyncio.create_task, read)  # The handler's replay must not see its tasks.
         except Unavailable as error:
             self._refuse(f"needs a large value, which could not be read: {error}")
-        if value is None and wanted.actor != handled.session:  # Missing arguments make the event fail by themselves.
+        if value is None and wanted.actor != handled.session:  # Missing arguments fail the event when it is decoded.
             self._refuse("awaits a call whose large result is not stored any more")
         return value
 

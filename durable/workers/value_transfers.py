@@ -26,6 +26,7 @@ from trilogue.durable.retries import needs_newer_code
 from trilogue.durable.workers.effects import CallHandlerEffect
 
 UNDER_WAY_BYTES_MAX: Final = 96 << 20
+UNQUEUED_BYTES_MAX: Final = 256 << 10  # Such a value was detached only because its commit was full, and is read at once.
 WRITES_AT_ONCE_MAX: Final = 8  # For each commit.
 
 
@@ -79,12 +80,16 @@ class ValueTransfers:
         actor, ref, seq = wanted
         if seq:
             await retry_forever(partial(self._store.note_use, actor, ref, seq))
-        async with self._next_read:
-            while self._under_way_bytes and self._under_way_bytes + ref.size_bytes > UNDER_WAY_BYTES_MAX:
-                self._freed.clear()
-                await self._freed.wait()
+        if ref.size_bytes > UNQUEUED_BYTES_MAX:
+            await self._await_room(ref.size_bytes)
         with self._counting(ref.size_bytes):
             deliver(await retry_forever(partial(self._store.read, actor, ref)))
+
+    async def _await_room(self, size_bytes: int) -> None:
+        async with self._next_read:
+            while self._under_way_bytes and self._under_way_bytes + size_bytes > UNDER_WAY_BYTES_MAX:
+                self._freed.clear()
+                await self._freed.wait()
 
     async def write(self, writes: Sequence[ValueWrite], holder: str) -> None:
         """Store the values for the next commit of the handler with the sender name `holder`."""

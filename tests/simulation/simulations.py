@@ -93,6 +93,7 @@ SIMULATIONS: dict[str, Simulation] = {
     "real": RealShells("the real processes", "real_shells.seeded_run:SystemRun"),
     "real-handlers": RealShells("real workers with handlers", "real_shells.handlers:HandlerSystemRun"),
     "real-calls": RealShells("real callers of durable actors", "real_shells.calls:CallsSystemRun"),
+    "large-values": RealShells("large arguments and results between actors", "real_shells.large_values:LargeValuesRun"),
     "gateways": RealShells("real gateways and their reference model", "real_shells.gateways:GatewaySystemRun"),
     "lost-responses": RealShells("real gateways whose responses are lost", "real_shells.gateways:LostResponsesRun"),
     "batches": RealShells("batches of messages", "real_shells.batches:BatchesRun"),

@@ -51,6 +51,10 @@ class Tally:
 class CallsSystem(System):
     """A system whose client programs serve and call actors. The dictionaries are keyed by (actor, tag)."""
 
+    APP = app
+    TALLY: Any = Tally
+    LIMITS = Limits(commits_kept_max=3)
+
     def __init__(self, *arguments: Any) -> None:
         plant([(commits, "RESULTS_MAX", 3)])
         super().__init__(*arguments)
@@ -64,12 +68,12 @@ class CallsSystem(System):
 
     async def _run_program(self, name: str) -> None:
         is_rival = self._compete and name == CLIENTS[1]  # A rival has its own feed, so it gets no read-only calls.
-        limits, slot = Limits(commits_kept_max=3), WorkerSlot("rival" if is_rival else "g", name, CLIENTS.index(name), 2)
+        limits, slot = self.LIMITS, WorkerSlot("rival" if is_rival else "g", name, CLIENTS.index(name), 2)
         client = Client(name, address=f"{SUPERVISOR}:{PORT}", token=TOKEN, limits=limits, connect_timeout_s=100)
         async with client:
             work = [self._call(client, *call) for call, owner in self.unfinished.items() if owner == name]
             work += [loop for actor in ACTORS for loop in (self._write(client, name, actor), self._read(client, actor))]
-            await asyncio.gather(ValidatedWorker(app.group, client, slot).run(), *work)
+            await asyncio.gather(ValidatedWorker(self.APP.group, client, slot).run(), *work)
 
     async def _write(self, client: Client, name: str, actor: str) -> None:
         rng = self.world.rng
@@ -81,7 +85,7 @@ class CallsSystem(System):
             await asyncio.sleep(rng.uniform(0, 0.6))
 
     async def _call(self, client: Client, actor: str, tag: str) -> None:
-        add = client.actor(Tally, actor).add.options(key=tag, timeout_s=None)
+        add = client.actor(self.TALLY, actor).add.options(key=tag, timeout_s=None)
         try:
             result = await (add(tag) if self.world.rng.random() < 0.8 else (await add.start(tag)).result())
         except ValueError:
@@ -96,7 +100,7 @@ class CallsSystem(System):
         while True:
             is_last = not self.is_loaded() and not self.unfinished
             returned = {tag: result for (its_actor, tag), result in self.results.items() if its_actor == actor and result}
-            tags = await client.actor(Tally, actor).read.options(timeout_s=None)()
+            tags = await client.actor(self.TALLY, actor).read.options(timeout_s=None)()
             self.world.covered["read-only calls"] += 1
             if missed := [tag for tag, result in returned.items() if tags[result - 1 : result] != [tag]]:
                 self.world.problems.append(f"stale: a read-only call to {actor} does not see {missed}, which had returned")

@@ -10,17 +10,21 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
+from asgi import AsgiRequest
 from in_process_system import TOKEN, in_system
 from trilogue.actors.protocol.delivery.feeds import Feeds
 from trilogue.actors.protocol.format.handler_sessions import value_name
 from trilogue.actors.protocol.sequencing.mutations import DELETE, Mutation
+from trilogue.cli.operations import actor_calls
 from trilogue.client import (
     DEFAULT_LIMITS,
     CallFailed,
     CallTimeout,
     Client,
     ConflictingKey,
+    Forbidden,
     MessageTooLarge,
+    NoResult,
     OutboxUnusable,
     Overloaded,
     Rights,
@@ -29,13 +33,15 @@ from trilogue.client import (
     new_token,
 )
 from trilogue.client.calls import large_calls, transfers
-from trilogue.client.calls.call_messages import SEND, unpack_call
-from trilogue.client.calls.large_values import ref_of_body
+from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, pack_call, unpack_call
+from trilogue.client.calls.large_values import ref_of_body, ref_of_outcome
 from trilogue.client.calls.outcomes import failure_in
+from trilogue.client.calls.schedules import new_schedule
 from trilogue.client.client import parts_of
 from trilogue.client.direct.value_store import LEASE_S, ValueStore
 from trilogue.client.outbox import outbox
 from trilogue.cluster import App, read_only
+from trilogue.cluster.gateway import Gateway
 from trilogue.durable.workers import held_values, read_only_calls
 
 app = App("large")
@@ -295,6 +301,59 @@ def test_the_right_to_read_an_actor_covers_only_its_own_values(actor):
         rights = Rights("ann", read=[pattern], write=["*"], trim=["*"])
         assert [bool(rights.may(what)(name)) for what in ("read", "write", "trim")] == [True, False, False]
     assert not Rights("ann", read=["Shelf/b*", "Other/*", "Shelf", "$*", "?~*", f"{actor}/*"]).may("read")(name)
+
+
+# ---------------------------------------------------------------------- results
+
+
+@in_system
+async def test_a_large_result_reaches_repeats_and_handles_until_it_is_deleted(system):
+    make = system.client.actor(Shelf, "a").make.options(key="k")
+    async with system.working(app):
+        assert await make() == TEXT
+    assert await make() == await (await make.start()).result() == TEXT
+    await delete_value(
+        system, ref_of_outcome(await parts_of(system.client).caller.untraced_outcome("large", "Shelf/a", 1, None))
+    )
+    with pytest.raises(NoResult, match="expired"):
+        await make.result(1)
+
+
+@in_system
+async def test_a_restricted_caller_gets_large_results_but_cannot_use_a_reference(system):
+    async with system.working(app), client_of(system, Rights("ann", read=["Shelf/a"], write=["*"])) as ann:
+        shelf, parts = ann.actor(Shelf, "a"), parts_of(ann)
+        await system.client.actor(Shelf, "a").put(TEXT)
+        [body] = await system.bodies("Shelf/a")
+        assert await shelf.make() == await shelf.repeat(TEXT[: SIZE // 2]) + TEXT[SIZE // 2 :]
+        with pytest.raises(Forbidden):
+            await parts.values.read("Shelf/b", ref_of_body(body))
+        forged = unpack_call(body).arguments
+        await ann.send("Shelf/a", pack_call(SEND, "put", forged))
+        await ann.send("Shelf/a", bytes(shelf.put._body(SCHEDULE, [TEXT], {}, new_schedule(0, None, None, None, "UTC", None))))
+        assert failure_in(await parts.caller.call("large", "Shelf/a", body, None, 60))
+        assert failure_in(await parts.caller.query("large", "Shelf/a", pack_call(CALL, "repeat", forged), 60))
+        assert await shelf.put("") == [SIZE, 0]
+
+
+@in_system
+async def test_http_and_the_command_line_get_large_results(system):
+    def command(method, *words, **options):
+        return actor_calls.call(system.known, actor_calls.CommandLineCall("Shelf", "a", method, words, **options), 60)
+
+    gateway = Gateway(client=system.new_client)
+    async with system.working(app), contextlib.AsyncExitStack() as stack:
+        await gateway.open()
+        stack.push_async_callback(gateway.close)
+        await system.client.actor(Shelf, "a").make()
+        assert (await AsgiRequest(gateway, "GET", "result/Shelf/a/1", b"")).json == TEXT
+        assert (await AsgiRequest(gateway, "POST", "actor/Shelf/a/make", {})).json == TEXT
+        assert (await AsgiRequest(gateway, "GET", f"actor/Shelf/a/repeat?text=a&times={SIZE}", b"")).json == "a" * SIZE
+        assert (await AsgiRequest(gateway, "POST", "actor/Shelf/a/put", {"text": TEXT})).status == 413
+        assert (await command("make"))["result"] == TEXT
+        await system.client.actor(Shelf, "a").put.options(key="k")(TEXT)
+        assert (await command("put", f"text={TEXT}", key="k"))["result"] == [SIZE]
+        assert (await command("put", f"text={TEXT}"))["result"] == [SIZE, SIZE]
 
 
 # ---------------------------------------------------------------------- read-only calls

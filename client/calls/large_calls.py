@@ -22,6 +22,7 @@ from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import (
     CallTimeout,
+    Forbidden,
     MessageTooLarge,
     NoResult,
     ProofOfLoss,
@@ -154,6 +155,9 @@ class LargeCalls:
             whole = await retry_until(deadline, once)
         except Unavailable as error:
             raise CallTimeout(f"call {seq} to {session!r} has returned, but its result is not readable: {error}", seq) from None
+        except Forbidden:
+            text = f"call {seq} to {session!r} has returned a large result, which this token may not read"
+            raise Forbidden(f"{text}: for so long or unusual an id, it needs `--read` with the whole name or CLASS/*") from None
         if whole is None:
             raise NoResult(f"call {seq} to {session!r} has no result: it has expired or was forgotten")
         return whole

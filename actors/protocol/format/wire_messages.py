@@ -154,7 +154,8 @@ class MessageType(IntEnum):
     # [[[session, seq, outcome or None] …]]: results for a client. None means that the call has no result, and never will
     RETURNED = 103
     # [id, session, group, body] -> outcome: a client calls a read-only method. Since version 9, the request may end with
-    # the caller's name, and whether the caller is restricted (``restricted_calls``)
+    # the caller's name, and whether the caller is restricted (``restricted_calls``). Since version 12, a body may instead be
+    # one step in moving a large value, which only the worker interprets (``transfers``)
     QUERY = 104
     # [ticket, session, number, body]: a SessionActor forwards a read-only call to a worker. The call must see the state of the
     # session's commit `number`, or a later state. Since version 9, `body` is [body, the caller's name, is_restricted]

@@ -37,6 +37,7 @@ from trilogue.client.calls.call_messages import ActorId
 from trilogue.client.calls.references import ActorRef, new_reference
 from trilogue.client.commits.forgetting import forget
 from trilogue.client.commits.stored_calls import CommittedCalls
+from trilogue.client.commits.value_review import freeing_values
 from trilogue.client.connection.discovery import find
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import SEQ_MAX, START, Since, check_count
@@ -534,7 +535,8 @@ class Client:
             sender = rights.name if (rights := self._outbox.rights()) is not None else "operator"
         parts = parts_of(self)
         try:
-            return await parts.batches.delete(session, self._outbox.name(sender), expected_seq)
+            async with freeing_values(parts, session):
+                return await parts.batches.delete(session, self._outbox.name(sender), expected_seq)
         finally:
             parts.caller.originals.drop_session(session)
 
@@ -571,7 +573,8 @@ class Client:
     async def _edit(self, session: str, seq: int, body: bytes | None, sender: str | None) -> None:
         session = check_writable(session)
         seq = check_count("seq", seq, 1, SEQ_MAX)
-        await parts_of(self).mutations.replace(session, seq, body, self._outbox.name(sender))
+        async with freeing_values(parts_of(self), session):
+            await parts_of(self).mutations.replace(session, seq, body, self._outbox.name(sender))
 
     # ------------------------------------------------------------------ read positions
 

@@ -24,7 +24,7 @@ DIGEST_BYTES: Final = 32
 REF_BYTES: Final = DIGEST_BYTES + 4
 _BIN32: Final = b"\xc6"
 _STR32: Final = b"\xdb"
-_PACKED_NAME: Final = LARGE_ARGUMENTS.encode()
+PACKED_NAME: Final = LARGE_ARGUMENTS.encode()
 _FOR_OLDER_CLIENTS: Final = Failure(
     "VersionMismatch", "the call has succeeded, but its result is too large for this release: upgrade trilogue to read it"
 )
@@ -97,7 +97,7 @@ def ref_of_call(call: CallMessage) -> ValueRef | None:
 
 def ref_of_body(body: bytes) -> ValueRef | None:
     """Like `ref_of_call`, for the body of any message or timer."""
-    call = unpack_call(body) if _PACKED_NAME in body else None
+    call = unpack_call(body) if PACKED_NAME in body else None
     return None if call is None else ref_of_call(call)
 
 

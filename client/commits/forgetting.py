@@ -25,7 +25,7 @@ from functools import partial
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import InvalidSender, SessionClosed, Unavailable, UsageError
 from trilogue.actors.protocol.format.grants import GRANTS, GrantTable
-from trilogue.actors.protocol.format.handler_sessions import LogKind
+from trilogue.actors.protocol.format.handler_sessions import LogKind, values_of
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, POSITIONS, check_session, check_writable, sender_id_of
 from trilogue.actors.protocol.sequencing.mutations import ANY, MutationOutcome
 from trilogue.actors.runtime.clocks import wall_us
@@ -33,6 +33,7 @@ from trilogue.client.commits.amending import NumberedCommit, amend_commit
 from trilogue.client.commits.chunked_log import CHUNKS_AT_ONCE_MAX, states_of
 from trilogue.client.commits.commits import FORGETTING, GroupSessionNames, HandlerCommit, Parked, Send
 from trilogue.client.commits.partition_io import PartitionAccess, access_to
+from trilogue.client.commits.value_review import review_for
 from trilogue.client.parts import ClientParts
 
 running_session: ContextVar[str | None] = ContextVar("running_session", default=None)
@@ -92,6 +93,7 @@ class _Forgetting:
         # Without messages, no group can have a state. The session may still have properties to delete.
         if not (await access.heads([session]))[session]:
             await self._delete(session, if_head=0)
+            await self._delete_values()
             return 0
         if session.startswith(GRANTS):
             return await self._delete(session, await self._revoke_grants())
@@ -114,9 +116,15 @@ class _Forgetting:
             await self._delete(one.commits(session), holds.get(group, ANY))
         for group, number in holds.items():
             await amend_commit(access, names[group], session, partial(_end_hold, group, number, upto))
+        await self._delete_values()
         if await access.groups() != groups:
             raise Unavailable("a group of handlers was started or removed concurrently")
         return upto
+
+    async def _delete_values(self) -> None:
+        """Delete the session's large values, except those that later calls or other handlers refer to."""
+        if (review := await review_for(self.access, self._session, honours_leases=False)) is not None:
+            await review.free_all(values_of(self._session))
 
     async def _revoke_grants(self) -> int:
         """Return a seq at which the member has no grants (rule 6)."""

@@ -21,7 +21,7 @@ from trilogue.actors.protocol.format.compacted_frame import is_compacted, payloa
 from trilogue.actors.protocol.format.records import KEYED, RUN, Run, size_of, unpack_items
 from trilogue.actors.protocol.format.spans import last_index_in
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.ids import check_session, partition_of, sender_of
+from trilogue.actors.protocol.ids import RESERVED, check_session, partition_of, sender_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.protocol.sequencing.mutations import ANY, DELETE, Mutation, MutationResult
@@ -248,6 +248,13 @@ async def with_all_partitions(parts: ClientParts, group: str, work: Callable[[li
 def access_to(parts: ClientParts, session: str) -> PartitionAccess:
     """Return the access to the session's partition in the newest layout, which must be known."""
     return PartitionAccess(parts, partition_of(check_session(session), parts.links.known_layout.partitions))
+
+
+def partitions_of_handler(sender: str, partitions: int) -> Sequence[int]:
+    """Return the partitions that may have the commits of the handler with this sender name."""
+    _, _, session = sender.partition("/")
+    # A sender name has only a digest of a long session name, which does not tell the partition.
+    return range(partitions) if session.startswith(RESERVED) else [partition_of(session, partitions)]
 
 
 async def partition_for(parts: ClientParts, group: str, session: str) -> Partition:

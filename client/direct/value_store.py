@@ -3,8 +3,8 @@
 1. After its last deletion, the session has a `ValueHeader`, then the value's *pieces* in order, and then any `ValueNote`s.
 2. The header and each piece are appended only at their own seq. So the writers of equal values share the work, a writer
    continues where a killed one has stopped, and a stored value is not written again.
-3. A writer ends with a note, and only then stores the reference. The collector (``value_collector``) deletes a session only at
-   the last seq that it has reviewed. So either it sees the note, or the writer notices the deletion and begins again.
+3. A writer ends with a note, and only then stores the reference. A review (``value_review``) deletes a session only at
+   the last seq that it has read. So either it sees the note, or the writer notices the deletion and begins again.
 4. A client has a bounded number of pieces under way, however many values it transfers.
 """
 
@@ -23,7 +23,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgpack
 
 from trilogue.actors.protocol.errors import HistoryTrimmed, Unavailable
-from trilogue.actors.protocol.format.handler_sessions import value_name
+from trilogue.actors.protocol.format.handler_sessions import class_of, value_name, values_marker
+from trilogue.actors.protocol.ids import is_handler_id, partition_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.mutations import ANY, APPEND, DELETE, Mutation, MutationOutcome, MutationResult
 from trilogue.client.calls.large_values import LargeValue, ValueRef
@@ -68,11 +69,11 @@ class ValueUse(IntEnum):
 
 
 class ValueNote(NamedTuple):
-    """Tells the collector where to look for a reference. The order of the fields is the stored format."""
+    """Tells a review where to look for a reference. The order of the fields is the stored format."""
 
     use: int
     seq: int = 0
-    holder: str = ""  # The sender name of the handler whose commit will have the leased call, if any.
+    holder: str = ""  # The sender name of the handler that sends the leased call, or awaits the outcome.
     lease_s: int = 0
 
 
@@ -92,7 +93,9 @@ class ValueStore:
 
     async def write_result(self, actor: str, value: LargeValue, seq: int) -> None:
         """Store the outcome of the unfinished call `seq`."""
-        await self._links.across(partial(self._write, actor, value, ValueNote(ValueUse.RESULT, seq)))
+        calls = await History(self._links).left(actor, seq - 1, seq)
+        holder = calls[0].sender if calls and is_handler_id(calls[0].sender_id) else ""
+        await self._links.across(partial(self._write, actor, value, ValueNote(ValueUse.RESULT, seq, holder)))
 
     async def note_use(self, actor: str, ref: ValueRef, seq: int) -> None:
         """Keep a value for as long as the message `seq`, which refers to it. Call this before that message is handled."""
@@ -112,6 +115,9 @@ class ValueStore:
 
     async def _write(self, actor: str, value: LargeValue, note: ValueNote, layout: Layout) -> None:
         name = value_name(actor, value.ref.digest, layout.partitions)
+        marker = values_marker(class_of(actor), partition_of(actor, layout.partitions), layout.partitions)
+        if not self._links.heads.of(marker):
+            await self._mutations.once(Mutation(marker, APPEND, body=b"", if_head=0), _SENDER, layout)
         while True:
             now = await self._mutations.look(name, layout)
             after = now.properties.after

@@ -35,6 +35,7 @@ from trilogue.client.reading.tables import SCHEMA, RowCollector, Tables, headers
 from trilogue.cluster.export.columns import FILE_SCHEMA, text_of
 from trilogue.cluster.export.formats import DAMAGED, read_manifest, read_ranges
 from trilogue.cluster.export.history_checks import SET_BACK, HistoryChecks
+from trilogue.cluster.export.large_calls import EXPORTED, split_exported
 from trilogue.cluster.export.manifest import (
     MANIFEST,
     Coverage,
@@ -249,7 +250,7 @@ class _Comparison:
         ours = SCHEMA.empty_table()
         while True:
             batch = await asyncio.to_thread(next, batches, None)
-            rows = _with_export_schema(batch) if batch is not None else SCHEMA.empty_table()
+            rows = _with_stored_bodies(_with_export_schema(batch)) if batch is not None else SCHEMA.empty_table()
             while True:
                 rows, ours = _within(rows, bounds), _within(ours, bounds)
                 ours = await _extended(ours, stored, bounds, rows.num_rows + (batch is None))
@@ -347,6 +348,14 @@ def _with_export_schema(batch: pa.RecordBatch) -> pa.Table:
         columns.append(column)
     # Do not pass `SCHEMA` itself: it forbids nulls, and the file may contain some.
     return pa.table(columns, names=SCHEMA.names)
+
+
+def _with_stored_bodies(rows: pa.Table) -> pa.Table:
+    """Remove the large arguments from the calls. They match the stores if they have the digest in their reference."""
+    if not pc.any(pc.starts_with(rows["body"], EXPORTED)).as_py():
+        return rows
+    bodies = [split_exported(body.as_py())[0] if body.is_valid else None for body in rows["body"]]
+    return rows.set_column(SCHEMA.get_field_index("body"), "body", pa.array(bodies, pa.binary()))
 
 
 def _within(rows: pa.Table, bounds: dict[str, Bounds]) -> pa.Table:

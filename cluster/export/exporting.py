@@ -44,12 +44,13 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.client.client import parts_of
+from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange, each
-from trilogue.client.reading.tables import Tables
 from trilogue.cluster.export.editing import Bodies, delete_rows, edit_file
 from trilogue.cluster.export.file_writer import FileWriter
 from trilogue.cluster.export.formats import migrate, read_manifest, read_ranges, write_ranges
 from trilogue.cluster.export.history_checks import SET_BACK, HistoryChecks
+from trilogue.cluster.export.large_calls import with_large_arguments
 from trilogue.cluster.export.manifest import (
     MANIFEST,
     RANGES,
@@ -113,7 +114,7 @@ async def export(
                 await work.remove_leftovers()
             for done, (partition, mark) in enumerate(marks.items()):
                 progress(f"partition {partition}")
-                one = _PartitionExport(work, tables, checks, partition, mark, limits)
+                one = _PartitionExport(work, parts, checks, partition, mark, limits)
                 await one.run(selector, partial(_report_share, on_fraction, done, len(marks)))
 
         with target.lock() as is_alone:
@@ -252,17 +253,18 @@ class _PartitionExport:
     """Brings the files of one partition up to date. `mark` was taken before, when the export was checked against the log."""
 
     def __init__(
-        self, work: _ExportRun, tables: Tables, checks: HistoryChecks, partition: int, mark: Mark, limits: Limits
+        self, work: _ExportRun, parts: ClientParts, checks: HistoryChecks, partition: int, mark: Mark, limits: Limits
     ) -> None:
         self._work = work
         self._target = work.target
-        self._tables = tables
+        self._tables = parts.tables
+        self._values = parts.values
         self._checks = checks
         self._partition = partition
         self._mark = mark
         self._limits = limits
         self._log = checks.layout.logs[partition]
-        self._stores = tables.stores_of(self._log)
+        self._stores = parts.tables.stores_of(self._log)
         self._sessions = 0  # how many have new messages
         self._numbers = count()  # for the names of new files
 
@@ -294,7 +296,7 @@ class _PartitionExport:
         written = 0
         file = self._new_file()
         try:
-            async for runs in self._tables.runs(self._stores, spans, passes_over_gone=True):
+            async for runs in with_large_arguments(self._values, self._tables.runs(self._stores, spans, passes_over_gone=True)):
                 file.take(runs)
                 on_share((written + file.rows) / total)
                 if file.has_full_row_group:

@@ -19,7 +19,7 @@ from trilogue.actors.protocol.limits import MIB
 from trilogue.cluster.importing.json_text import Map, NanosecondTime, RepeatedKeys
 from trilogue.cluster.importing.times import Rounded
 
-VALUE_BYTES_MAX: Final = 64 * MIB
+VALUE_BYTES_MAX: Final = 64 * MIB + MIB // 2  # An exported call with the largest arguments fits.
 OBJECT_BYTES: Final = 16
 """What each value counts for, in addition to its text or bytes."""
 _EXACT_ENDS: Final = {pa.float16(): 2**11, pa.float32(): 2**24}

@@ -21,6 +21,7 @@ from trilogue.actors.protocol.limits import KIB
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.actors.protocol.sequencing.mutations import MutationOutcome
 from trilogue.actors.protocol.sequencing.placements import PlacedMessage, Placement
+from trilogue.client.calls.large_values import PACKED_NAME, LargeValue, ValueRef, ref_of_body
 from trilogue.client.client import Client, parts_of
 from trilogue.cluster.importing import markers
 from trilogue.cluster.importing.findings import PROBLEMS_SHOWN_MAX, InputFindings
@@ -30,6 +31,9 @@ from trilogue.cluster.importing.staging import FILLED, IMPORT_SENDER, StagedMess
 
 SESSIONS_AT_ONCE: Final = 64
 PLACEMENT_BYTES: Final = 256 * KIB
+_WITHOUT_ARGUMENTS: Final = (
+    "calls of these actors lack their large arguments, and cannot run. Only `trilogue export` includes such arguments"
+)
 _DELETED_AT_SOURCE: Final = (
     "these sessions were deleted where the export was made, but have messages here. An import deletes nothing, so run "
     "`trilogue delete` or `trilogue forget` for them"
@@ -56,6 +60,7 @@ class Loader:
         self._placement_bytes = min(PLACEMENT_BYTES, parts_of(client).links.limits.submit_bytes_max)
         self._conflicts: list[str] = []
         self._conflict_count = 0
+        self._large_turn = asyncio.Lock()  # Only one large value is in memory.
         self.checked = 0
         self.present = 0
         self.stored = 0
@@ -122,6 +127,7 @@ class Loader:
         after = plan.head
         for marker, staged in self._marked_batches(session):
             first_seq = staged[0].seq + plan.shift
+            refs = await self._write_large_arguments(name, staged) if "/" in name else {}
             now_us = time_ns() // 1000
             result = await self._requests.place(
                 Placement(name, marker, after, first_seq, [_placed(one, now_us) for one in staged])
@@ -138,8 +144,24 @@ class Loader:
             if result.properties.life != plan.life:
                 await self._requests.delete(name, if_head=after)
                 raise Conflict("was deleted during the import, and stays deleted")
+            for seq, ref in refs.items():
+                await self._requests.note_use(name, ref, seq + plan.shift)
             self.stored += sum(one.sender is not None for one in staged)
             on_step()
+
+    async def _write_large_arguments(self, session: str, staged: list[StagedMessage]) -> dict[int, ValueRef]:
+        """Store the values to which these messages refer, and return their references by seq."""
+        refs = {one.seq: ref for one in staged if one.body and (ref := ref_of_body(one.body))}
+        for seq, ref in refs.items():
+            async with self._large_turn:
+                await self._write_value(session, seq, ref)
+        return refs
+
+    async def _write_value(self, session: str, seq: int, ref: ValueRef) -> None:
+        if (value := self._staging.large_arguments(session, seq)) is None:
+            self._findings.warn(_WITHOUT_ARGUMENTS, session=session)
+        else:
+            await self._requests.write_arguments(session, LargeValue(ref, [value]))
 
     def _marked_batches(self, session: StagedSession) -> Iterator[tuple[str, list[StagedMessage]]]:
         """Yield the missing messages in batches, each with a marker that the session cannot have yet."""
@@ -160,7 +182,8 @@ class Loader:
         for one in chain(map(filler, range(done + 1, session.first_seq)), self._staging.messages(session.name, done)):
             batch.append(one)
             size_bytes += PlacedMessage("", 0, one.body, one.headers).size_bytes
-            if size_bytes >= self._placement_bytes:
+            # A large call ends its batch, so that it is placed within the lease of its value.
+            if size_bytes >= self._placement_bytes or PACKED_NAME in (one.body or b""):
                 yield batch
                 batch = []
                 size_bytes = 0

@@ -10,10 +10,11 @@ from typing import Any, Final, TypeVar
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, Unavailable, VersionMismatch
 from trilogue.actors.protocol.format.records import Properties, messages_of
-from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.format.wire_messages import LARGE_VALUES_SINCE, MessageType
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.mutations import DELETE, Mutation, MutationOutcome, MutationResult
 from trilogue.actors.protocol.sequencing.placements import Placement
+from trilogue.client.calls.large_values import LargeValue, ValueRef
 from trilogue.client.client import Client, parts_of
 from trilogue.client.connection.queries import needs
 from trilogue.cluster.importing.staging import IMPORT_SENDER
@@ -39,6 +40,18 @@ class Requests:
             return await _patiently(ask)
         except VersionMismatch as error:  # Waiting would not help.
             raise Unavailable(str(error)) from None
+
+    async def write_arguments(self, session: str, value: LargeValue) -> None:
+        """Store the large arguments of a call that is about to be placed. Raises `VersionMismatch`."""
+        links = self._parts.links
+        status = await _patiently(partial(links.ask, session, dict, MessageType.STATUS))
+        if status.get("version", 0) < LARGE_VALUES_SINCE:
+            raise VersionMismatch(f"session {session!r} has a call with large arguments: upgrade all machines first")
+        await _patiently(partial(self._parts.values.write_arguments, session, value))
+
+    async def note_use(self, session: str, ref: ValueRef, seq: int) -> None:
+        """Keep large arguments for as long as their placed call, even if no worker ever runs it."""
+        await _patiently(partial(self._parts.values.note_use, session, ref, seq))
 
     async def probe(self, session: str, marker: str) -> MutationResult:
         """Return the session's state. The outcome is DONE if it has the marker."""

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, check_sender, check_writable
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
+from trilogue.cluster.export.large_calls import EXPORTED, split_exported
 from trilogue.cluster.importing.columns import ORDER, TEXT, Columns, RecordLayout
 from trilogue.cluster.importing.findings import InputFindings, short
 from trilogue.cluster.importing.headers import packed_headers
@@ -36,6 +37,7 @@ class Row(NamedTuple):
     # What earlier releases stored (``json_text``), if that differs.
     former_body: bytes | None = None
     former_headers: bytes | None = None
+    large_arguments: bytes | None = None  # The value to which `body` refers.
 
 
 def _former_body(given: Any, body: bytes) -> bytes | None:
@@ -84,6 +86,10 @@ class RowParser:
         body = None if values.get("edit") == "erased" else self._body(values, layout, is_typed)
         if body is None and seq is None:
             raise ValueError('the body is null: write "" for an empty message, or add --default body=')
+        large_arguments = None
+        if body and body[:1] == EXPORTED:
+            body, value = split_exported(body)
+            large_arguments = None if value is None else b"".join(value.parts)
         headers, former_headers = packed_headers(None if body is None else values.get("headers"), self._findings)
         if (size_bytes := len(body or b"") + len(headers)) > self._body_bytes_max:
             what = "the body, with its headers," if headers else "the body"
@@ -91,8 +97,9 @@ class RowParser:
         is_written = values.get("sender_id") == f"{sender}/{SHARED_ID}"
         order = self._order(values.get(ORDER)) if self._columns.named.get(ORDER) else None
         former_body = None if body is None else _former_body(values.get("body"), body)
+        sent_at_us = self._sent_at_us(values)
         return Row(
-            session, seq, sender, is_written, self._sent_at_us(values), body, headers, order, former_body, former_headers
+            session, seq, sender, is_written, sent_at_us, body, headers, order, former_body, former_headers, large_arguments
         )
 
     def _name(self, values: Mapping[str, Any], field: str, is_typed: bool) -> str:

@@ -35,7 +35,8 @@ _TABLES: Final = """
     PRAGMA journal_mode = OFF;
     PRAGMA cache_size = -32768;
     CREATE TABLE rows (
-        file, number, session TEXT, seq, sender TEXT, is_written, sent_at_us, place, body, headers, former_body, former_headers
+        file, number, session TEXT, seq, sender TEXT, is_written, sent_at_us, place, body, headers, former_body, former_headers,
+        large_arguments
     );
     CREATE TABLE messages (session TEXT, seq, fingerprint, row, PRIMARY KEY (session, seq)) WITHOUT ROWID;
     CREATE TABLE sessions (
@@ -114,9 +115,10 @@ class Staging:
         self._labels.append(label)
         values = ((file, number, *row) for number, row in rows)
         columns = (
-            "file, number, session, seq, sender, is_written, sent_at_us, body, headers, place, former_body, former_headers"
+            "file, number, session, seq, sender, is_written, sent_at_us, body, headers, place, former_body, former_headers, "
+            "large_arguments"
         )
-        self._database.executemany(f"INSERT INTO rows ({columns}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", values)
+        self._database.executemany(f"INSERT INTO rows ({columns}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", values)
 
     def drop_fractions(self, field: str) -> None:
         """Change the ids such as 42.0 to 42, in the field "session" or "sender"."""
@@ -204,6 +206,12 @@ class Staging:
         """Yield the session's messages after the seq `after`, in order."""
         query = f"{_MESSAGES} WHERE m.session = ? AND m.seq > ? ORDER BY m.seq"
         return map(StagedMessage._make, self._database.execute(query, (session, after)))
+
+    def large_arguments(self, session: str, seq: int) -> bytes | None:
+        """Return the value to which a message refers, or None if the input lacks it."""
+        query = "SELECT large_arguments FROM messages m JOIN rows ON rows.rowid = m.row WHERE m.session = ? AND m.seq = ?"
+        [(value,)] = self._database.execute(query, (session, seq))
+        return None if value is None else bytes(value)
 
     def rows_upto(self, session: str, seq: int) -> int:
         """Count the session's input rows up to this seq. Fillers do not count."""

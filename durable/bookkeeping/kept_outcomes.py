@@ -15,10 +15,9 @@ from contextlib import aclosing
 from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.format.handler_sessions import COMMITS, name_in_partition
-from trilogue.actors.protocol.ids import RESERVED, partition_of
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import GroupSessionNames, pack, unpack
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commits.partition_io import PartitionAccess, partitions_of_handler
 from trilogue.client.commits.timers import first_due_us
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS
@@ -100,9 +99,7 @@ async def _unfinished_events(access: PartitionAccess, callers: Collection[str]) 
     partitions = access.layout.partitions
     by_partition: dict[int, list[str]] = {}
     for caller in callers:
-        _, _, session = caller.partition("/")
-        # A sender name has only a digest of a long session name, which does not tell the partition.
-        for partition in range(partitions) if session.startswith(RESERVED) else [partition_of(session, partitions)]:
+        for partition in partitions_of_handler(caller, partitions):
             by_partition.setdefault(partition, []).append(caller)
     events = {}
     for partition, here in by_partition.items():

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage, unpack_call
+from trilogue.client.calls.large_values import ref_of_call
 from trilogue.client.calls.outcomes import JSON
 from trilogue.client.calls.schedules import NAME_CHARACTERS_MAX, UNSET, schedule_of
 from trilogue.client.values.arrays import as_lists, load_array
@@ -39,6 +40,8 @@ def call_text(body: bytes) -> str | None:
     """Return a stored call as `method(name=JSON, …)`, or None if the body is not a call."""
     if (call := unpack_call(body)) is None:
         return None
+    if (ref := ref_of_call(call)) is not None:
+        return f"{_KINDS[call.kind]}{call.method}(<{ref.size_bytes:,} bytes>) {schedule_text(call)}".rstrip()
     try:
         texts = {
             name: one if isinstance(one, str) else json.dumps(readable(one), ensure_ascii=False)

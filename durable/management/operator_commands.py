@@ -13,7 +13,7 @@ from typing import Any, Final, Literal
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, SessionParked, Unavailable, UsageError
-from trilogue.actors.protocol.format.handler_sessions import LogKind
+from trilogue.actors.protocol.format.handler_sessions import LogKind, values_of_class
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.client import Client, parts_of
@@ -30,8 +30,10 @@ from trilogue.client.commits.partition_io import (
     workers_of,
 )
 from trilogue.client.commits.state_io import current_state
+from trilogue.client.commits.value_review import ValueReview, classes_with_values
 from trilogue.durable.bookkeeping.parked_list import review_parked
 from trilogue.durable.bookkeeping.trimming import trim_all
+from trilogue.durable.catalogue.entries import owner_of, read_catalogue
 from trilogue.durable.catalogue.publishing import free_class_names
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.management.group_status import unfinished
@@ -64,6 +66,10 @@ async def _remove(client: Client, group: str, partitions: list[Partition]) -> in
     removed = 0
     if any(await asyncio.gather(*(workers_of(*one) for one in partitions))):
         raise UsageError(f"{group} has workers: `trilogue handlers stop {group}` first")
+    classes = [name for name, entry in (await read_catalogue(client)).entries.items() if owner_of(entry) == group]
+    for access, _ in partitions:  # This comes first, because a repeated removal would no longer find the classes.
+        for name in await classes_with_values(access, classes):
+            await ValueReview(access, ()).free_all(values_of_class(name))
     await free_class_names(client, group)
     for access, names in reversed(partitions):  # Partition 0 goes last, so that `groups` lists the group until the end.
         removed += await trim_all(access, names.all_commits)

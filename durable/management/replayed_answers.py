@@ -15,7 +15,8 @@ from trilogue.actors.protocol.format.headers import HeadedBody
 from trilogue.actors.protocol.ids import is_handler_id
 from trilogue.client.calls.call_messages import SEND, CallMessage, unpack_call
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
-from trilogue.client.calls.outcomes import ERROR, JSON, VALUE
+from trilogue.client.calls.large_values import ValueRef, ref_of_call, ref_of_outcome, with_arguments
+from trilogue.client.calls.outcomes import JSON, VALUE, failure_in
 from trilogue.client.commits.commits import HandlerCommit, pack
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange
@@ -80,7 +81,7 @@ class ReplayedAnswers:
 
     async def has_failed(self, seq: int) -> bool:
         """Return whether the caller of this call got an error."""
-        return (await self._results.outcome_of(seq) or b"").startswith(ERROR)
+        return failure_in(await self._results.outcome_of(seq) or b"") is not None
 
     async def skipped(self, first: int, last: int) -> None:
         """Note that these messages had no effect. Their errors may have gone to a method that also receives replies."""
@@ -105,12 +106,15 @@ class ReplayedAnswers:
             return
         seq = message.first_seq
         method = self._interface.method(call.method)
-        await self._compare_result(seq, method, result.results.get(seq))
+        await self._compare_result(seq, method, result)
         reply_to, _ = _receivers_of(call, message.sender_id)
         if reply_to is not None and sends:
             _, body = sends[-1]  # The reply is sent after the method has returned.
             self._count_calls(sends[:-1])
-            self._keep_reply(reply_to, seq, method, unpack_call(body))
+            reply = unpack_call(body)
+            if reply is not None and (ref := ref_of_call(reply)) is not None:
+                reply = with_arguments(reply, _replayed_value(result, ref))
+            self._keep_reply(reply_to, seq, method, reply)
             sends = sends[-1:]
         self._count_calls(sends)
 
@@ -121,7 +125,7 @@ class ReplayedAnswers:
             stored = (call for call in map(unpack_call, bodies) if call and (call.kind, call.method) == (SEND, receiver))
             originals = dict(zip(reversed(range(calls.count)), stored, strict=False))
             for position, (seq, method, outcome) in calls.replies.items():
-                original = _outcome_in(originals.get(position))
+                original = _outcome_in(await self._whole_call(target, originals.get(position)))
                 if original is None:
                     self._note_lost(seq, method, outcome)
                 elif self.changed is None and not _are_same(method, original, outcome):
@@ -130,8 +134,20 @@ class ReplayedAnswers:
         self._calls = {}
         self._replies_bytes = 0
 
-    async def _compare_result(self, seq: int, method: MethodInterface, outcome: bytes | None) -> None:
-        original = await self._results.outcome_of(seq)
+    async def _whole_call(self, actor: str, call: CallMessage | None) -> CallMessage | None:
+        if call is None or (ref := ref_of_call(call)) is None:
+            return call
+        value = await self._access.parts.values.read(actor, ref)
+        return None if value is None else with_arguments(call, value)
+
+    async def _compare_result(self, seq: int, method: MethodInterface, result: CallResult) -> None:
+        original, outcome = await self._results.outcome_of(seq), result.results.get(seq)
+        if original == outcome:
+            return
+        if original is not None and (ref := ref_of_outcome(original)) is not None:
+            original = await self._access.parts.values.read(self._handled.session, ref)
+        if outcome is not None and (ref := ref_of_outcome(outcome)) is not None:
+            outcome = _replayed_value(result, ref)
         if original is None:
             if outcome is not None:
                 self._note_lost(seq, method, outcome)
@@ -160,6 +176,11 @@ class ReplayedAnswers:
             call = unpack_call(body)
             if call is not None and call.kind == SEND and (target, call.method) in self._calls:
                 self._calls[target, call.method].count += 1
+
+
+def _replayed_value(result: CallResult, ref: ValueRef) -> bytes:
+    """Return the large value to which a replayed send or outcome refers. A replay does not store it."""
+    return b"".join(next(write.value.parts for write in result.values if write.value.ref == ref))
 
 
 def _receivers_of(call: CallMessage | None, sender_id: str) -> tuple[tuple[str, str] | None, tuple[str, str] | None]:

@@ -65,6 +65,7 @@ from trilogue.durable.bookkeeping.event_expiry import expire_events
 from trilogue.durable.bookkeeping.kept_outcomes import release_kept
 from trilogue.durable.bookkeeping.parked_list import retry_parked, review_parked
 from trilogue.durable.bookkeeping.suspended_list import SuspendedList
+from trilogue.durable.bookkeeping.value_collector import ValueCollector
 from trilogue.durable.catalogue.publishing import check_class_names, publish_classes
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.limit import GrantedUse, limit_host, sleeping_in_blocks, warn_if_held
@@ -427,6 +428,7 @@ class _PartitionWorker:
         access.links.link(access.log).on_asked = lambda *items: read_only_context.run(read_only.asked, *items)
         access.links.link(access.log).on_contested = worker.on_contested
         self._following = self.tasks.spawn(self._follow(), f"trilogue-feed-{names.partition}")
+        self.tasks.spawn(self._collect_values(), "trilogue-values")
 
     @property
     def is_divided(self) -> bool:
@@ -542,6 +544,10 @@ class _PartitionWorker:
                 if self._dispatcher.shares & 1:
                     await self._suspended.review()
                 await asyncio.sleep(min(left_s + 0.001, SUSPENDED_REVIEW_S))
+
+    async def _collect_values(self) -> None:
+        classes = [handler.runner.interface.name for handler in self._worker.group.handlers if handler.runner is not None]
+        await ValueCollector(self._access, self._names.group, classes).run(lambda: self._dispatcher.shares & 1)
 
     async def _poll_feed(self, above: int | None) -> Any:
         link, slot = self._access.links.link(self._access.log), self._worker.slot

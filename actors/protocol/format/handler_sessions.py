@@ -98,6 +98,19 @@ def name_in_partition(name: str, partition: int, partitions: int) -> str:
     return f"{name}~{k}"
 
 
+def class_of(actor: str) -> str:
+    """Return the name of the class in an actor's session name."""
+    return actor.partition("/")[0]
+
+
+def values_marker(class_name: str, partition: int, partitions: int) -> str:
+    """Return the name of a session that gets a message before the class's first large value in the partition.
+
+    It is under `PARKED`, because a division copies that prefix to each new partition.
+    """
+    return name_in_partition(PARKED + values_of_class(class_name).removeprefix(STATES), partition, partitions)
+
+
 def values_of_class(class_name: str) -> str:
     """Return the prefix of the sessions that hold the large values of a class's actors."""
     return VALUES + blake2b(class_name.encode(), digest_size=6).hexdigest()
@@ -105,7 +118,7 @@ def values_of_class(class_name: str) -> str:
 
 def values_of(actor: str) -> str:
     """Return the prefix of the sessions that hold an actor's large values."""
-    return values_of_class(actor.partition("/")[0]) + blake2b(actor.encode(), digest_size=8).hexdigest()
+    return values_of_class(class_of(actor)) + blake2b(actor.encode(), digest_size=8).hexdigest()
 
 
 def value_name(actor: str, digest: bytes, partitions: int) -> str:

@@ -12,6 +12,7 @@ from itertools import islice
 from typing import Any, Final, Literal, TypedDict
 
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage
+from trilogue.client.calls.large_values import ref_of_call, ref_of_outcome
 from trilogue.client.calls.outcomes import JSON, failure_in
 from trilogue.durable.catalogue.readable import readable, schedule_text
 from trilogue.durable.replay.inline_form import journal_of
@@ -87,11 +88,15 @@ def _is_shallow(value: Any) -> bool:
 
 def result_of(outcome: bytes, bytes_max: float) -> Value:
     """Describe the return value in a successful outcome."""
+    if (ref := ref_of_outcome(outcome)) is not None:
+        return {"omitted_bytes": ref.size_bytes}
     return value_of(outcome[1:].decode(errors="replace") if outcome[:1] == JSON else outcome[1:], bytes_max)
 
 
 def arguments_of(call: CallMessage, bytes_max: float) -> dict[str, Value]:
-    """Describe a call's arguments."""
+    """Describe a call's arguments. Large ones are stored together, and appear as one."""
+    if (ref := ref_of_call(call)) is not None:
+        return {"arguments": {"omitted_bytes": ref.size_bytes}}
     arguments = [*call.arguments.items()][:ARGUMENTS_MAX]
     return {str(name)[:NAME_CHARACTERS_MAX]: value_of(stored, bytes_max) for name, stored in arguments}
 

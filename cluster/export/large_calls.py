@@ -1,0 +1,54 @@
+"""The exported form of a call whose arguments are a large value (``client.calls.large_values``).
+
+The row's body is the stored array with one more item: the value, which is the msgpack map of the arguments. So the value shares
+its row's fate in edits and deletions, and an import can restore the stored body exactly.
+"""
+
+from __future__ import annotations
+
+import io
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from typing import Final
+
+import msgpack
+
+from trilogue.actors.protocol.format.records import Run, part_of
+from trilogue.client.calls.large_values import PACKED_NAME, LargeValue, large_value, ref_of_body
+from trilogue.client.direct.value_store import ValueStore
+
+_STORED: Final = b"\x95"  # The headers of msgpack arrays with five items, and with six.
+EXPORTED: Final = b"\x96"
+_STORED_BYTES_MAX: Final = 256 << 10
+
+
+async def with_large_arguments(values: ValueStore, pages: AsyncIterator[list[Run]]) -> AsyncIterator[list[Run]]:
+    """Yield the pages with their calls in the exported form. Each large call ends a page, to bound the memory."""
+    async for runs in pages:
+        page: list[Run] = []
+        for run in runs:
+            if "/" not in run.session or PACKED_NAME not in b"".join(run.bodies):
+                page.append(run)
+                continue
+            for seq, body in enumerate(run.bodies, run.first_seq):
+                page.append(part_of(run, seq, 1))
+                ref = ref_of_body(body) if body.startswith(_STORED) else None
+                if ref is not None and (value := await values.read(run.session, ref)) is not None:
+                    page[-1].bodies[0] = b"".join((EXPORTED, body[1:], value))
+                    yield page
+                    page = []
+        if page:
+            yield page
+
+
+def split_exported(body: bytes) -> tuple[bytes, LargeValue | None]:
+    """Return the stored form of an exported body, and its large value if it has an intact one."""
+    if body.startswith(EXPORTED):
+        start = _STORED + body[1:_STORED_BYTES_MAX]
+        with suppress(ValueError, msgpack.UnpackException):
+            reader = msgpack.Unpacker(io.BytesIO(start), read_size=len(start))
+            reader.skip()
+            stored = start[: reader.tell()]
+            if (ref := ref_of_body(stored)) is not None and (value := large_value(body[len(stored) :])).ref == ref:
+                return stored, value
+    return body, None

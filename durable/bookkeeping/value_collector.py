@@ -1,0 +1,100 @@
+"""Regularly frees the large values of a group's actors in one partition (``value_review``). Rules:
+
+1. While the group's classes have had no large value, a round is one small request.
+2. A value is reviewed only after it has been unchanged for `QUIET_S`, so that a writer is not interrupted. Pieces without a
+   note, which a killed writer has left, get `ABANDONED_S`.
+3. The collector remembers the message that keeps each value, and reviews the value again once that message is trimmed. Other
+   changes, such as an erasure over HTTP, are noticed when it drops this memory, every `REMEMBER_S`.
+4. After a round that frees nothing, the pause grows with the number of values (`IDLE_VALUES_PER_S`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection
+from contextlib import aclosing
+from datetime import timedelta
+from itertools import compress
+from typing import Final
+
+from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.actors.protocol.format.handler_sessions import values_of_class
+from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commits.value_review import TEMPORARY, Referrer, ValueReview, classes_with_values, value_pages
+from trilogue.client.direct.value_store import header_at
+from trilogue.client.reading.bulk import SessionBounds
+
+logger = logging.getLogger(__name__)
+
+INTERVAL_S: Final = 10.0
+QUIET_S: Final = 5.0
+ABANDONED_S: Final = 60.0
+REMEMBER_S: Final = 600.0
+REMEMBERED_VALUES_MAX: Final = 65_536
+IDLE_VALUES_PER_S: Final = 100
+
+
+class ValueCollector:
+    """The collector of one partition."""
+
+    def __init__(self, access: PartitionAccess, group: str, classes: Collection[str]) -> None:
+        self._access = access
+        self._classes = classes
+        self._review = ValueReview(access, [group])
+        self._referrers: dict[str, Referrer] = {}  # By the value's session.
+        self._listed = 0  # How many values the last round has found.
+
+    async def run(self, is_responsible: Callable[[], object]) -> None:
+        """Run a round at intervals, whenever this worker `is_responsible` for the partition."""
+        clock = asyncio.get_running_loop().time
+        remembers_since_s = clock()
+        pause_s = INTERVAL_S
+        while self._classes:
+            await asyncio.sleep(pause_s)
+            began_s = clock()
+            if began_s > remembers_since_s + REMEMBER_S:
+                self._referrers.clear()
+                remembers_since_s = began_s
+            pause_s = INTERVAL_S
+            try:
+                if is_responsible() and not await self.collect():
+                    pause_s = min(max(INTERVAL_S, self._listed / IDLE_VALUES_PER_S), REMEMBER_S)
+            except TrilogueError as error:
+                logger.info("large values will be reviewed again: %s", error)
+
+    async def collect(self) -> int:
+        """Run one round, and return the number of freed values."""
+        freed = 0
+        self._listed = 0
+        for name in await classes_with_values(self._access, self._classes):
+            async with aclosing(value_pages(self._access, values_of_class(name))) as pages:
+                async for page in pages:
+                    self._listed += len(page)
+                    due = await self._due(page)
+                    kept = await self._review.free(due)
+                    freed += len(due) - len(kept)
+                    if len(self._referrers) < REMEMBERED_VALUES_MAX:
+                        self._referrers |= {session: one for session, one in kept.items() if one != TEMPORARY}
+        return freed
+
+    async def _due(self, page: list[SessionBounds]) -> list[SessionBounds]:
+        """Apply rules 2 and 3."""
+        history = self._access.history
+        known = {name: self._referrers[name] for name, _, _ in page if name in self._referrers}
+        positions = await history.seek((one.session for one in known.values()), timedelta(0))
+        for name, referrer in known.items():
+            if referrer.seq < positions[referrer.session].first_available:
+                del self._referrers[name]
+        unknown = {one.session: one for one in page if one.session not in self._referrers}
+        quiet = await history.seek(unknown, timedelta(seconds=QUIET_S))
+        abandoned = await history.seek(unknown, timedelta(seconds=ABANDONED_S))
+
+        async def is_due(bounds: SessionBounds) -> bool:
+            name, first_seq, last_seq = bounds
+            if abandoned[name].seq > last_seq:
+                return True
+            header = await header_at(history, name, first_seq - 1) if quiet[name].seq > last_seq else None
+            return header is not None and last_seq > first_seq + header.pieces
+
+        return [*compress(unknown.values(), await asyncio.gather(*map(is_due, unknown.values())))]

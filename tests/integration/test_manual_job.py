@@ -79,9 +79,9 @@ def test_failures_are_explained_and_only_they_are_sent_again(job):
 
 
 def test_a_null_and_a_huge_text_fail_only_their_own_rows(job):
-    write_texts(job.path, ["0", None, "2".ljust(1 << 20), "3".ljust(3 << 20), *(str(n).ljust(600_000) for n in (4, 5, 6))])
+    write_texts(job.path, ["0", None, "2".ljust(65 << 20), "3".ljust(3 << 20), *(str(n).ljust(600_000) for n in (4, 5, 6))])
     lines, sent = job.run(exit_code=1)
-    assert (lines[-2], sent) == ("3 failed", [0, 4, 5, 6])
+    assert (lines[-2], sent) == ("2 failed", [0, 3, 4, 5, 6])
     reasons = dict(line.split(": ", 1) for line in lines if line.startswith("row "))
     assert "text" in reasons["row 1"]
     assert "bytes" in reasons["row 2"]

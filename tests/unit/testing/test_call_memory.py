@@ -77,6 +77,10 @@ async def emitted(ctx, name, array):
     await ctx.actor(Job, name).plain()
 
 
+async def exchanged(ctx, name, array):
+    await ctx.actor(Job, name).echo(bytes(100 * len(array)))
+
+
 WORKS = {
     "returns": lambda ctx, name, array: ctx.once(name, len, array),
     "fails in a thread": lambda ctx, name, array: ctx.once(name, lambda: fail(array)),
@@ -85,7 +89,7 @@ WORKS = {
     "times out by its policy": lambda ctx, name, array: ctx.once(name, hang, array, retry=RetryPolicy(attempts=1, timeout_s=1)),
     "times out in wait_for": lambda ctx, name, array: asyncio.wait_for(ctx.once(name, hang, array), 1),
     "sleeps": lambda ctx, name, array: ctx.sleep(name, 86_400),
-    **{one.__name__: one for one in (caught, timed_out, raised, compensated, emitted)},
+    **{one.__name__: one for one in (caught, timed_out, raised, compensated, emitted, exchanged)},
 }
 
 
@@ -148,6 +152,9 @@ class Job:
             await asyncio.gather(ctx.once(f"other {number}", fail_later), return_exceptions=True)
         await ctx.once("end", asyncio.sleep, 0)
         return alive()
+
+    def echo(self, data: bytes) -> bytes:
+        return data
 
     def plain(self) -> None:
         fail()

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from trilogue import App, CallFailed, Context
+from trilogue.durable.workers.group_version import GroupVersion
 from trilogue.testing import TestSystem, at_every_crash_point
 
 app = App("job")
@@ -71,11 +72,18 @@ def test_calls_and_the_one_way_calls_between_them_count_once_through_every_crash
     assert numbers_on(system, 0) == [0, 1, 2, 3, 4]
 
 
-def test_only_the_call_that_no_commit_can_hold_fails():
+def test_a_call_that_no_commit_can_hold_keeps_its_place():
+    with TestSystem(app) as system:
+        assert system.client.actor(Job, "1").run([1, 1_000_000, 2], 1) == [1, 1_000_000, 2]
+        assert numbers_on(system, 0) == [0, 1, 2]
+
+
+def test_beside_an_earlier_release_only_the_call_that_no_commit_can_hold_fails(monkeypatch):
+    monkeypatch.setattr(GroupVersion, "takes_large_values", lambda _: False)
     with TestSystem(app) as system:
         first, error, last = system.client.actor(Job, "1").run([1, 1_000_000, 2], 1)
         assert (first, last, numbers_on(system, 0)) == (1, 2, [0, 2])
-        assert "the call of add to 'Shelf/0' takes 1,000," in error
+        assert "the call of add to 'Shelf/0' (1,000," in error
 
 
 def test_a_call_that_is_cancelled_before_its_turn_never_leaves():
@@ -84,7 +92,7 @@ def test_a_call_that_is_cancelled_before_its_turn_never_leaves():
         assert numbers_on(system, 0) == [0, 5]
 
 
-@pytest.mark.parametrize(("count", "size"), [(5_000, 1), (300, 4_000)])
+@pytest.mark.parametrize(("count", "size"), [(5_000, 1), (4_000, 220)])
 def test_too_many_one_way_calls_get_advice_that_an_actor_can_follow(count, size):
     with TestSystem(app) as system, pytest.raises(CallFailed, match=r"await the calls with asyncio\.gather"):
         system.client.actor(Job, "1").scatter(count, size)

@@ -98,7 +98,7 @@ def third_piece(monkeypatch):
 
 
 async def until(condition):
-    while not condition():
+    while not condition():  # noqa: ASYNC110
         await asyncio.sleep(0.01)
 
 

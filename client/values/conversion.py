@@ -10,6 +10,8 @@ import types
 import typing
 from collections import abc
 from collections.abc import Callable
+from contextlib import suppress
+from datetime import datetime, timedelta
 from functools import lru_cache, partial
 from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
 
@@ -31,6 +33,7 @@ from trilogue.client.values.hints import (
     members_of,
     metadata_in,
 )
+from trilogue.client.values.pandas_scalars import is_pandas_scalar, scalar_from_text
 from trilogue.client.values.value_format import UNEXPECTED_FIELD, Mismatch
 
 
@@ -49,6 +52,12 @@ def converted(value: Any, hint: Hint) -> Any:
     for option in hint.options:
         if is_numpy(option.cls) and is_array(option.cls) == (isinstance(value, list | tuple) or is_array(type(value))):
             return as_numpy(value, option)
+        if is_pandas_scalar(option.cls):
+            with suppress(ValueError, TypeError):
+                if isinstance(value, datetime | timedelta) or (is_numpy(type(value)) and value.dtype.kind in "mM"):
+                    return option.cls(value)
+                if type(value) is str:
+                    return scalar_from_text(option.cls, value)
     return _checked(partial(_validate, hint, False), value)
 
 

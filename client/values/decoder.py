@@ -46,9 +46,11 @@ from trilogue.client.values.hints import (
     is_record,
     members_of,
 )
+from trilogue.client.values.library_values import as_declared
 from trilogue.client.values.migrations import VALIDATED, Fields, migrated, supplied
 from trilogue.client.values.models import RecordSchema, hints_within
 from trilogue.client.values.overlay import with_overlay
+from trilogue.client.values.pandas_scalars import load_scalar
 from trilogue.client.values.scalars import SCALARS
 from trilogue.client.values.upgrades import former_upgrades, unseen_upgrades
 from trilogue.client.values.value_format import (
@@ -57,7 +59,9 @@ from trilogue.client.values.value_format import (
     FORMER,
     INPUT,
     OVERLAY,
+    PANDAS,
     PRIMITIVES,
+    TABLE,
     BadValue,
     Mark,
     Memory,
@@ -69,7 +73,7 @@ _BY_TAG: Final = {tag: cls for cls, tag in TAGS.items()}
 _Field = tuple[str, dict[str, Any], RecordSchema]
 """A field's name, and the data and the class of its instance."""
 _NO_MARK: Final = (None, None, None)
-_WRAPPING_TAGS: Final = frozenset({ARRAY, DECLARED, INPUT, VALIDATED})
+_WRAPPING_TAGS: Final = frozenset({ARRAY, TABLE, PANDAS, DECLARED, INPUT, VALIDATED})
 
 
 def _is_expected(cls: type, hint: Hint, package: str) -> bool:
@@ -125,7 +129,12 @@ class Decoder:
         tag, detail, marks = mark or _NO_MARK
         if (hint.durable or detail) and (found := _durable_option(data, tag, detail, hint)) is not None:
             return self._collection(data, detail, marks, found)
-        cls = hint.implied.get(type(data)) if tag is None else self._class(tag, hint)
+        try:
+            cls = hint.implied.get(type(data)) if tag is None else self._class(tag, hint)
+        except BadValue:
+            if not _declares_only_base(hint, type(data)):
+                raise
+            cls = type(data)  # The subclass is not loaded or not accepted here, and the hint does not ask for it.
         option = None if cls is None else hint.by_class.get(cls) or hint.option_for(cls)
         if cls is None or option is None:
             declared = " | ".join(one.__qualname__ for one in hint.by_class)
@@ -162,6 +171,8 @@ class Decoder:
         if tag == VALIDATED:
             with self._already_validated():
                 return self.decode(data, detail, hint)
+        if tag in (TABLE, PANDAS):
+            return self._library_value(data, tag, detail, hint)
         if tag == ARRAY:
             value = load_array(data, detail)
         elif tag == INPUT:
@@ -172,10 +183,29 @@ class Decoder:
             raise BadValue(f"a {detail[0]} cannot be loaded")
         try:
             if (option := hint.option_for(type(value))) is None:
+                if tag == ARRAY and value.dtype.kind in "mM":  # `tolist` would turn nanoseconds into integers.
+                    return self.decode(*Encoder(self._memory).encode(value, hint), hint)
                 return converted(value.tolist() if tag == ARRAY else value, hint)
             return as_numpy(value, option) if is_array(option.cls) and not hint.is_ambiguous else value
         except Mismatch as mismatch:
             raise BadValue(mismatch.args[0]) from None
+
+    def _library_value(self, data: Any, tag: str, detail: Any, hint: Hint) -> Any:
+        """Decode a table or a scalar of pandas. If it was encoded for another hint, it is converted as the encoder would."""
+        try:
+            if tag == TABLE:
+                from trilogue.client.values.tables.table_codec import load_table
+
+                value = load_table(data, detail, lambda part: self.decode(part[0], part[1], ANY))
+            else:
+                value = as_declared(load_scalar(detail), hint)
+            if (option := hint.option_for(type(value))) is not None:
+                check(value, hint, option)
+                return value
+            data, mark = Encoder(self._memory).encode(value, hint)
+            return load_scalar(mark[1]) if mark and mark[0] == PANDAS else self.decode(data, mark, hint)
+        except Mismatch as mismatch:
+            raise BadValue(mismatch.args[0]).within(mismatch.path) from None
 
     @contextlib.contextmanager
     def _already_validated(self) -> Iterator[None]:
@@ -463,6 +493,13 @@ class Decoder:
                 if encoder.encode(getattr(value, name), record.hints[name]) == encoded:
                     continue
             set_attributes(value, {name: Decoder(self._memory).decode(*encoded, record.hints[name])})
+
+
+def _declares_only_base(hint: Hint, base: type) -> bool:
+    """Whether the hint declares this primitive type, and no class of the user that may be stored as one."""
+    others = (one for one in hint.by_class if one not in TAGS)
+    has_rivals = hint.is_open or any(issubclass(one, (base, Enum, pydantic.RootModel)) for one in others)
+    return base in PRIMITIVES and base in hint.by_class and not has_rivals
 
 
 def _durable_option(data: Any, tag: str | None, detail: Any, hint: Hint) -> Option | None:

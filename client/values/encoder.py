@@ -14,6 +14,7 @@ from typing import Any, Final, Literal
 import msgpack
 import pydantic
 
+from trilogue.client.values.advice import advice_for, mismatch_text
 from trilogue.client.values.arrays import are_equal_arrays, dump_array, is_array, is_numpy, is_numpy_scalar
 from trilogue.client.values.classes import attributes_of, name_of
 from trilogue.client.values.collections.references import DURABLE, DURABLE_CLASSES
@@ -28,20 +29,26 @@ from trilogue.client.values.hints import (
     Option,
     has_own_schema,
     hint_of,
+    is_always_tagged,
     is_record,
     members_of,
 )
+from trilogue.client.values.library_values import as_declared, plain_form
 from trilogue.client.values.models import RecordSchema, hints_within, record_of
 from trilogue.client.values.overlay import overlay_of
+from trilogue.client.values.pandas_scalars import is_pandas_scalar, scalar_detail, scalar_json
 from trilogue.client.values.placeholders import Placeholders, placeholder_for
 from trilogue.client.values.scalars import SCALARS
+from trilogue.client.values.tables.kinds import LIBRARY_PREFIXES, kind_of
 from trilogue.client.values.value_format import (
     ARRAY,
     DECLARED,
     FORMER,
     LARGE_BYTES_MIN,
     OVERLAY,
+    PANDAS,
     PRIMITIVES,
+    TABLE,
     BadValue,
     Mark,
     Memory,
@@ -114,8 +121,9 @@ def _is_same(one: Any, other: Any) -> bool:
         return _is_same([*one.items()], [*other.items()])
     if is_array(cls):  # The overlay restores the dtype. Older releases can read the serializer's output, but no array.
         return are_equal_arrays(one, other)
-    with contextlib.suppress(BadValue):
-        return Encoder(Memory()).encode(one, ANY) == Encoder(Memory()).encode(other, ANY)
+    if not is_always_tagged(cls):  # As for an array, the serializer's output is preferred.
+        with contextlib.suppress(BadValue):
+            return Encoder(Memory()).encode(one, ANY) == Encoder(Memory()).encode(other, ANY)
     if not any("__eq__" in vars(base) for base in cls.__mro__[:-1]):
         return True
     equal = one == other
@@ -178,6 +186,8 @@ class Encoder:
             return self._tagged(value, hint)
         elif hint.is_custom and (output := self._serialized(value, hint)) is not None:
             return output[0], None
+        if cls not in TAGS and cls.__module__[:6] in LIBRARY_PREFIXES and is_always_tagged(cls):
+            return self._pandas_scalar(value, hint) if is_pandas_scalar(cls) else self._table(value, hint)
         option = hint.by_class.get(cls) or hint.option_for(cls)
         if option is None:
             return self.encode(_converted(value, hint), hint)
@@ -192,7 +202,13 @@ class Encoder:
         else:
             try:
                 data, detail, marks = self._contents(value, cls, option)
+            except RecursionError:
+                if option.cls not in PRIMITIVES or cls in PRIMITIVES:
+                    raise
+                return self.encode(_base_value(value, option.cls), hint)
             except BadValue:
+                if option.cls in PRIMITIVES:  # The hint does not ask for the attributes of a subclass.
+                    return self.encode(_base_value(value, option.cls), hint)
                 if option is UNDECLARED and self._may_declare and (encoded := self._as_declared(value)) is not None:
                     return encoded
                 raise
@@ -243,6 +259,29 @@ class Encoder:
             value = as_numpy(value, option)
         buffer, detail = dump_array(value)
         return self._bytes_of(buffer), [ARRAY, detail, None]
+
+    def _table(self, value: Any, hint: Hint) -> Encoded:
+        from trilogue.client.values.tables.table_codec import dump_table
+
+        if hint.option_for(type(value)) is None:
+            return self.encode(_converted(value, hint), hint)
+        self.is_msgpack = False
+        outer, self._tuples_as_lists = self._tuples_as_lists, False
+        try:
+            data = dump_table(value, lambda part: [*self.encode(part, ANY)], self._bytes_of)
+        finally:
+            self._tuples_as_lists = outer
+        return data, [TABLE, kind_of(type(value)), None]
+
+    def _pandas_scalar(self, value: Any, hint: Hint) -> Encoded:
+        if (plain := as_declared(value, hint)) is not value:
+            return self.encode(plain, hint)
+        if (text := scalar_json(value)) is not None:
+            if (option := hint.option_for(type(value))) is None:
+                return self.encode(_converted(value, hint), hint)
+            check(value, hint, option)
+        self.is_msgpack = False
+        return text, [PANDAS, scalar_detail(value), None]
 
     def _bytes_of(self, buffer: memoryview) -> bytes:
         if self.placeholders is None or len(buffer) < LARGE_BYTES_MIN:
@@ -311,7 +350,8 @@ class Encoder:
         """Encode a collection other than list and dict, or an instance of a subclass of a built-in type."""
         base: Any = next((one for one in BASES if issubclass(cls, one)), None)
         if base is None:
-            raise BadValue(f"a {cls.__module__}.{cls.__qualname__} cannot be stored: convert it to a dict or a dataclass")
+            advice = advice_for(cls) or "convert it to a dict or a dataclass"
+            raise BadValue(f"a {cls.__module__}.{cls.__qualname__} cannot be stored: {advice}")
         detail: dict[str, Any] = {}
         if issubclass(base, dict):
             data, pairs, marks = self._mapping(dict((OrderedDict if base is OrderedDict else dict).items(value)), option)
@@ -322,7 +362,7 @@ class Encoder:
                 items.sort(key=lambda item: repr(self.encode(item, option.part(0))))
             data, marks = self._items(items, option, cls)
         else:
-            data, marks = base.__getnewargs__(value)[0], None
+            data, marks = _base_value(value, base), None
         if base is deque and value.maxlen is not None:
             detail["maxlen"] = value.maxlen
         if base is defaultdict:
@@ -332,7 +372,13 @@ class Encoder:
             if base is defaultdict:
                 del attributes["default_factory"]
             if attributes:
-                detail["attributes"] = self._attributes(attributes)
+                try:
+                    detail["attributes"] = self._attributes(attributes)
+                except BadValue as error:
+                    if base not in PRIMITIVES:
+                        raise
+                    text = f"the attribute {cls.__qualname__}{error.path:.100} cannot be stored"
+                    raise BadValue(f"{text}: declare `{base.__name__}`, or use `{base.__name__}(value)`") from None
             if getattr(value, "__dict__", None) is value:
                 detail["is_own_dict"] = True
         return data, detail or None, marks
@@ -455,6 +501,11 @@ class Encoder:
         return detail
 
 
+def _base_value(value: Any, base: Any) -> Any:
+    """Return an instance of a subclass of a primitive type as that type, without running the subclass's code."""
+    return base.__getnewargs__(value)[0]
+
+
 def _is_data(value: Any) -> bool:
     try:
         pack_exact(value)
@@ -487,15 +538,14 @@ def _untagged(hint: Hint) -> tuple[Hint, bool]:
 
 def _converted(value: Any, hint: Hint) -> Any:
     """Return an equal value of the declared type, such as 1.0 for 1, or raise `Mismatch`."""
-    if is_array(type(value)) and value.ndim and value.dtype.kind in "biuf" and hint.option_for(list):
-        return value.tolist()
+    if type(value) not in PRIMITIVES and (plain := plain_form(value, hint)) is not value:
+        return plain
     for convert in (converted, validated) if hint.takes_input else (converted,):
         with contextlib.suppress(Mismatch, ValueError, TypeError, OverflowError):
             found = float(value) if type(value) is int and float in hint.by_class else convert(value, hint)
             if hint.option_for(type(found)) and ((is_array(type(found)) and convert is converted) or are_equal(found, value)):
                 return found
-    declared = " | ".join(one.__qualname__ for one in hint.by_class)
-    raise Mismatch(f"the value is a {type(value).__qualname__}, but {declared} is declared")
+    raise Mismatch(mismatch_text(type(value), hint.by_class))
 
 
 def _factory_name(factory: Any) -> str | None:

@@ -1,4 +1,4 @@
-"""Compares supported values. `==` alone fails on an array, and on everything that contains one."""
+"""Compares supported values. `==` alone fails on an array or a table, and on everything that contains one."""
 
 from __future__ import annotations
 
@@ -11,14 +11,23 @@ import pydantic
 
 from trilogue.client.values.arrays import are_equal_arrays, is_array
 from trilogue.client.values.collections.references import DURABLE_CLASSES
+from trilogue.client.values.tables.kinds import kind_of
 
 
 def are_equal(one: Any, other: Any) -> bool:
     """Whether `one == other`, or they have the same class and equal fields or items. NaN counts as equal to itself."""
+    if kind_of(type(one)) or kind_of(type(other)):
+        from trilogue.client.values.tables.table_codec import are_equal_tables
+
+        return are_equal_tables(one, other, are_equal)
     if is_array(type(one)) or is_array(type(other)):
         return type(one) is type(other) and are_equal_arrays(one, other)
     with contextlib.suppress(Exception):  # An array raises when it is used as a truth value.
-        if one == other or (one != one and other != other and not hasattr(one, "__len__") and not _fields_of(one)):
+        if (
+            one is other
+            or one == other
+            or (one != one and other != other and not hasattr(one, "__len__") and not _fields_of(one))
+        ):
             return True
     if type(one) is not type(other):
         return False

@@ -29,7 +29,9 @@ from trilogue.client.values.annotations import (
 )
 from trilogue.client.values.arrays import is_array, is_numpy
 from trilogue.client.values.collections.references import DURABLE, DURABLE_CLASSES
+from trilogue.client.values.pandas_scalars import is_pandas_scalar
 from trilogue.client.values.scalars import SCALARS
+from trilogue.client.values.tables.kinds import kind_of
 from trilogue.client.values.value_format import PRIMITIVES, unpack_plain
 
 COLLECTIONS: Final = (dict, list, tuple, set, frozenset, deque)
@@ -119,7 +121,7 @@ class Hint:
     def _implied(self, data_type: type) -> type | None:
         if self.is_open or data_type in self.by_class or (data_type is bool and int in self.by_class):
             return data_type
-        others = [cls for cls in self.by_class if cls not in PRIMITIVES]
+        others = [cls for cls in self.by_class if cls not in PRIMITIVES and not is_always_tagged(cls)]
         if data_type is int and float in self.by_class:
             return float
         if (
@@ -157,6 +159,8 @@ class Hint:
         elif is_numpy(cls):  # The only part of an array is the type of its items.
             items = get_args(arguments[1]) if is_array(cls) and len(arguments) == 2 else ()
             self.options.append(Option(cls, tuple(Hint(one, variables, depth) for one in items), source=source))
+        elif is_always_tagged(cls):
+            self.options.append(Option(cls, source=cls))
         else:
             parts = tuple(Hint(one, variables, depth) for one in arguments if one is not ...)
             source = specialized(source, variables)
@@ -182,6 +186,11 @@ class Hint:
         self.takes_input |= takes_input
         is_checked = bool(classes) and checked == classes
         self.has_validators |= any(_is_rule(one) and not (is_checked and _only_refuses(one)) for one in metadata)
+
+
+def is_always_tagged(cls: type) -> bool:
+    """Whether the class is a table or a scalar of pandas. No hint implies those."""
+    return bool(kind_of(cls)) or is_pandas_scalar(cls)
 
 
 def _full_name(cls: type) -> tuple[str, str]:

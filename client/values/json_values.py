@@ -1,23 +1,41 @@
 """The JSON of the values that pydantic alone gets wrong.
 
 These are results that validators would change, and *foreign* types, for which pydantic has no schema: numpy's types,
-`bytearray`, and subclasses of `int`, `float`, `str` and `bytes`.
+tables, pandas' scalars, `bytearray`, and subclasses of `int`, `float`, `str` and `bytes`.
 """
 
 from __future__ import annotations
 
+import copy
+import sys
+from datetime import datetime, timedelta
 from enum import Enum
 from itertools import repeat
+from operator import is_
 from typing import Any, Final
 
 from pydantic.json_schema import GenerateJsonSchema
 
-from trilogue.client.values.arrays import is_array, is_numpy, load_numpy
+from trilogue.client.values.arrays import as_lists, is_array, is_numpy, load_numpy
+from trilogue.client.values.classes import set_attributes
+from trilogue.client.values.collections.references import DURABLE_CLASSES
 from trilogue.client.values.conversion import as_numpy
 from trilogue.client.values.decoder import Decoder
 from trilogue.client.values.encoder import item_hints, record_for
-from trilogue.client.values.hints import ANY, Hint, Option, has_own_schema, is_record, members_of
+from trilogue.client.values.hints import (
+    ANY,
+    COLLECTIONS,
+    UNDECLARED,
+    Hint,
+    Option,
+    has_own_schema,
+    is_always_tagged,
+    is_record,
+    members_of,
+)
 from trilogue.client.values.models import RecordSchema, hints_within
+from trilogue.client.values.pandas_scalars import is_pandas_scalar, scalar_from_text, scalar_json
+from trilogue.client.values.tables.kinds import FRAME_KINDS, kind_of
 from trilogue.client.values.value_format import PRIMITIVES, BadValue, Mark, Memory
 
 _SCALAR_TYPES: Final = {
@@ -40,6 +58,10 @@ class JsonSchemas(GenerateJsonSchema):
         cls = schema["cls"]
         if not (isinstance(cls, type) and _is_foreign(cls)):
             return super().is_instance_schema(schema)
+        if kind := kind_of(cls):
+            return {"type": "array", "items": {"type": "object"} if kind in FRAME_KINDS else {}}
+        if is_pandas_scalar(cls):
+            return {"type": "string"}
         if not is_numpy(cls):
             return {"type": next(kind for base, kind in _BASE_TYPES.items() if issubclass(cls, base))}
         if is_array(cls):
@@ -50,7 +72,41 @@ class JsonSchemas(GenerateJsonSchema):
 
 def _is_foreign(cls: type) -> bool:
     is_derived = issubclass(cls, tuple(_BASE_TYPES)) and cls not in PRIMITIVES and not issubclass(cls, Enum)
-    return is_numpy(cls) or (is_derived and not has_own_schema(cls))
+    return is_numpy(cls) or is_always_tagged(cls) or (is_derived and not has_own_schema(cls))
+
+
+def json_form(value: Any) -> Any:
+    """Return what pydantic should serialize in place of a value whose type it does not know. Raises `TypeError`."""
+    cls: Any = type(value)
+    if cls in DURABLE_CLASSES:
+        return with_exact_times(value._plain_copy())
+    if kind_of(cls):
+        from trilogue.client.values.tables.rows import rows_of
+
+        return with_exact_times(rows_of(value))
+    if is_pandas_scalar(cls):
+        return scalar_json(value)
+    return with_exact_times(value.tolist()) if cls.__module__[:6] == "pandas" and hasattr(cls, "tolist") else as_lists(value)
+
+
+def with_exact_times(value: Any) -> Any:
+    """Replace the times of pandas that pydantic would get wrong, at any depth: `NaT`, and those with nanoseconds."""
+    cls: Any = type(value)
+    if cls in PRIMITIVES or "pandas" not in sys.modules:
+        return value
+    if isinstance(value, datetime | timedelta) and is_pandas_scalar(cls):
+        return scalar_json(value) if getattr(value, "nanosecond", 0) or getattr(value, "nanoseconds", 0) else value
+    if isinstance(value, COLLECTIONS):
+        parts = [*value, *value.values()] if isinstance(value, dict) else [*value]
+        if PRIMITIVES.issuperset(map(type, parts)) or all(map(is_, parts, exact := [*map(with_exact_times, parts)])):
+            return value
+        return dict(zip(exact, exact[len(value) :], strict=False)) if isinstance(value, dict) else exact
+    if is_record(cls):
+        record = record_for(type(value), UNDECLARED)
+        fields = {name: one for name, one in record.fields_of(value).items() if name in record.hints}
+        if (changed := with_exact_times(fields)) is not fields:
+            set_attributes(value := copy.copy(value), changed)
+    return value
 
 
 def has_foreign_types(hint: Hint) -> bool:
@@ -77,6 +133,12 @@ def with_foreign_types(data: Any, hint: Hint) -> Any:
         return data
     if is_numpy(option.cls):
         return as_numpy(data, option, may_round=True)
+    if kind_of(option.cls):
+        from trilogue.client.values.tables.rows import from_rows
+
+        return from_rows(data, option.cls)
+    if is_pandas_scalar(option.cls):
+        return scalar_from_text(option.cls, data)
     if _is_foreign(option.cls):
         return option.cls(data.encode() if issubclass(option.cls, bytes | bytearray) else data)
     if is_record(option.cls):
@@ -109,6 +171,8 @@ def _option_for(data: Any, hint: Hint) -> Option | None:
             return (True, _fitting_fields(data, record)) if type(data) is dict else (False, 0)
         if is_numpy(option.cls):
             return type(data) is not dict and is_array(option.cls) == (type(data) is list), 0
+        if is_always_tagged(option.cls):
+            return type(data) is (list if kind_of(option.cls) else str), -1
         if _is_foreign(option.cls):
             bases = {int: (int, float), float: (float,), str: (str, bytes, bytearray)}.get(type(data), ())
             return issubclass(option.cls, bases), 0

@@ -11,13 +11,18 @@ import pydantic
 from msgpack import UnpackException, unpackb
 from pydantic_core import from_json
 
-from trilogue.client.values.arrays import as_lists
 from trilogue.client.values.codec import ValueCodec
-from trilogue.client.values.collections.references import DURABLE_CLASSES
 from trilogue.client.values.conversion import mismatch_of
 from trilogue.client.values.hints import Hint
 from trilogue.client.values.json_hints import json_hint
-from trilogue.client.values.json_values import JsonDecoder, has_conversions, has_foreign_types, with_foreign_types
+from trilogue.client.values.json_values import (
+    JsonDecoder,
+    has_conversions,
+    has_foreign_types,
+    json_form,
+    with_exact_times,
+    with_foreign_types,
+)
 from trilogue.client.values.models import hints_within
 from trilogue.client.values.value_format import BadValue, Memory, pack_exact, pack_small
 
@@ -75,8 +80,8 @@ class TypedValue:
     def dump_json(self, value: Any) -> bytes:
         """Encode a value as JSON, with pydantic's rules. Fields have their aliases, as in the value's JSON Schema."""
         try:
-            return self.json_adapter.dump_json(value, by_alias=True, warnings=False, fallback=_as_plain)
-        except (ValueError, TypeError) as error:
+            return self.json_adapter.dump_json(with_exact_times(value), by_alias=True, warnings=False, fallback=json_form)
+        except (ValueError, TypeError, RecursionError) as error:
             raise BadValue(f"the value cannot be represented in JSON: {error}").within(self._name) from None
 
     def load_json(self, text: str) -> Any:
@@ -112,10 +117,6 @@ class TypedValue:
     @cached_property
     def _has_serializers(self) -> bool:
         return any(one.is_custom for one in hints_within(self.hint, enters_records=True))
-
-
-def _as_plain(value: Any) -> Any:
-    return value._plain_copy() if type(value) in DURABLE_CLASSES else as_lists(value)
 
 
 def _unordered(data: Any) -> Any:

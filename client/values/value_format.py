@@ -12,9 +12,11 @@ There are three layouts:
 A durable collection (``collections``) that is stored within a value has the form of a list or a dict. If its hint does not
 declare its class, its detail has the key "durable", which release 0.2.0 ignores.
 
-Three tags name no class. Release 0.2.0 refuses a value that has one of them:
+These tags name no class. A release that does not know one of them refuses the value:
 
     ndarray     a numpy array (``arrays``)
+    table       a table or a column of Arrow, pandas or Polars (``tables``)
+    pandas      a scalar of pandas (``pandas_scalars``)
     declared    the detail is ``[class, mark]``, and the data is encoded as if a hint had declared that class
     input       an argument that only its parameter's validators can convert; the detail is its mark without a hint
 """
@@ -34,6 +36,8 @@ Mark = Any
 PRIMITIVES: Final = frozenset({type(None), bool, int, float, str, bytes})
 SEALED: Final = b"\xc1"
 ARRAY: Final = "ndarray"
+TABLE: Final = "table"
+PANDAS: Final = "pandas"
 DECLARED: Final = "declared"
 INPUT: Final = "input"
 OVERLAY: Final = -1
@@ -49,6 +53,7 @@ LARGE_BYTES_MIN: Final = 1 << 18
 """From this size, avoiding a copy is worth some work."""
 _SEALED_BIN32: Final = SEALED + b"\x92" + BIN32
 _MAP32: Final = b"\xdf"
+MARKED_STARTS: Final = (SEALED, _MAP32)
 _UNCOMPRESSED_MARK_BYTES_MAX: Final = 256
 _MARK_BYTES_MAX: Final = 64 << 20
 _READ_BYTES: Final = 16 << 10  # The default buffer of 1 MiB is slow to create.
@@ -218,7 +223,7 @@ def _array_in_place(packed: bytes) -> tuple[memoryview, Mark] | None:
 
 def with_mark_packed(packed: bytes, pack: Callable[[Mark], Mark]) -> bytes:
     """Return an equivalent serialized value whose type annotation is stored as `pack` returns it."""
-    if packed[:1] not in (SEALED, _MAP32):
+    if packed[:1] not in MARKED_STARTS:
         return packed
     is_sealed = packed[:1] == SEALED
     reader = msgpack.Unpacker(BytesIO(packed), strict_map_key=False, read_size=_READ_BYTES, max_buffer_size=0)

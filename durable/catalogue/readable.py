@@ -1,7 +1,7 @@
 """Converts stored values (``values.value_format``) to JSON without their classes.
 
 The value codec already stores decimals, dates and UUIDs as text, sets as arrays, and records as maps. Bytes become text if they
-are UTF-8, and otherwise ``{"base64": …}``. A numpy array becomes nested arrays.
+are UTF-8, and otherwise ``{"base64": …}``. A numpy array becomes nested arrays, and a table an array of rows.
 A dict becomes an array of pairs if two of its keys would be equal in JSON.
 """
 
@@ -20,15 +20,23 @@ from trilogue.client.calls.outcomes import JSON
 from trilogue.client.calls.schedules import NAME_CHARACTERS_MAX, UNSET, schedule_of
 from trilogue.client.values.arrays import as_lists, load_array
 from trilogue.client.values.collections.references import DURABLE_CLASSES, State, unpack_state
-from trilogue.client.values.value_format import ARRAY, DECLARED, INPUT, OVERLAY, Mark
+from trilogue.client.values.shortening import shortened
+from trilogue.client.values.value_format import ARRAY, DECLARED, INPUT, MARKED_STARTS, OVERLAY, TABLE, Mark, pack_exact, split
 
+WHOLE_ARRAY_BYTES_MAX: Final = 4 << 10
 _NO_MARK: Final[Mark] = (None, None, None)
 _KINDS: Final = {CALL: "", SEND: "one-way ", SCHEDULE: "schedule ", UNSCHEDULE: "unschedule "}
 
 
-def readable(packed: State) -> Any:
-    """Return an encoded state or result with only JSON's types."""
-    return _readable(*unpack_state(packed))
+def readable(packed: State, *, shortens: bool = False) -> Any:
+    """Return an encoded state or result with only JSON's types. `shortens` keeps only the start of large arrays and tables."""
+    return _readable(*unpack_state(packed), shortens)
+
+
+def may_shorten(packed: bytes) -> bool:
+    """Return whether an encoded value may contain an array or a table."""
+    mark = pack_exact(split(packed)[1]) if packed[:1] in MARKED_STARTS else b""
+    return pack_exact(ARRAY) in mark or pack_exact(TABLE) in mark
 
 
 def result_json(outcome: bytes) -> bytes:
@@ -44,7 +52,7 @@ def call_text(body: bytes) -> str | None:
         return f"{_KINDS[call.kind]}{call.method}(<{ref.size_bytes:,} bytes>) {schedule_text(call)}".rstrip()
     try:
         texts = {
-            name: one if isinstance(one, str) else json.dumps(readable(one), ensure_ascii=False)
+            name: one if isinstance(one, str) else json.dumps(readable(one, shortens=True), ensure_ascii=False)
             for name, one in call.arguments.items()
         }
     except Exception:  # Anyone who may write to the session can store any bytes as an argument.
@@ -82,27 +90,32 @@ def duration_text(seconds: float) -> str:
     return f"{seconds:.15g} s"
 
 
-def _readable(data: Any, mark: Mark) -> Any:
+def _readable(data: Any, mark: Mark, shortens: bool) -> Any:
     tag, detail, marks = mark or _NO_MARK
     kind = type(data)
     if kind in DURABLE_CLASSES:
         items, detail, marks = data._inlined()
-        return _readable(items, (None, detail, marks))
+        return _readable(items, (None, detail, marks), shortens)
     if tag == ARRAY:
-        return _readable(as_lists(load_array(data, detail)), None)
+        convert = shortened if shortens and len(data) > WHOLE_ARRAY_BYTES_MAX else as_lists
+        return _readable(convert(load_array(data, detail)), None, shortens)
+    if tag == TABLE:
+        from trilogue.client.values.tables.rows import stored_rows
+
+        return stored_rows(data, detail, lambda part: _readable(part[0], part[1], shortens), shortens)
     if tag in (DECLARED, INPUT):
-        return _readable(data, detail[1] if tag == DECLARED else detail)
+        return _readable(data, detail[1] if tag == DECLARED else detail, shortens)
     is_root_model = type(marks) is dict and marks.keys() - {OVERLAY} == {"root"} and not (kind is dict and "root" in data)
     if is_root_model:
-        return _readable(data, marks["root"])
+        return _readable(data, marks["root"], shortens)
     if kind is list and type(detail) is dict and "pairs" in detail:
-        return _mapping(data[0], data[1], marks)
+        return _mapping(data[0], data[1], marks, shortens)
     if kind is list:
-        return _items(data, marks)
+        return _items(data, marks, shortens)
     if kind is dict:
         # Index the type annotations by position instead of by key.
         by_position = [None, dict(enumerate(map(marks.get, data)))] if type(marks) is dict else marks
-        return _mapping([*data], [*data.values()], by_position)
+        return _mapping([*data], [*data.values()], by_position, shortens)
     if kind is bytes:
         try:
             return data.decode()
@@ -115,12 +128,12 @@ def _readable(data: Any, mark: Mark) -> Any:
     return data if data is None or kind in (bool, int, float, str) else repr(data)
 
 
-def _items(items: list[Any], marks: Any) -> list[Any]:
-    return [_readable(item, marks.get(at) if marks else None) for at, item in enumerate(items)]
+def _items(items: list[Any], marks: Any, shortens: bool) -> list[Any]:
+    return [_readable(item, marks.get(at) if marks else None, shortens) for at, item in enumerate(items)]
 
 
-def _mapping(keys: list[Any], items: list[Any], marks: Any) -> Any:
+def _mapping(keys: list[Any], items: list[Any], marks: Any, shortens: bool) -> Any:
     key_marks, item_marks = marks or (None, None)
-    pairs = [[*pair] for pair in zip(_items(keys, key_marks), _items(items, item_marks), strict=True)]
+    pairs = [[*pair] for pair in zip(_items(keys, key_marks, shortens), _items(items, item_marks, shortens), strict=True)]
     named = {key if type(key) is str else json.dumps(key): item for key, item in pairs if type(key) not in (list, dict)}
     return named if len(named) == len(pairs) else pairs

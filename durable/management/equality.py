@@ -12,6 +12,7 @@ from itertools import repeat
 from typing import Any
 
 from trilogue.client.values.collections.durable_list import DurableList
+from trilogue.client.values.tables.kinds import kind_of
 
 
 def are_equal(old: Any, new: Any, stored: Any = None) -> bool:
@@ -19,6 +20,12 @@ def are_equal(old: Any, new: Any, stored: Any = None) -> bool:
 
     `stored` may be the plain data from which `old` was loaded. Fields that were added to a class since then are ignored.
     """
+    if old is new:  # pandas' NA has no truth value.
+        return True
+    if kind_of(type(old)) or kind_of(type(new)):
+        from trilogue.client.values.tables.table_codec import are_equal_tables
+
+        return are_equal_tables(old, new, are_equal)
     if _is_record(old) or _is_record(new):
         return type(old) is type(new) and not different_fields(old, new, stored)
     if isinstance(old, Mapping) and isinstance(new, Mapping):

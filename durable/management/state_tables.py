@@ -27,9 +27,11 @@ from trilogue.client.commits.chunked_log import is_manifest
 from trilogue.client.commits.partition_io import with_partition_for
 from trilogue.client.commits.state_io import current_state
 from trilogue.client.values.annotations import annotations_of, variables_of
-from trilogue.client.values.arrays import as_lists, is_numpy, is_numpy_scalar
+from trilogue.client.values.arrays import is_numpy, is_numpy_scalar
 from trilogue.client.values.collections.references import DURABLE_CLASSES, State
 from trilogue.client.values.hints import Hint, Option, is_record
+from trilogue.client.values.json_values import json_form, with_exact_times
+from trilogue.client.values.pandas_scalars import is_pandas_scalar
 from trilogue.client.values.scalars import SCALARS
 from trilogue.durable.management.listing import PAGE_BYTES, Selection, pages
 from trilogue.durable.states import StateCodec
@@ -56,12 +58,21 @@ class Column(NamedTuple):
 
 
 def _plain(value: Any) -> Any:
-    if type(value) in DURABLE_CLASSES:
-        return value._plain_copy()
-    return as_lists(value) if is_numpy(type(value)) else repr(value)
+    try:
+        return json_form(value)
+    except TypeError:
+        return repr(value)
 
 
-_JSON: Final = Column(pa.string(), lambda value: to_json(value, fallback=_plain, bytes_mode="base64").decode())
+def _in_microseconds(value: Any) -> Any:
+    if getattr(value, "nanosecond", 0) or getattr(value, "nanoseconds", 0):  # Arrow would drop them from a time of pandas.
+        raise ValueError("the value has nanoseconds")
+    return value
+
+
+_JSON: Final = Column(
+    pa.string(), lambda value: to_json(with_exact_times(value), fallback=_plain, bytes_mode="base64").decode()
+)
 _SCALARS: Final[dict[type, Column]] = {
     **dict.fromkeys(SCALARS, Column(pa.string(), str)),
     bool: Column(pa.bool_()),
@@ -73,11 +84,19 @@ _SCALARS: Final[dict[type, Column]] = {
     Decimal: Column(
         pa.decimal128(DECIMAL_DIGITS, DECIMAL_PLACES), lambda value: Decimal(value).quantize(_DECIMAL_STEP, context=_DECIMALS)
     ),
-    datetime: Column(pa.timestamp("us", tz="UTC")),
+    datetime: Column(pa.timestamp("us", tz="UTC"), _in_microseconds),
     date: Column(pa.date32()),
     time: Column(pa.time64("us")),
-    timedelta: Column(pa.duration("us")),
+    timedelta: Column(pa.duration("us"), _in_microseconds),
 }
+_PANDAS_TIMES: Final = {
+    name: Column(kind, lambda value: value if value == value else None)
+    for name, kind in (("Timestamp", pa.timestamp("ns", tz="UTC")), ("Timedelta", pa.duration("ns")))
+}
+
+
+def _scalar_column(cls: type) -> Column | None:
+    return _PANDAS_TIMES.get(cls.__name__) if is_pandas_scalar(cls) else _SCALARS.get(cls)
 
 
 async def table(client: Client, selection: Selection) -> pa.Table:
@@ -169,7 +188,7 @@ def _inferred_array(values: list[Any]) -> pa.Array:
     values = [_plain(value) if type(value) in DURABLE_CLASSES else value for value in values]
     kinds = {type(value) for value in values if value is not None}
     with suppress(*_UNFIT):
-        if len(kinds) == 1 and (column := _SCALARS.get(next(iter(kinds)))) is not None:
+        if len(kinds) == 1 and (column := _scalar_column(next(iter(kinds)))) is not None:
             return pa.array([*map(column.cell, values)], column.type)
         if kinds <= {int, float} or (kinds == {list} and _are_alike([item for one in values for item in one or ()])):
             return pa.array(values)
@@ -198,8 +217,8 @@ def _column(hint: Hint, outer: tuple[type, ...]) -> Column:
     if hint.is_open or len(options) != 1:
         return _JSON
     option, cls = options[0], options[0].cls
-    if cls in _SCALARS:
-        return _SCALARS[cls]
+    if (scalar := _scalar_column(cls)) is not None:
+        return scalar
     if is_numpy(cls):
         return Column(_SCALARS[type(cls().item())].type, lambda value: value.item()) if is_numpy_scalar(cls) else _JSON
     if issubclass(cls, Enum):

@@ -8,13 +8,14 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import Any, Final, Literal, TypedDict
 
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage
 from trilogue.client.calls.large_values import ref_of_call, ref_of_outcome
 from trilogue.client.calls.outcomes import JSON, failure_in
-from trilogue.durable.catalogue.readable import readable, schedule_text
+from trilogue.durable.catalogue.readable import may_shorten, readable, schedule_text
 from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.replay.journal import FAILURES, CallJournal, Kind, StepResult, Subject
 from trilogue.durable.replay.once import UNSTORABLE
@@ -58,15 +59,14 @@ class TimelineSteps(TypedDict):
 
 
 def value_of(stored: Any, bytes_max: float) -> Value:
-    """Describe JSON text, or a value of the value codec."""
+    """Describe JSON text, or a value of the value codec. Under a finite bound, large arrays and tables are shortened."""
     size_bytes = len(stored) if isinstance(stored, str | bytes) else 0
-    if size_bytes <= bytes_max:
-        try:
-            value = parsed_json(stored) if isinstance(stored, str) else readable(stored)
-            if _is_shallow(value):
+    fits = size_bytes <= bytes_max
+    with suppress(Exception):
+        if fits or (bytes_max and isinstance(stored, bytes) and may_shorten(stored)):
+            value = parsed_json(stored) if isinstance(stored, str) else readable(stored, shortens=bytes_max < math.inf)
+            if _is_shallow(value) and (fits or len(json.dumps(value)) <= bytes_max):
                 return {"json": value}
-        except Exception:
-            pass
     return {"omitted_bytes": size_bytes}
 
 

@@ -1,0 +1,268 @@
+"""Tables of Arrow, pandas and Polars are values on every route."""
+
+import json
+import subprocess
+import sys
+from dataclasses import dataclass, field
+from random import Random
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import polars as pl
+import pyarrow as pa
+import pydantic
+import pytest
+
+from generated_tables import arrow_value, assert_same, pandas_value, polars_value
+from in_process_system import in_system
+from trilogue import DurableList
+from trilogue.client import InvalidArguments, UsageError
+from trilogue.client.values.codec import ValueCodec
+from trilogue.client.values.equality import are_equal
+from trilogue.client.values.value_format import join
+from trilogue.cluster import App, Context, read_only
+from trilogue.durable.catalogue.readable import readable
+from trilogue.durable.management import equality as rebuilds
+from trilogue.durable.management.timeline.values import value_of
+from value_routes import ROUTES, as_argument, from_http, in_state, method_of
+
+ROWS = [{"n": (1 << 60) + 1, "ok": True, "text": "a"}, {"n": None, "ok": False, "text": None}]
+ARROW = pa.Table.from_pylist(ROWS)
+PANDAS = pd.DataFrame(ROWS, dtype=object).astype({"n": "Int64", "text": "str", "ok": bool})
+FRAMES = [ARROW, ARROW.to_batches()[0], PANDAS, pl.DataFrame(ROWS)]
+COLUMNS = [pa.array([1, 2]), pa.chunked_array([[1], [2]]), pd.Series([1, 2]), pl.Series([1, 2])]
+dump, load = ValueCodec().dump, ValueCodec().load
+
+
+@pytest.mark.parametrize("generate", [arrow_value, pandas_value, polars_value])
+@pytest.mark.parametrize("count", [40, pytest.param(3_000, marks=[pytest.mark.long, pytest.mark.full_size])])
+def test_no_generated_table_comes_back_different(generate, count):
+    for seed in range(count):
+        print("seed", seed)
+        random = Random(seed)
+        value = generate(random, random.choice([0, 1, 3, 9, 30]))
+        restored = random.choice(ROUTES)(random.choice([Any, type(value)]), value)
+        assert_same(restored, value)
+        assert are_equal(restored, value)
+        assert dump(restored) == dump(value)
+        json.dumps(readable(dump(value), shortens=seed % 2), allow_nan=False)
+
+
+class Report(pydantic.BaseModel, arbitrary_types_allowed=True):
+    parts: dict[str, list[pd.DataFrame | None]]
+
+
+@pytest.mark.parametrize("route", ROUTES)
+def test_a_table_can_be_within_a_model(route):
+    assert_same(route(Report, Report(parts={"a": [None, PANDAS]})).parts["a"][1], PANDAS)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        pd.DataFrame(),
+        pl.DataFrame(),
+        pa.table({}),
+        pa.chunked_array([], pa.string()),
+        pa.chunked_array([pa.array([one]).dictionary_encode() for one in "ab"]),
+        pa.FixedShapeTensorArray.from_numpy_ndarray(np.ones((3, 2, 2)))[1:],
+        pa.RunEndEncodedArray.from_arrays([2, 5], ["a", None])[1:],
+        pa.UnionArray.from_sparse(pa.array([0, 1], "int8"), [pa.array([1, 2]), pa.array(["a", "b"])]),
+        pd.DataFrame({"a": np.arange(70_000), "b": "text"}, np.arange(70_000.0)).set_flags(allows_duplicate_labels=False),
+        pd.Series(pd.arrays.FloatingArray(np.array([np.nan, 1]), np.array([False, True]))),
+        pd.Series([0.5, 2, 9]).pipe(pd.cut, 2).value_counts(),
+        PANDAS.dropna().groupby(["text", "ok"]).agg(["min", "max"]),
+    ],
+    ids=type,
+)
+def test_an_unusual_table_is_restored(value):
+    assert_same(load(packed := dump(value)), value)
+    json.dumps(readable(packed, shortens=True))
+
+
+def test_a_frame_is_restored_writable():
+    days = pd.date_range("2030", periods=2, tz="UTC")
+    frame = PANDAS.assign(x=0.5, kind=pd.Categorical(["a", "b"]), at=days, month=days.tz_convert(None).to_period("M"))
+    for value in (frame, frame[["x"]], *(column for _, column in frame.items())):
+        restored = load(dump(value))
+        restored.iloc[1] = restored.iloc[0]
+
+
+def test_the_bytes_do_not_depend_on_chunks_or_slices():
+    def arrow(numbers):
+        texts = [f"a long secret text {one}" if one % 3 else None for one in numbers]
+        columns = [pa.array(numbers, "int8"), [one > 2 for one in numbers], [[one] for one in texts], texts]
+        return pa.table([*columns, pa.array(texts, pa.string_view())], [*"abcde"])
+
+    def polars(table):
+        return pl.from_arrow(table, rechunk=False).cast({"d": pl.Categorical})
+
+    for convert in (lambda table: table, polars):
+        chunked = pa.concat_tables([arrow([1, 2]), arrow([3, 4])])
+        tables = (
+            convert(arrow([1, 2, 3, 4])),
+            convert(chunked),
+            convert(arrow(range(99)))[1:5],
+            convert(arrow(range(1, 99)))[:4],
+        )
+        assert len({*map(dump, tables)}) == 1
+
+
+@pytest.mark.parametrize("equal", [are_equal, rebuilds.are_equal])
+@pytest.mark.filterwarnings("ignore:Comparisons with None")
+def test_tables_are_compared_strictly(equal):
+    frame = pd.DataFrame({"a": [1, np.nan], "b": [pd.NA, [1]]})
+    values = [*FRAMES, *COLUMNS, frame, frame.astype({"a": "f4"}), frame.rename_axis("i"), frame.assign(a=1.0), None]
+    for one in values:
+        copy = load(dump({"a": one}))
+        assert [equal(copy, {"a": other}) for other in values] == [one is other for other in values]
+
+
+class Foreign(pa.ExtensionType):
+    loads = 0
+
+    def __init__(self):
+        super().__init__(pa.int8(), "test.foreign")
+
+    def __arrow_ext_serialize__(self):
+        return b""
+
+    @classmethod
+    def __arrow_ext_deserialize__(cls, storage_type, serialized):
+        cls.loads += 1
+        return cls()
+
+
+def foreign_table():
+    return pa.table({"odd": pa.ListArray.from_arrays([0, 1], Foreign().wrap_array(pa.array([1], "int8")))})
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: pd.DataFrame({"odd": [object()]}),
+        lambda: pd.DataFrame({"odd": pd.arrays.SparseArray([1])}),
+        lambda: pd.Series(pd.date_range("2030", periods=1, tz="dateutil/Europe/Paris"), name="odd"),
+        lambda: pl.DataFrame({"odd": [object()]}),
+        lambda: pl.Series("odd", [1], pl.Int128),
+        lambda: pa.table({"odd": pa.array([b"\xff"]).view(pa.string())}),
+        foreign_table,
+    ],
+)
+def test_a_column_that_would_change_is_refused_by_name(make):
+    with pytest.raises(UsageError, match=r"state\.value: the column 'odd' cannot be stored"):
+        in_state(Any, make())
+
+
+def test_other_refusals_name_their_cause():
+    with pytest.raises(UsageError, match=r"value\.index: the frequency"):
+        dump(pd.Series(1, pd.bdate_range("2030", periods=3, freq="C", holidays=["2030-01-02"])))
+    with pytest.raises(UsageError, match=r"is a polars\.DataFrame, but pandas\.DataFrame is declared"):
+        as_argument(pd.DataFrame, pl.DataFrame())
+    with pytest.raises(UsageError, match="limit is 64 MiB"):
+        dump(pa.array(np.zeros(65 << 20, "u1")))
+
+
+def stream_of(table, **options):
+    with pa.ipc.new_stream(sink := pa.BufferOutputStream(), table.schema, options=pa.ipc.IpcWriteOptions(**options)) as writer:
+        writer.write(table)
+    return sink.getvalue().to_pybytes()
+
+
+def test_a_forged_stream_is_refused_and_runs_no_code():
+    text = stream_of(pa.table({"a": ["abc", "de"]}))
+    streams = [
+        b"",
+        text[:-20],
+        text.replace(np.int32([0, 3, 5]).tobytes(), np.int32([0, 1 << 30, 5]).tobytes()),
+        stream_of(ARROW, compression="zstd"),
+        stream_of(pa.table({"a": pa.Array.from_buffers(pa.null(), 1 << 30, [None])})),
+        stream_of(foreign_table()),
+    ]
+    pa.register_extension_type(Foreign())
+    loads = Foreign.loads
+    try:
+        for stream in streams:
+            with pytest.raises(InvalidArguments):
+                method_of(Any).decode({"value": join([stream, None], ["table", "pyarrow.Table", None])}, False)
+    finally:
+        pa.unregister_extension_type("test.foreign")
+    assert Foreign.loads == loads
+
+
+def test_a_process_without_pandas_shows_a_frame_but_cannot_load_it():
+    code = """if True:
+        import sys
+        from trilogue.client.values.parameters import ValueCodec
+        from trilogue.durable.catalogue.readable import readable
+        assert not {"numpy", "pyarrow", "pandas", "polars"} & sys.modules.keys()
+        sys.modules["pandas"] = None
+        print(readable(packed := sys.stdin.buffer.read()))
+        ValueCodec().load(packed)
+    """
+    done = subprocess.run([sys.executable, "-c", code], input=dump(PANDAS), capture_output=True, check=False)
+    assert done.stdout.decode().strip() == str(ROWS)
+    assert done.stderr.decode().endswith("run `pip install pandas`\n")
+
+
+@pytest.mark.parametrize(("value", "data"), [(one, ROWS) for one in FRAMES] + [(one, [1, 2]) for one in COLUMNS], ids=type)
+def test_a_table_is_an_array_of_rows_in_json(value, data):
+    method = method_of(type(value) | None)
+    assert json.loads(method.outcome_of(value, True)[1:]) == readable(dump(value)) == data
+    assert_same(from_http(method, data), value)
+    with pytest.raises(InvalidArguments, match="no type can hold"):
+        from_http(method, [{"a": 1}, {"a": "b"}])
+
+
+def test_json_has_the_index_and_all_digits():
+    columns = {"kind": pd.Categorical(["a"]), "took": [pd.Timedelta(1)], "tags": [["x", pd.NaT]], "x": np.nan}
+    frame = pd.DataFrame(columns, pd.DatetimeIndex([1], tz="UTC", name="at"))
+    row = {"at": "1970-01-01T00:00:00.000000001Z", "kind": "a", "took": "PT0.000000001S", "tags": ["x", None], "x": None}
+    assert json.loads(method_of(Any).outcome_of(frame, True)[1:]) == readable(dump(frame)) == [row]
+
+
+def test_a_person_sees_the_start_of_a_large_table_or_array():
+    packed = dump({"frame": pd.DataFrame({"a": range(5_000)}), "array": np.arange(5_000)})
+    shown = value_of(packed, 4_096)["json"]
+    assert shown["frame"][19:] == [{"a": 19}, "… 4,980 more rows"]
+    assert shown["array"][19:] == [19, "… 4,980 more items"]
+    assert len(readable(packed)["frame"]) == 5_000
+
+
+app = App("frames")
+
+
+@app.actor
+@dataclass
+class Sales:
+    total: pd.DataFrame = field(default_factory=lambda: pd.DataFrame({"n": [0]}))
+    batches: DurableList[pd.DataFrame] = field(default_factory=DurableList)
+    since: pd.Timestamp = pd.NaT
+
+    async def add(self, ctx: Context, batch: pd.DataFrame) -> int:
+        self.total += await ctx.once("double", pd.DataFrame.mul, batch, 2)
+        self.batches.append(batch)
+        self.batches[0].loc[0, "n"] += 10
+        return len(self.batches)
+
+    @read_only
+    def first(self) -> pd.DataFrame:
+        return self.batches[0] if self.batches else self.total
+
+    @read_only
+    def cheat(self) -> None:
+        self.total.index.name = "changed"
+
+
+@in_system
+async def test_an_actor_with_frames_has_steps_collections_read_only_calls_and_a_table(system):
+    sales = system.client.actor(Sales, "1")
+    async with system.working(app):
+        for count, first in ((1, 0), (2, 11)):
+            assert_same(await sales.first(), pd.DataFrame({"n": [first]}))
+            with pytest.raises(UsageError, match="has changed the state"):
+                await sales.cheat()
+            assert await sales.add(pd.DataFrame({"n": [1]})) == count
+    row = {"id": "1", "total": '[{"n":4}]', "batches": ['[{"n":21}]', '[{"n":1}]'], "since": None}
+    assert (await app.table(system.client, Sales)).to_pylist() == [row]

@@ -92,7 +92,7 @@ def state(
     from trilogue.cli.operations import actor_calls
 
     with reporting_interruption("reading the state"):
-        report = run(actor_calls.state(locate(address, data), name, actor_id, group))
+        report = run(actor_calls.state(locate(address, data), name, actor_id, group, shortens=not json))
     if "wait" in report and not json:
         write_lines(f"trilogue: this state precedes a call that {wait_text(report['wait'])}", stderr=True)
     end_with(report, json, json_lines(report["state"]))
@@ -112,7 +112,7 @@ def timeline(
     from trilogue.cli.operations import actor_calls
 
     with reporting_interruption("reading the timeline"):
-        found = run(actor_calls.timeline(locate(address, data), class_name, actor_id, before, limit))
+        found = run(actor_calls.timeline(locate(address, data), class_name, actor_id, before, limit, shortens=not json))
     end_with(found, json, timeline_lines(found, named_by(address, data)))
 
 

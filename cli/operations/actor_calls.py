@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import math
+import sys
 from collections.abc import AsyncIterator, Awaitable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, Literal, NamedTuple
@@ -78,7 +79,9 @@ async def result(system: LocatedSystem, class_name: str, actor_id: str, seq: int
         return await _report(session, parts_of(client).caller.outcome(group, session, seq, timeout_s))
 
 
-async def state(system: LocatedSystem, name: str, actor_id: str | None, group: str | None) -> dict[str, Any]:
+async def state(
+    system: LocatedSystem, name: str, actor_id: str | None, group: str | None, *, shortens: bool = False
+) -> dict[str, Any]:
     """Report the committed state of an actor, or of the session `name` if `actor_id` is None, and any `wait` of its call."""
     session = check_session(name) if actor_id is None else session_of(name, actor_id)
     async with client_of(system) as client:
@@ -102,7 +105,7 @@ async def state(system: LocatedSystem, name: str, actor_id: str | None, group: s
     [(group, commit, stored, wait)] = found
     if isinstance(stored, bytes) and is_manifest(stored):
         raise TrilogueError(MISSING_CHUNKS)
-    report = {"session": session, "group": group, "seq": commit.cursor, "state": readable(stored)}
+    report = {"session": session, "group": group, "seq": commit.cursor, "state": readable(stored, shortens=shortens)}
     return report if wait is None else {**report, "wait": wait}
 
 
@@ -126,12 +129,16 @@ async def _states(access: PartitionAccess, groups: list[str], session: str) -> l
     return found
 
 
-async def timeline(system: LocatedSystem, class_name: str, actor_id: str, before: int | None, limit: int) -> Timeline:
+async def timeline(
+    system: LocatedSystem, class_name: str, actor_id: str, before: int | None, limit: int, *, shortens: bool = False
+) -> Timeline:
     """Return an actor's last `limit` calls before the seq `before`, and its schedules."""
     session = session_of(class_name, actor_id)
     async with client_of(system) as client:
         group = _group_of(await _catalogue(client), class_name)
-        return timeline_of(await read_past(parts_of(client), group, session, before, limit), math.inf)
+        return timeline_of(
+            await read_past(parts_of(client), group, session, before, limit), sys.maxsize if shortens else math.inf
+        )
 
 
 async def calls(

@@ -6,7 +6,7 @@ from collections import abc
 from datetime import datetime
 from typing import Final
 
-from trilogue.client.values.arrays import is_numpy
+from trilogue.client.values.arrays import is_array, is_numpy
 from trilogue.client.values.tables.kinds import FRAME_KINDS, kind_of
 
 _BY_BASE: Final = {
@@ -59,5 +59,7 @@ def mismatch_text(cls: type, declared: abc.Collection[type]) -> str:
     if kind := kind_of(cls):
         rows = {"pandas.DataFrame": 'to_dict("records")', "polars.DataFrame": "to_dicts()"}.get(kind, "to_pylist()")
         return f"{text}: declare {kind}" + (f", or use `{rows}`" if kind in FRAME_KINDS and list in declared else "")
+    if is_array(cls):
+        return f"{text}: declare numpy.ndarray, or convert what its `tolist()` returns"
     is_storable = is_numpy(cls) or issubclass(cls, datetime)
     return f"{text}: {advice}" if not is_storable and (advice := advice_for(cls)) else text

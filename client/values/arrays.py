@@ -86,7 +86,8 @@ def _description(stored: Any) -> Any:
 
 def _check(dtype: Any, shape: Sequence[int]) -> None:
     if not is_storable(dtype):
-        raise BadValue(f"an array with the dtype {dtype} cannot be stored: convert it with `astype` or `tolist`")
+        advice = "convert it with `tolist()`, with `astype`, or with `numpy.stack` if its items are arrays"
+        raise BadValue(f"an array with the dtype {dtype} cannot be stored: {advice}")
     if len(shape) > _DIMENSIONS_MAX or any(type(one) is not int or one < 0 for one in shape):
         raise BadValue(f"an array's shape must have at most {_DIMENSIONS_MAX} sizes")
     if (size_bytes := math.prod(shape) * dtype.itemsize) > VALUE_BYTES_MAX:

@@ -53,8 +53,10 @@ def converted(value: Any, hint: Hint) -> Any:
         if is_numpy(option.cls) and is_array(option.cls) == (isinstance(value, list | tuple) or is_array(type(value))):
             return as_numpy(value, option)
         if is_pandas_scalar(option.cls):
-            with suppress(ValueError, TypeError):
-                if isinstance(value, datetime | timedelta) or (is_numpy(type(value)) and value.dtype.kind in "mM"):
+            with suppress(ValueError, TypeError, AttributeError):
+                if isinstance(value, datetime | timedelta):
+                    return option.cls(value)
+                if is_numpy(type(value)) and value.dtype.kind in "mM" and option.cls(value).asm8 == value:
                     return option.cls(value)
                 if type(value) is str:
                     return scalar_from_text(option.cls, value)

@@ -226,7 +226,8 @@ class Decoder:
             load_numpy()
         cls, package = class_named(tag), self._memory.package
         if package is not None and not _is_expected(cls, hint, package):
-            raise BadValue(f"the class {cls.__module__}.{qualname} is not accepted here: declare it in the type hint")
+            advice = "declare it in the type hint, or convert the value to a built-in type"
+            raise BadValue(f"the class {cls.__module__}.{qualname} is not accepted here: {advice}")
         return cls
 
     def _build(self, cls: Any, data: Any, detail: Any, marks: Any, option: Option) -> Any:

@@ -255,6 +255,8 @@ class Encoder:
 
     def _array(self, value: Any, hint: Hint, option: Option) -> Encoded:
         self.is_msgpack = False
+        if option.parts and not is_numpy(option.cls):  # As in `Iterable[str]`.
+            return self.encode(value.tolist() if (items := plain_form(value, hint)) is value else items, hint)
         if option.parts and not hint.is_ambiguous:
             value = as_numpy(value, option)
         buffer, detail = dump_array(value)
@@ -540,10 +542,11 @@ def _converted(value: Any, hint: Hint) -> Any:
     """Return an equal value of the declared type, such as 1.0 for 1, or raise `Mismatch`."""
     if type(value) not in PRIMITIVES and (plain := plain_form(value, hint)) is not value:
         return plain
+    exact = value.item() if is_numpy_scalar(type(value)) else value  # numpy would round a large integer to compare it.
     for convert in (converted, validated) if hint.takes_input else (converted,):
         with contextlib.suppress(Mismatch, ValueError, TypeError, OverflowError):
             found = float(value) if type(value) is int and float in hint.by_class else convert(value, hint)
-            if hint.option_for(type(found)) and ((is_array(type(found)) and convert is converted) or are_equal(found, value)):
+            if hint.option_for(type(found)) and ((is_array(type(found)) and convert is converted) or are_equal(found, exact)):
                 return found
     raise Mismatch(mismatch_text(type(value), hint.by_class))
 

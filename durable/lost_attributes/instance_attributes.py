@@ -25,6 +25,7 @@ from trilogue.client.values.classes import attributes_of
 from trilogue.client.values.codec import ValueCodec
 from trilogue.client.values.hints import is_record
 from trilogue.client.values.models import record_of
+from trilogue.client.values.tables.kinds import kind_of
 from trilogue.client.values.unknown_fields import Path, records_in
 from trilogue.client.values.value_format import PRIMITIVES, BadValue, Memory
 from trilogue.durable.lost_attributes.assignments import changes_in
@@ -109,6 +110,8 @@ def _unstored(instance: Any) -> dict[str, Any]:
 def _fingerprint(value: Any) -> bytes | int:
     """Return the value's bytes, or its identity if it cannot be stored."""
     if is_array(type(value)) and value.nbytes >= RESOURCE_ARRAY_BYTES_MIN:
+        return id(value)
+    if kind_of(type(value)):  # Encoding a table at each call would cost too much.
         return id(value)
     try:
         return _values.dump(value, Memory(sorts_sets=True))

@@ -120,8 +120,8 @@ def _is_flat(kind: pa.DataType) -> bool:
 def _compacted(array: pa.Array) -> pa.Array:
     """Return an equal array with nothing beside its items: the writer would include what pads a slice or lies under a null."""
     kind, rows = array.type, len(array)
-    if pa.types.is_primitive(kind) and rows and not array.null_count and (item_bytes := kind.bit_width // 8):
-        return pa.Array.from_buffers(kind, rows, [None, array.buffers()[1].slice(array.offset * item_bytes, rows * item_bytes)])
+    if rows and not array.null_count and _is_flat(kind) and kind != pa.bool_():
+        return pa.Array.from_buffers(kind, rows, [None, *_own_buffers(array)])
     if pa.types.is_dictionary(kind):
         return pa.DictionaryArray.from_arrays(_compacted(array.indices), _compacted(array.dictionary), ordered=kind.ordered)
     if pa.types.is_null(kind):
@@ -133,6 +133,17 @@ def _compacted(array: pa.Array) -> pa.Array:
         return single(pa.chunked_array([_taken(array.slice(start, _TAKEN_ROWS_MAX)) for start in starts]))
     except pa.ArrowNotImplementedError:
         return pa.concat_arrays([array])
+
+
+def _own_buffers(array: pa.Array) -> list[pa.Buffer]:
+    """Return the parts of a flat array's buffers that hold its items, without copying those."""
+    data = array.buffers()[-1]
+    if pa.types.is_primitive(array.type):
+        item_bytes = array.type.bit_width // 8
+        return [data.slice(array.offset * item_bytes, len(array) * item_bytes)]
+    dtype = np.int32 if array.type in (pa.string(), pa.binary()) else np.int64
+    offsets = np.frombuffer(array.buffers()[1], dtype, array.offset + len(array) + 1)[array.offset :]
+    return [pa.py_buffer(offsets - offsets[0]), (data or pa.py_buffer(b""))[int(offsets[0]) : int(offsets[-1])]]
 
 
 def _taken(array: pa.Array) -> pa.Array:

@@ -2,6 +2,7 @@
 
 import json
 import threading
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 from typing import Any
@@ -63,6 +64,13 @@ def test_any_array_of_text_becomes_a_declared_list(route):
     texts = pd.Series(["a", None])
     for value in (texts.to_numpy(), texts.unique(), pd.Index(texts), pd.Categorical(texts)):
         assert route(list[str | None], value) == ["a", None]
+    assert route(Iterable[str], np.array(["a"], object)) == ["a"]
+
+
+@pytest.mark.parametrize(("hint", "value"), [(float, np.int64((1 << 60) + 1)), (pd.Timestamp, np.datetime64(1, "ps"))])
+def test_a_scalar_of_numpy_is_not_rounded(hint, value):
+    with pytest.raises(UsageError, match="is declared"):
+        as_result(hint, value)
 
 
 @dataclass(frozen=True)

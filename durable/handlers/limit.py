@@ -234,6 +234,7 @@ class _LimitUse:
             raise asyncio.CancelledError
         waiting_thread.set(thread)
         run.thread_waits += (task,)
+        run.thread = thread
         try:
             await self._acquire(host)
         finally:
@@ -265,6 +266,11 @@ def _waiting_within(blocks: Sequence[_LimitUse]) -> Iterator[None]:
     finally:
         for one in blocks:
             one.hold.restore()
+
+
+def open_blocks() -> list[_LimitUse]:
+    """Return the blocks of limits within which the running code is."""
+    return [one for one in _entered.get() if one.granted]
 
 
 def warn_if_held(action: str) -> bool:

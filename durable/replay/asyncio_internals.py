@@ -96,6 +96,18 @@ def depend_only_on(tasks: Iterable[asyncio.Task[Any] | None], waiting: Collectio
     return True
 
 
+def frames_below(task: asyncio.Task[Any]) -> Iterator[FrameType]:
+    """Yield the frames of a suspended task, and of all tasks for which it waits."""
+    pending: list[Any] = [task]
+    seen = set()
+    while pending:
+        if (future := pending.pop()) not in seen and not future.done():
+            seen.add(future)
+            pending += _joined_by(future) or ()
+            if isinstance(future, asyncio.Task):
+                yield from _frames_with_generators(future)
+
+
 def _joined_by(future: Any) -> Iterable[Any] | None:
     if not isinstance(future, asyncio.Task):
         return getattr(future, "_children", ()) or _behind_shield(future) or None
@@ -202,6 +214,8 @@ def _frames_with_generators(task: asyncio.Task[Any] | None) -> Iterator[FrameTyp
         if (frame := getattr(awaited, "cr_frame", None) or getattr(awaited, "ag_frame", None)) is not None:
             yield frame
             awaited = awaited.ag_await if isinstance(awaited, AsyncGeneratorType) else awaited.cr_await
+        elif type(awaited) is WithOwnVariables:
+            awaited = awaited.coroutine
         else:
             awaited = next((one for one in gc.get_referents(awaited) if isinstance(one, AsyncGeneratorType)), None)
 

@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol
 class StepRun:
     """One execution of a step's work, within the run of the `outer` step, if any."""
 
-    __slots__ = ("has_ended", "has_used_limit", "join", "leftovers", "name", "outer", "steps", "thread_waits")
+    __slots__ = ("has_ended", "has_used_limit", "join", "leftovers", "name", "outer", "steps", "thread", "thread_waits")
 
     def __init__(self, name: str, outer: StepRun | None) -> None:
         self.name = name
@@ -22,6 +22,7 @@ class StepRun:
         self.has_ended = False
         self.has_used_limit = False
         self.thread_waits: tuple[asyncio.Task[object], ...] = ()  # They wait for named limits on behalf of its threads.
+        self.thread = 0  # The identifier of the last of those threads.
         self.leftovers: set[Future[None]] = set()  # The ends of its thread and its Ray work, while those outlive it.
         # Set if it has ended with leftovers. It waits for them for some seconds, and says if they have ended.
         self.join: Callable[[float], Awaitable[bool]] | None = None

@@ -1,21 +1,27 @@
 """What a running call waits for, and so whether it needs its slot and its permit. Rules:
 
-1. A call that waits only for actors, signals or times releases both, and waits for them again afterwards.
+1. A call that waits only for actors, signals or times releases both, and waits for them again afterwards. A sleep within a
+   limit's concurrency keeps the permit, which could otherwise go to a call that waits for that limit.
 2. A call that is only *queued*, for named limits or threads, lends its slot. It reclaims that at once, because a use of a limit
    must begin when it is granted.
-3. After a while, it lends its permit too, if it is certain that none of its work is running. If the permit is not back
-   soon after a grant, the call refunds that use. It asks again once it has the permit, and then keeps that twice as long.
+3. After a while, it lends its permit too, if none of its work is running, and it holds nothing of its own that the cap may be
+   meant to bound (``cleanup_blocks``). If the permit is not back soon after a grant, the call refunds that use. It asks again
+   once it has the permit, and then keeps that twice as long.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+import sys
+import traceback
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
-from trilogue.durable.replay.asyncio_internals import depend_only_on
+from trilogue.durable.handlers.limit import open_blocks
+from trilogue.durable.replay.asyncio_internals import depend_only_on, frames_below
 from trilogue.durable.replay.step_runs import StepRun
+from trilogue.durable.workers.cleanup_blocks import cleanup_blocks_in
 from trilogue.durable.workers.effects import CallHandlerEffect, HandledSession
 from trilogue.durable.workers.permits import Permit
 from trilogue.durable.workers.places import Places
@@ -31,6 +37,7 @@ class QueueWait:
     run: StepRun | None
     precedes_step: bool  # True if the step has done none of its work, so that another worker may begin it again.
     is_withdrawn: bool = False
+    outer_limits: Sequence[object] = field(default_factory=open_blocks)
 
     @property
     def is_for_thread(self) -> bool:
@@ -124,10 +131,19 @@ class CallNeeds:
         """Apply rule 3, and return False if that may become possible later."""
         if self.permit is None or not self.permit.is_held:
             return True
+        if self._holds_resources(own_task):
+            return True
         self._adjusting = self._adjusting or asyncio.Lock()
         if may_lend := not self._adjusting.locked() and self._only_wait(self.step_tasks.values() or [own_task], self.queue):
             self.permit.lend()
         return may_lend
+
+    def _holds_resources(self, own_task: asyncio.Task[None]) -> bool:
+        frames = {frame for task in {own_task, *self.step_tasks.values()} if task for frame in frames_below(task)}
+        for wait in self.queue:
+            if wait.run is not None and wait.is_for_thread and (innermost := sys._current_frames().get(wait.run.thread)):
+                frames.update(frame for frame, _ in traceback.walk_stack(innermost))
+        return cleanup_blocks_in(frames) > len({block for wait in self.queue for block in wait.outer_limits})
 
     async def adjust(self) -> None:
         """Take or give back the permit and the slot, after a change of `steps` or `waits`, or at the end of a queue."""
@@ -143,7 +159,11 @@ class CallNeeds:
                         await self._slots.take(self.slot)
                 if machine.is_over or (self.waits and not self.steps):
                     self._slots.release(self.slot)
-                    if permit is not None:
+                    if permit is not None and not self._sleeps_in_limit():
                         permit.release()
         if self.queue:
             self._adjust_slot()
+
+    def _sleeps_in_limit(self) -> bool:
+        machine = self._effect.machine
+        return machine.is_waiting and not machine.is_over and any(one.settings.concurrency for one in open_blocks())

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import chain, islice, takewhile
 from typing import Any, Final
@@ -150,6 +150,12 @@ class Permits:
             return effect, permit
         plain = 1 + sum(1 for _ in takewhile(lambda body: not runner.may_wait(body), bodies))
         return effect._replace(runs=runs_up_to(effect.runs, cursor + plain)), None
+
+    def held_back(self) -> Iterator[str]:
+        """Describe the parties whose calls wait, although permits may be free."""
+        for pattern, capped in self._by_pattern.items():
+            for path in capped.pool.held_back if capped.pool.lent else ():
+                yield f"further work of the sender {path[-1]!r} for {pattern}, whose begun calls have reached the class's cap"
 
     def uses_of(self, settings: LimitSettings) -> LimitUses:
         """Return this worker's uses of a named limit."""

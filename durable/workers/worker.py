@@ -276,7 +276,7 @@ class HandlerWorker:
     async def _report_held_back(self) -> None:
         while True:
             await asyncio.sleep(HELD_BACK_REPORT_S)
-            self.notices.hold_back(chain.from_iterable(one.scheduler.held_back() for one in self._partitions))
+            self.notices.hold_back(chain(self.permits.held_back(), *(one.scheduler.held_back() for one in self._partitions)))
 
     async def _retire(self, partitions: list[_PartitionWorker]) -> None:
         await asyncio.gather(*(one.retire() for one in partitions))

@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Collection
 from enum import Enum, auto
 from typing import Final
 
@@ -53,6 +54,11 @@ class PlacePool:
         self._queues: dict[str, FairQueue[Ticket]] = {}  # By method, in the order of their turns.
         self._party_tickets: dict[TurnPath, int] = {}  # Including those that are held back.
         self._held_back: dict[TurnPath, OrderedDict[Ticket, None]] = {}
+
+    @property
+    def held_back(self) -> Collection[TurnPath]:
+        """The parties that have reached the bound of rule 4."""
+        return self._held_back.keys()
 
     def request(self, ticket: Ticket) -> bool:
         """Give a place to a ticket that has nothing or lends, and return True. Or else let it wait."""

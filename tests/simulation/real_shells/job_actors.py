@@ -58,11 +58,13 @@ async def request(order: JobOrder, item: str, costs: dict[str, int]) -> None:
         entry.ended_s = now_s()
 
 
-async def limited_request(order: JobOrder, item: str, costs: dict[str, int]) -> None:
-    async with contextlib.AsyncExitStack() as blocks:
-        for name, cost in costs.items():
-            await blocks.enter_async_context(limits[name](cost=cost))
+async def limited_request(order: JobOrder, item: str, costs: dict[str, int], entered: int = 0) -> None:
+    if entered == len(costs):
         await request(order, item, costs)
+    else:
+        name = [*costs][entered]
+        async with limits[name](cost=costs[name]):
+            await limited_request(order, item, costs, entered + 1)
 
 
 async def request_in_task(order: JobOrder, item: str, costs: dict[str, int]) -> None:

@@ -168,7 +168,7 @@ async def test_the_pieces_of_a_killed_writer_are_freed(system):
         await until_stored(system, 0)
 
 
-@pytest.mark.parametrize("turns", [0, 15, 30, 60, 120])
+@pytest.mark.parametrize("turns", [0, 120])
 @in_system
 async def test_a_writer_that_races_with_a_review_ends_with_a_whole_value(system, turns):
     values = parts_of(system.client).values

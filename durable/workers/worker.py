@@ -61,6 +61,7 @@ from trilogue.client.connection.routes import Divided
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER
+from trilogue.durable.bookkeeping.chunk_sweeper import keep_sweeping
 from trilogue.durable.bookkeeping.event_expiry import expire_events
 from trilogue.durable.bookkeeping.kept_outcomes import release_kept
 from trilogue.durable.bookkeeping.parked_list import retry_parked, review_parked
@@ -429,6 +430,7 @@ class _PartitionWorker:
         access.links.link(access.log).on_contested = worker.on_contested
         self._following = self.tasks.spawn(self._follow(), f"trilogue-feed-{names.partition}")
         self.tasks.spawn(self._collect_values(), "trilogue-values")
+        self.tasks.spawn(keep_sweeping(access, names, lambda: self._dispatcher.shares & 1), "trilogue-chunks")
 
     @property
     def is_divided(self) -> bool:

@@ -16,6 +16,7 @@ import msgpack
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.client.commits.chunked_log import is_manifest
 from trilogue.client.values.collections.references import Attacher, Separator, SplitState, State, data_of, root_of
+from trilogue.client.values.large_fields import split_in_place
 from trilogue.client.values.value_format import BadValue, Memory, UnknownFields, join, pack_exact, split
 
 if TYPE_CHECKING:
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from trilogue.durable.lost_attributes.state_watch import CallWatch, StateWatch
 
 STATE_BYTES_MAX: Final = 256 << 20
+IN_PLACE_BYTES_MIN: Final = 1 << 20
 LONG_LIST_ITEMS_MIN: Final = 4
 LONG_DICT_ITEMS_MIN: Final = 32  # A shorter one is probably an instance of a class.
 MISSING_CHUNKS: Final = (
@@ -173,11 +175,15 @@ class StateCodec:
         codec = _codec_of(self._kind)
         if isinstance(packed, bytes):
             memory.unknown = self._use(None)
-            state = codec.load(packed, memory)
+            parts = codec.split(packed) if len(packed) < IN_PLACE_BYTES_MIN else split_in_place(packed, codec.split)
         else:
             memory.pack_root = Separator(packed).pack  # The decoder encodes some values again, and must not copy collections.
             memory.unknown = self._use(attacher := Attacher(packed, memory.items))
-            state = codec.decode(*codec.split(packed.root, attacher), memory)
+            if len(packed.root) < IN_PLACE_BYTES_MIN:
+                parts = codec.split(packed.root, attacher)
+            else:
+                parts = split_in_place(packed.root, partial(codec.split, ext_hook=attacher))
+        state = codec.decode(*parts, memory)
         if memory.unknown or memory.has_collections:
             from trilogue.client.values.unknown_fields import owners_in
 
@@ -200,7 +206,7 @@ def _within_limit(state: SplitState) -> SplitState:
 
 def long_fields(state: State) -> list[str]:
     """Return the names of the fields or keys whose many items take much of a state's root, the largest first."""
-    data, _ = split(root := root_of(state))
+    data, _ = split_in_place(root := root_of(state), split)
     fields = {repr(name)[:100]: one for name, one in data.items()} if type(data) is dict else {}
     if type(data) is not dict or len(data) >= LONG_DICT_ITEMS_MIN:
         fields["the state"] = data
@@ -210,9 +216,8 @@ def long_fields(state: State) -> list[str]:
 
 def _has_many_items(data: Any) -> bool:
     items = data.values() if type(data) is dict else data if type(data) is list else ()
-    return len(items) >= (LONG_DICT_ITEMS_MIN if type(data) is dict else LONG_LIST_ITEMS_MIN) or any(
-        map(_has_many_items, items)
-    )
+    items_min = LONG_DICT_ITEMS_MIN if type(data) is dict else LONG_LIST_ITEMS_MIN
+    return len(items) >= items_min or any(map(_has_many_items, items))
 
 
 def are_same(kind: type, one: State, other: State) -> bool:

@@ -22,7 +22,7 @@ import msgpack
 from trilogue.actors.protocol.format.handler_sessions import STATES, LogKind, name_in_partition, plain_name
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.commits.commits import GroupSessionNames, pack, unpack
-from trilogue.client.values.value_format import SEALED
+from trilogue.client.values.value_format import BIN32, SEALED
 
 MANIFEST: Final = SEALED + SEALED
 CHUNK_BYTES_MAX: Final = 256 << 10
@@ -31,7 +31,6 @@ TAIL_REWRITTEN_BYTES_MAX: Final = 32 << 10
 SLACK_BYTES: Final = 64 << 10  # A log may exceed twice the size of its contents by this, so that small ones rarely begin again.
 RANGES_MAX: Final = 32
 CHUNKS_AT_ONCE_MAX: Final = 4  # Forgetting relies on this bound, so it must not rise (``state_io``, rule 2).
-_BIN32: Final = b"\xc6"
 
 
 def all_states(names: GroupSessionNames, kind: LogKind = LogKind.STATE) -> str:
@@ -143,7 +142,7 @@ class Append:
 
 def packed_in_parts(data: bytes | memoryview) -> Sequence[bytes | memoryview]:
     """Return strings that together are the msgpack form of `data`. Large data is not copied."""
-    return [pack(data)] if len(data) < 1 << 16 else [_BIN32 + len(data).to_bytes(4), data]
+    return [pack(data)] if len(data) < 1 << 16 else [BIN32 + len(data).to_bytes(4), data]
 
 
 def _chunks_of(records: Iterable[bytes | memoryview], chunk_bytes: int) -> Iterator[bytes]:

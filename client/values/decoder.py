@@ -47,7 +47,7 @@ from trilogue.client.values.hints import (
     members_of,
 )
 from trilogue.client.values.library_values import as_declared
-from trilogue.client.values.migrations import VALIDATED, Fields, migrated, supplied
+from trilogue.client.values.migrations import VALIDATED, Fields, copy_of_data, migrated, supplied
 from trilogue.client.values.models import RecordSchema, hints_within
 from trilogue.client.values.overlay import with_overlay
 from trilogue.client.values.pandas_scalars import load_scalar
@@ -430,7 +430,7 @@ class Decoder:
             self._has_converted = outer
         if has_converted and (field is not None or any(one.takes_input for one in hints_within(hint, enters_records=False))):
             with contextlib.suppress(Exception):  # The validators need not expect this input.
-                found = _revalidated(copy.deepcopy(data), hint, field)
+                found = _revalidated(copy_of_data(data), hint, field)
                 if are_equal(found, _revalidated(copy.deepcopy(found), hint, field)):
                     self._keep_unknown(value := found, data, None, hint)
         return value
@@ -441,7 +441,7 @@ class Decoder:
             data, marks = self._migrated((data, marks), record, [record.migrate])
         forbids_extra = record.is_model and record.cls.model_config.get("extra") == "forbid" and type(data) is dict
         known = {name: one for name, one in data.items() if name in record.hints} if forbids_extra else data
-        value = validated(copy.deepcopy(known) if record.has_validators else known, record.whole)
+        value = validated(copy_of_data(known) if record.has_validators else known, record.whole)
         self._memory.has_attributes = True
         if type(data) is dict and not record.is_root:
             self._undo_validators(value, data, marks, record)
@@ -519,7 +519,7 @@ def _revalidated(given: Any, hint: Hint, field: _Field | None) -> Any:
     if field is None:
         return validated(given, hint)
     name, data, record = field
-    known = {key: copy.deepcopy(one) for key, one in data.items() if key in record.hints}
+    known = {key: copy_of_data(one) for key, one in data.items() if key in record.hints}
     return getattr(validated(given if record.is_root else known | {name: given}, record.whole), name)
 
 

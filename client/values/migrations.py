@@ -31,7 +31,7 @@ def migrated(
     old_data, old_marks = stored
     shown, originals = {}, {}
     for name, one in old_data.items():
-        mark, shown[name] = old_marks.get(name), copy.deepcopy(one)
+        mark, shown[name] = old_marks.get(name), copy_of_data(one)
         if mark is not None and _is_self_contained(mark):
             with contextlib.suppress(BadValue):  # The migration can still drop or rename an undecodable field.
                 shown[name] = decode(shown[name], mark)
@@ -80,6 +80,15 @@ def supplied(stored: Fields, record: RecordSchema, upgrade: Callable[[Fields], F
         return stored
     kept = {name: one for name, one in data.items() if name in record.hints or name in new_data}
     return kept | {name: new_data[name] for name in gained}, marks | {name: new_marks.get(name) for name in gained}
+
+
+def copy_of_data(data: Any) -> Any:
+    """Return a deep copy of stored data, in which a large array's view (``large_fields``) has become bytes."""
+    if type(data) is dict:
+        return {key: copy_of_data(one) for key, one in data.items()}
+    if type(data) is list:
+        return [*map(copy_of_data, data)]
+    return bytes(data) if type(data) is memoryview else copy.deepcopy(data)
 
 
 def _is_self_contained(mark: Mark) -> bool:

@@ -20,9 +20,11 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from trilogue.actors.protocol.errors import MessageTooLarge
-from trilogue.client.commits.commits import unpack
+from trilogue.client.commits.chunked_log import packed_in_parts
+from trilogue.client.commits.commits import pack, unpack
 
 JOURNAL_BYTES_MAX: Final = 256 << 20
+LARGE_RESULT_BYTES: Final = 1 << 20  # A larger result fits into no commit, and is costly to copy.
 REQUESTS_MAX: Final = 100_000
 ENTRIES_MAX: Final = 900_000
 
@@ -109,8 +111,15 @@ class JournalEntry:
 
     def packed(self) -> bytes:
         """Return the stored form."""
+        if type(self.value) is StepResult and len(self.value.packed) > LARGE_RESULT_BYTES:
+            return b"".join(self.result_parts())
         packed: bytes = msgpack.packb((self.kind, self.subject, self.place, self.value), buf_size=256)
         return packed
+
+    def result_parts(self) -> list[bytes | memoryview]:
+        """Return the stored form of a step's result in parts, without copying that result."""
+        start = pack((self.kind, self.subject, self.place, (None, None))).removesuffix(2 * pack(None))
+        return [start, *packed_in_parts(self.value.packed), pack(self.value.mark)]
 
 
 def entry_of(packed: bytes) -> JournalEntry:

@@ -31,7 +31,7 @@ from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.failures import describe, restore
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.inputs import Input, Inputs, are_same
-from trilogue.durable.replay.journal import JournalEntry, JournalFull, Kind, StepResult
+from trilogue.durable.replay.journal import LARGE_RESULT_BYTES, JournalEntry, JournalFull, Kind, StepResult
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.step_runs import RunListener, StepRun, WithOwnVariables, current_run
 from trilogue.durable.retries import RetryPolicy, attempts_allowed_by
@@ -42,7 +42,6 @@ if TYPE_CHECKING:
 in_step = ContextVar("in_step", default=False)
 UNSTORABLE: Final = SEALED + SEALED
 """The prefix of the record for a result that could not be stored. The reason follows it."""
-LARGE_RESULT_BYTES: Final = 1 << 20  # A larger result is in a log, and every reader of logs knows type annotations.
 _REASON_CHARS_MAX: Final = 400
 
 
@@ -218,7 +217,7 @@ class Steps:
             if isinstance(error, JournalFull):
                 self._attempt.lacks_room(_unstorable(name), error)
             return StepResult(UNSTORABLE + str(error)[:_REASON_CHARS_MAX].encode(errors="replace"))
-        if is_large:
+        if is_large:  # It goes to a log, and every reader of logs knows type annotations.
             return StepResult(packed)
         data, mark = split(packed)
         return StepResult(join(data, None), pack_mark(mark)) if mark is not None and _is_msgpack(result) else StepResult(packed)

@@ -12,7 +12,7 @@ from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.client.commits.commits import pack
 from trilogue.client.values.value_format import VALUE_BYTES_MAX, over_limit_text
 from trilogue.durable.replay.inline_form import NOTES, as_steps, journal_of
-from trilogue.durable.replay.journal import JournalEntry, Kind
+from trilogue.durable.replay.journal import LARGE_RESULT_BYTES, JournalEntry, Kind, StepResult
 
 INLINE_BYTES_MAX: Final = 32 << 10
 INLINE_ENTRIES_MAX: Final = 256
@@ -71,7 +71,8 @@ class Recorder:
 
     def add(self, entry: JournalEntry, *, is_decisive: bool = False) -> JournalEntry:
         """Record the entry, and return it. Most kinds are `decisive` anyway."""
-        size_bytes = len(entry.packed())
+        is_large = type(entry.value) is StepResult and len(entry.value.packed) > LARGE_RESULT_BYTES
+        size_bytes = sum(map(len, entry.result_parts())) if is_large else len(entry.packed())
         self.journal.add(entry, size_bytes)
         if entry.kind == Kind.RETURNED:
             self._repeated_bytes += 2 * len(pack(entry.subject))

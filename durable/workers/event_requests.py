@@ -106,7 +106,9 @@ class EventRequests:
         host, recorded = self._host, self.recorded_start
         if (start := host.whole_start()) != recorded:
             with suppress(MessageTooLarge):
-                self.attempt.recorder.check_room(len(pack(start)))
+                self.attempt.recorder.check_room(
+                    len(start.state) + sum(map(len, start.arguments.values())) + len(pack([*start.arguments]))
+                )
                 self.attempt.recorder.add(JournalEntry(Kind.STARTED, "", 0, start), is_decisive=host.start != recorded)
                 host.start = start
 

@@ -1,7 +1,8 @@
 """The large values (``large_values``) that one handler call receives and produces. Pure. Rules:
 
 1. What fits into its commit stays there. Arguments that no commit could hold are *detached* at once: a reference replaces them.
-2. If an event would overfill its commit, the largest results and calls are detached until the rest fits.
+2. If an event would overfill its commit, the largest results and calls are detached until the rest fits. If that
+   is not enough, the state moves to its change log.
 3. A value is written before the commit that has its reference. The value of a call that never leaves is not written.
 4. Nothing is detached while a worker or a SessionActor runs an earlier release.
 """
@@ -56,6 +57,7 @@ class CallValues:
     def __init__(self, session: str, may_detach: Callable[[], bool]) -> None:
         self.loaded: bytes | None = None  # The value to which the first event refers, until it is decoded.
         self.argument_names: Sequence[str] = ()  # Those that were in `loaded`.
+        self.logs_state = False  # rule 2
         self._session = session
         self._may_detach = may_detach
         self._unwritten: dict[ValueRef, LargeValue] = {}  # Calls with equal arguments share one copy.

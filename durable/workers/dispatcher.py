@@ -831,7 +831,8 @@ class Dispatcher:
             return
         state = result.state
         if type(state) is not bytes or len(state) > INLINE_BYTES_MAX or handled.stored is not None:
-            stored = result.stored or self.states.prepare(handled, last.state, b"" if result.forgets else state)
+            state = b"" if result.forgets else state
+            stored = result.stored or self.states.prepare(handled, last.state, state, must_log=result.logs_state)
             if isinstance(stored, WriteChunksEffect):
                 handled.results.insert(0, result)
                 self._block(handled, Phase.WRITING_CHUNKS, stored)

@@ -85,6 +85,7 @@ class CallResult(NamedTuple):
     is_undoing: bool = False  # True if it has failed because a request has failed after its stop.
     deaths: int = 0  # What the claim counts, unless `is_claim`.
     values: Sequence[ValueWrite] = ()  # The large values to which `sends` and `results` refer, until they are written.
+    logs_state: bool = False  # True if the sends leave the commit no room for the state.
 
 
 RESULT_DEFAULTS: Final = (*CallResult._field_defaults.values(),)

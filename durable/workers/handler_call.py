@@ -40,8 +40,8 @@ from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.calls.unfinished import Expression
 from trilogue.client.commits.commits import Parked
-from trilogue.client.commits.state_log import commit_bytes_of
-from trilogue.client.values.collections.references import State, root_of
+from trilogue.client.commits.state_log import INLINE_BYTES_MAX, commit_bytes_of
+from trilogue.client.values.collections.references import SplitState, State, root_of
 from trilogue.client.values.value_format import VALUE_BYTES_MAX, over_limit_text
 from trilogue.durable.call_machine import RUNNING, CallPhase
 from trilogue.durable.handlers.call_start import NO_START, CallStart
@@ -637,10 +637,14 @@ class HandlerCall:
 
     def make_room(self, state: State) -> None:
         """Detach results and arguments until they fit into a commit with this state. Raises `MessageTooLarge`."""
-        size_bytes = commit_bytes_of(state, self.limits, self._effect.may_be_large) + self.timers.commit_bytes
-        excess_bytes = size_bytes + self.sends_bytes - self.limits.commit_bytes_max
-        self.sends_bytes -= self.large_values().make_room(excess_bytes, self.results, self._done_sends, self.sends)
-        self.check_size(state, self.sends_bytes + self.timers.commit_bytes)
+        values, limits, may_be_large = self.large_values(), self.limits, self._effect.may_be_large
+        state_bytes, moved_bytes = commit_bytes_of(state, limits, may_be_large), 0
+        room_bytes = limits.commit_bytes_max - state_bytes - self.timers.commit_bytes
+        self.sends_bytes -= values.make_room(self.sends_bytes - room_bytes, self.results, self._done_sends, self.sends)
+        if self.sends_bytes > room_bytes and state_bytes > INLINE_BYTES_MAX and may_be_large():
+            moved_bytes = max(0, state_bytes - commit_bytes_of(SplitState(b"", {}), limits))  # Only a manifest remains.
+        self.check_size(state, self.sends_bytes + self.timers.commit_bytes - moved_bytes)
+        values.logs_state = moved_bytes > 0
 
     # ------------------------------------------------------------------ commits
 
@@ -702,7 +706,7 @@ class HandlerCall:
             CallResult, self.cursor, self._done_state, timers, self.stored_steps, self._effect.timer, sends, results, failure
         )
         if self._values is not None:
-            result = result._replace(values=self._values.take_writes(results, sends))
+            result = result._replace(values=self._values.take_writes(results, sends), logs_state=self._values.logs_state)
         if self.machine.waits is not None:
             result = result._replace(waits=self.machine.report())
         if (requests := self._requests) is not None:
@@ -743,8 +747,8 @@ class HandlerCall:
         if size_bytes > limits.commit_bytes_max and sends <= limits.commit_sends_max:
             text = f"state, timers, steps, sends and results take {size_bytes:,} bytes"
             advice = f"{self._advice_on_size}, and keep other large things in a session, or elsewhere"
-            if size_bytes - state_bytes > limits.commit_bytes_max:
-                advice = "keep large values in a session or elsewhere, and return or send only a reference"
+            if size_bytes - state_bytes > limits.commit_bytes_max or self._effect.may_be_large():
+                advice = "send less with ctx.send, or pass the data to an actor's method, which takes 64 MiB"
             if sends > 1 and 2 * sum(map(bytes_of_send, self.sends)) > size_bytes:
                 advice = "send less in one event, or await the calls with asyncio.gather, which sends them in turns"
             raise MessageTooLarge(f"{text}, but a commit holds {limits.commit_bytes_max:,}: {advice}")

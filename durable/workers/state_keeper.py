@@ -14,7 +14,7 @@ from collections.abc import Callable
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.commits.chunked_log import is_manifest, manifest_of, states_of, trimmed_before
 from trilogue.client.commits.commits import GroupSessionNames
-from trilogue.client.commits.state_log import StoredState, commit_bytes_of, inline, next_write
+from trilogue.client.commits.state_log import StoredState, commit_bytes_of, inline, next_write, snapshot
 from trilogue.client.values.collections.references import SplitState, State
 from trilogue.durable.workers.effects import Effect, HandledSession, TrimSessionEffect, WriteChunksEffect
 from trilogue.durable.workers.state_cache import StateCache
@@ -47,7 +47,9 @@ class StateKeeper:
         """Return whether a call that starts from this state may keep its collections apart (rule 29)."""
         return self.may_log() or (isinstance(state, SplitState) and 2 * state.size_bytes > self._limits.commit_bytes_max)
 
-    def prepare(self, handled: HandledSession, packed: bytes, state: State) -> StoredState | WriteChunksEffect:
+    def prepare(
+        self, handled: HandledSession, packed: bytes, state: State, *, must_log: bool = False
+    ) -> StoredState | WriteChunksEffect:
         """Return the stored form of the state that follows the commit's `packed` one, or the chunks to write first."""
         former = handled.stored if handled.stored is not None and handled.stored.packed == packed else inline(packed)
         if state is former.state and is_manifest(packed):
@@ -58,6 +60,8 @@ class StateKeeper:
             and commit_bytes_of(state, self._limits, self.may_be_large) == len(state)
         )
         write = None if stays else next_write(former, state, self._limits)
+        if write is None and must_log and state:
+            write = snapshot(state, self._limits)
         if write is None:
             assert isinstance(state, bytes)
             return inline(state)

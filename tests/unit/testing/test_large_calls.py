@@ -6,12 +6,13 @@ from dataclasses import dataclass, field
 import pytest
 
 from trilogue import App, Context, RetryPolicy
-from trilogue.client import CallFailed
+from trilogue.client import CallFailed, Limits
 from trilogue.client.calls.call_messages import SEND, pack_call
 from trilogue.client.calls.large_values import detach_arguments
 from trilogue.client.direct.value_store import ValueStore
 from trilogue.durable.replay import call_values, journal
 from trilogue.durable.retries import DeadLetter
+from trilogue.durable.workers import dispatcher
 from trilogue.durable.workers.group_version import GroupVersion
 from trilogue.testing import TestSystem, at_every_crash_point
 
@@ -101,16 +102,16 @@ class Source:
     def keep(self, size: int) -> None:
         self.kept = data_of(size)
 
-    def crowd(self, ctx: Context) -> bytes:
+    def crowd(self, ctx: Context, plain_size: int) -> bytes:
         self.keep(400_000)
         self.tell(ctx, "take", [700_000, 1, 600_000])
         ctx.actor(Sink, "a").take.schedule(after=1)(data_of(500_000))
         ctx.actor(self).pass_on.schedule(after=2)(data_of(800_000))
-        ctx.send("plain", data_of(300_000))
+        ctx.send("plain", data_of(plain_size))
         return data_of(900_000)
 
-    async def ask_crowd(self, ctx: Context) -> int:
-        return len(await ctx.actor(Source, "crowded").crowd())
+    def kept_size(self) -> int:
+        return len(self.kept)
 
     async def fan_out(self, ctx: Context, count: int) -> list[int]:
         found = await asyncio.gather(*(ctx.actor(Sink, tag).echo(data_of(LARGE, tag)) for tag in range(count)))
@@ -176,10 +177,21 @@ def test_large_and_small_calls_keep_their_order(system):
     assert seen(system) == sizes
 
 
-def test_values_that_fit_into_a_commit_only_one_by_one(system):
-    assert source(system).ask_crowd() == 900_000
+@pytest.mark.parametrize("plain_size", [1, 900_000])
+def test_values_that_fit_into_a_commit_only_one_by_one(system, plain_size, monkeypatch):
+    commits, pack = [], dispatcher.pack_commit
+    monkeypatch.setattr(dispatcher, "pack_commit", lambda commit: commits.append(pack(commit)) or commits[-1])
+    assert source(system).crowd(plain_size) == data_of(900_000)
+    assert max(map(len, commits)) <= Limits().commit_bytes_max
+    system.crash()
+    assert source(system).kept_size() == 400_000
     system.advance(seconds=3)
     assert seen(system) == [700_000, 1, 600_000, 500_000, 800_000]
+
+
+def test_a_plain_message_must_fit_into_the_commit(system):
+    with pytest.raises(CallFailed, match="a commit holds 983,040: send less"):
+        source(system).crowd(LARGE)
 
 
 def test_schedules_have_large_arguments(system):

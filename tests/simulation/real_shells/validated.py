@@ -19,15 +19,20 @@ INPUTS = [
 
 
 def _validated(name: str) -> Callable[..., None]:
-    def give_input(self: Dispatcher, *arguments: Any, **options: Any) -> None:
+    def give_input(self: Any, *arguments: Any, **options: Any) -> None:
+        self.open_inputs += 1
         getattr(Dispatcher, name)(self, *arguments, **options)  # A planted bug may have replaced the method.
-        self.validate()
+        self.open_inputs -= 1
+        if not self.open_inputs:  # An input may call another one before it has restored the invariants.
+            self.validate()
 
     return give_input
 
 
 class _ValidatedPartition(_PartitionWorker):
-    _dispatcher_class = type("ValidatedDispatcher", (Dispatcher,), {name: _validated(name) for name in INPUTS})
+    _dispatcher_class = type(
+        "ValidatedDispatcher", (Dispatcher,), {"open_inputs": 0} | {name: _validated(name) for name in INPUTS}
+    )
 
 
 class ValidatedWorker(HandlerWorker):

@@ -174,7 +174,7 @@ async def test_an_exception_ends_its_call_at_once_and_changes_nothing(system):
             ann.withdraw(7),
             ann.transfer("bob", 6),
             ann.lie(),
-            ann.pad(1 << 20),
+            ann.pad(65 << 20),
             ann.block(),
             ann.deposit(1),
         )

@@ -16,6 +16,7 @@ from weakref import WeakSet
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.loop_thread import LoopThread, run_inline
+from trilogue.durable.replay.attempt_timeouts import AttemptTimeout
 from trilogue.testing.completion_order import CompletionOrder
 
 T = TypeVar("T")
@@ -78,6 +79,7 @@ class WorkerLoop(asyncio.SelectorEventLoop):
         self._connections: WeakSet[asyncio.BaseTransport] = WeakSet()  # The TCP connections to a real system.
         self._timers: dict[object, _HandlerTimer] = {}
         self._deadlines: dict[Callable[[], object], _Deadline] = {}  # By the function that lets it expire.
+        self._attempt_timeouts: WeakSet[AttemptTimeout] = WeakSet()
         self._prune_at = TIMERS_UNPRUNED_MAX
         self._skipped_s = 0.0
         self._last_read_s = 0.0
@@ -124,6 +126,8 @@ class WorkerLoop(asyncio.SelectorEventLoop):
     @property
     def deadline_us(self) -> float:
         """The virtual time at which the handlers' next timeout expires."""
+        for timeout in self._attempt_timeouts:  # The workers settle after each deadline, which is slow.
+            timeout.drop_idle_timer()
         self._prune()
         return min((one.due_us for one in self._deadlines.values()), default=math.inf)
 
@@ -168,6 +172,8 @@ class WorkerLoop(asyncio.SelectorEventLoop):
         is_step = is_sleep and frame.f_code.co_name == "_call_step"  # The step's function is `asyncio.sleep` itself.
         if not is_step and not _belongs_to_handler(module):
             return super().call_at(when, callback, *args, context=context)
+        if isinstance(owner := getattr(callback, "__self__", None), AttemptTimeout):
+            self._attempt_timeouts.add(owner)
         context = context or copy_context()
         # The caller has just added its delay to the time. A new reading would give another delay in each run.
         delay_s = round(when - self._last_read_s, 6)

@@ -21,7 +21,7 @@ class AttemptTimeout:
         self._handle: asyncio.TimerHandle | None = None
         self._resumed_s: float | None = None  # None during a pause.
         self._waits = self._holds = 0
-        self._is_over = False
+        self._is_over = self._is_asleep = False
         self.count(0, 0)
 
     def cancel(self) -> None:
@@ -42,12 +42,23 @@ class AttemptTimeout:
         self._holds += holds
         if self._is_over or self._loop.is_closed():
             return
-        if self._waits and not self._holds:
+        if self._is_asleep or (self._waits and not self._holds):
             self._pause()
         elif self._resumed_s is None:
             self._resumed_s = self._loop.time()
             if self._handle is None:
                 self._handle = self._loop.call_later(self._left_s, self._fire, self._resumed_s, context=Context())
+
+    def set_asleep(self, is_asleep: bool) -> None:
+        """Pause in spite of held uses, because the whole call only waits, or end that pause."""
+        self._is_asleep = is_asleep
+        self.count(0, 0)
+
+    def drop_idle_timer(self) -> None:
+        """Cancel the timer during a pause, in which it has no effect."""
+        if self._resumed_s is None and self._handle is not None:
+            self._handle.cancel()
+            self._handle = None
 
     def _pause(self) -> None:
         if self._resumed_s is not None:
@@ -70,6 +81,11 @@ def _nothing() -> None:
 
 
 _enclosing: Final = ContextVar[tuple[AttemptTimeout, ...]]("attempt_timeouts", default=())
+
+
+def enclosing_timeouts() -> tuple[AttemptTimeout, ...]:
+    """Return the timeouts that apply to the running code."""
+    return _enclosing.get()
 
 
 @contextlib.contextmanager

@@ -13,14 +13,14 @@ from typing import Any, Final, Protocol
 class StepRun:
     """One execution of a step's work, within the run of the `outer` step, if any."""
 
-    __slots__ = ("has_ended", "has_used_limit", "join", "leftovers", "name", "outer", "steps", "thread", "thread_waits")
+    __slots__ = ("has_ended", "join", "leftovers", "limit_entries", "name", "outer", "steps", "thread", "thread_waits")
 
     def __init__(self, name: str, outer: StepRun | None) -> None:
         self.name = name
         self.outer = outer
         self.steps: tuple[str, ...] = (name,) if outer is None else (*outer.steps, name)
         self.has_ended = False
-        self.has_used_limit = False
+        self.limit_entries = 0  # Directly nested blocks of named limits count as one.
         self.thread_waits: tuple[asyncio.Task[object], ...] = ()  # They wait for named limits on behalf of its threads.
         self.thread = 0  # The identifier of the last of those threads.
         self.leftovers: set[Future[None]] = set()  # The ends of its thread and its Ray work, while those outlive it.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextvars import Context
 from dataclasses import dataclass, field
 from functools import partial
@@ -14,9 +14,10 @@ from weakref import WeakKeyDictionary
 
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.commits.forgetting import running_session
-from trilogue.durable.handlers.limit import SLEEPS, held_warning
+from trilogue.durable.handlers.limit import SLEEPS, continues_entry, held_warning, warn_if_held
 from trilogue.durable.handlers.tracebacks import stack_of
-from trilogue.durable.replay.attempt_timeouts import AttemptTimeout, counted_by_timeouts
+from trilogue.durable.replay.asyncio_internals import depend_only_on
+from trilogue.durable.replay.attempt_timeouts import AttemptTimeout, counted_by_timeouts, enclosing_timeouts
 from trilogue.durable.replay.loop_hooks import Scope
 from trilogue.durable.replay.step_runs import StepRun, current_run
 from trilogue.durable.workers.call_needs import CallNeeds, QueueWait
@@ -40,6 +41,7 @@ LEND_PERMIT_S: Final = 1.0  # After a shorter wait in a queue, getting the permi
 HOLDER_PATIENCE_S: Final = 10.0  # The holder of a limit lends its permit only as a last resort against a deadlock.
 STRAY_GRACE_S: Final = 0.1  # If a handler cancels a task without awaiting it, the task gets this long to finish.
 COPY_MESSAGE_S: Final = 5.0  # A call that has run for this long copies its message to its journal.
+RECORD_STEPS_S: Final = 5.0  # A step that has run beside a wait for about this long is committed without its result.
 UNWINDING_S_MAX: Final = 1.0  # The task of a suspended call is cancelled if it takes longer than this to end.
 LOOK_AGAIN_S_MIN: Final = 0.01
 LOOK_AGAIN_S_MAX: Final = 60.0
@@ -109,10 +111,30 @@ class _Running:
     timeout: AttemptTimeout | None = None
     look: asyncio.TimerHandle | None = None  # Set while it may be suspended.
     uses: set[OwnUse] | None = None  # Its open blocks with a concurrency, which a suspension would free.
+    bare_uses: int = 0  # The uses outside of steps since a step last began, whose requests the next worker would repeat.
+    sleepers: dict[asyncio.Task[Any] | None, tuple[AttemptTimeout, ...]] | None = None  # Its durable waits under timeouts.
+    paused: tuple[AttemptTimeout, ...] = ()
+    recorded_requests: int = 0
     copying: asyncio.TimerHandle | None = None
     handed_over: asyncio.Event | None = None  # Exists once it has work that this leaving worker will not begin.
     end_isolation: Callable[[], None] | None = None  # Set while the call is suspected of killing workers.
     deaths: int = 0  # How many, until it first waits for a named limit.
+
+    def pause_if_asleep(self) -> None:
+        """Pause the timeouts if the call only waits. Its blocks prevent the suspension that would end them."""
+        self.resume_timeouts()
+        if self.uses and self.sleepers:
+            steps = self.needs.step_tasks
+            queued = (steps.get(wait.run) if wait.is_for_thread else wait.task for wait in self.needs.queue)
+            if self.call.waits().only_waits or depend_only_on([self.task, *steps.values()], [*self.sleepers, *queued]):
+                self.paused = (*dict.fromkeys(timeout for some in self.sleepers.values() for timeout in some),)
+                for timeout in self.paused:
+                    timeout.set_asleep(True)
+
+    def resume_timeouts(self) -> None:
+        for timeout in self.paused:
+            timeout.set_asleep(False)
+        self.paused = ()
 
 
 class RunningCalls:
@@ -126,7 +148,7 @@ class RunningCalls:
         self._running: dict[HandledSession, _Running] = {}
         self._swept: dict[HandledSession, _Running] = {}  # Those that the next sweep must look at.
         self._slots = slots
-        self._is_leaving = self._has_closed_queues = False
+        self._is_leaving = False
         self._sweep_timer = Timer(self._sweep)
 
     def start(self, effect: CallHandlerEffect, permit: Permit | None, party: Party, read: ValueRead | None) -> None:
@@ -165,6 +187,22 @@ class RunningCalls:
         if (one := self._running.get(handled)) is not None:
             one.call.signalled()
 
+    @contextlib.contextmanager
+    def sleeping(self, handled: HandledSession) -> Iterator[None]:
+        """Mark a block in which the session's call waits for a signal or a time."""
+        warn_if_held(SLEEPS)
+        if not (timeouts := enclosing_timeouts()) or (one := self._running.get(handled)) is None:
+            yield
+            return
+        task = asyncio.current_task()
+        sleepers = one.sleepers = one.sleepers or {}
+        sleepers[task] = timeouts
+        try:
+            yield
+        finally:
+            del sleepers[task]
+            one.resume_timeouts()
+
     @contextlib.asynccontextmanager
     async def waiting(self, handled: HandledSession | None, step: StepRun | None) -> AsyncIterator[None]:
         """Mark a block in which the session's call waits for a `step`, or else for another actor, a signal or a time."""
@@ -176,6 +214,9 @@ class RunningCalls:
         needs.waits += not is_step
         if is_step:
             needs.step_tasks[step] = asyncio.current_task()
+            one.bare_uses = 0
+            if one.paused:
+                one.resume_timeouts()
         try:
             await needs.adjust()
             while is_step and self._host.holds.noticed and one.call.is_held:
@@ -214,7 +255,7 @@ class RunningCalls:
         wait = QueueWait(task, run, precedes_step=run is not None and run.outer is None and not has_worked)
         self._count(one, wait, +1)
         try:
-            if not self._has_closed_queues:
+            if not self._is_leaving or run is not None or one.bare_uses:
                 try:
                     yield
                 finally:
@@ -245,6 +286,9 @@ class RunningCalls:
     def _count(self, one: _Running, wait: QueueWait, change: int) -> None:
         one.needs.count(wait, change)
         one.queued_s = self._loop.time()
+        if one.sleepers:
+            one.resume_timeouts()
+            self._look_soon(one)
         self._watch(one)
 
     async def wait_for_limit(self, handled: HandledSession | None, acquire: Callable[[], Awaitable[OwnUse]]) -> OwnUse:
@@ -252,9 +296,11 @@ class RunningCalls:
         if handled is None or (one := self._running.get(handled)) is None:
             return await acquire()
         run = current_run.get()
-        has_worked = run is not None and run.has_used_limit
-        if run is not None:
-            run.has_used_limit = True
+        if run is None:
+            one.bare_uses = max(0, one.bare_uses - continues_entry.get())
+        elif not (run.limit_entries and continues_entry.get()):
+            run.limit_entries += 1
+        has_worked = run is not None and run.limit_entries > 1
         deaths, one.deaths = one.deaths, 0
         if deaths:
             await one.call.keep(deaths - 1)
@@ -275,6 +321,7 @@ class RunningCalls:
         except BaseException:
             use.refund()
             raise
+        one.bare_uses += run is None
         if use.owner.settings.concurrency:
             use.holder = one.uses = one.uses or set()
             one.uses.add(use)
@@ -314,6 +361,9 @@ class RunningCalls:
     def _look(self, one: _Running, delay_s: float) -> None:
         one.look = None
         if one.call.machine.is_waiting:
+            one.pause_if_asleep()
+            if one.needs.steps and delay_s >= RECORD_STEPS_S:
+                self._record_steps(one)
             if one.uses and one.call.waits().only_waits:
                 for use in one.uses:
                     self._host.warn(*held_warning(use.owner.settings.name, SLEEPS))
@@ -330,22 +380,27 @@ class RunningCalls:
         if call.machine.is_over or call.scope is None or (call.begun_attempt is None and not one.needs.queue):
             one.copying = None
         elif call.own_requests().copy_message():
-            commit = call.handled.commit
-            self._tasks.spawn(call.keep(commit.claim.deaths if commit and commit.claim else 0), "trilogue-claim")
+            self._commit_journal(call)
+
+    def _record_steps(self, one: _Running) -> None:
+        """Otherwise the call would seem only to wait, and the calls behind it would time out (``sleeping_calls``, rule 6)."""
+        if (requests := one.call.own_requests().attempt.journal.requests) != one.recorded_requests:
+            one.recorded_requests = requests
+            self._commit_journal(one.call)
+
+    def _commit_journal(self, call: HandlerCall) -> None:
+        commit = call.handled.commit
+        self._tasks.spawn(call.keep(commit.claim.deaths if commit and commit.claim else 0), "trilogue-claim")
 
     def leave(self) -> None:
         """Begin no further step, because the worker ends soon. Each call moves to the next worker once no step of it runs."""
         self._is_leaving = True
         for one in self._running.values():
-            for wait in one.needs.queue if self._has_closed_queues else one.needs.unbegun_waits():
+            outside_steps = [wait for wait in one.needs.queue if wait.run is None and not one.bare_uses]
+            for wait in (*one.needs.unbegun_waits(), *outside_steps):
                 if not wait.is_withdrawn:
                     wait.is_withdrawn = True
                     wait.task.cancel()
-
-    def close_queues(self) -> None:
-        """Let not even the running steps begin a use of a named limit, because too little time is left."""
-        self._has_closed_queues = True
-        self.leave()
 
     async def _await_hand_over(self, one: _Running) -> NoReturn:
         """Ignore cancellations meanwhile, because a deploy must not make the call's own timeouts expire."""

@@ -30,7 +30,7 @@ from trilogue.actors.protocol.delivery.named_limits import (
     UsesGrant,
     WantedUse,
 )
-from trilogue.durable.handlers.limit import RenewedCost
+from trilogue.durable.handlers.limit import RenewedCost, ReturningCost
 
 DELAY_S_MAX: Final = 1.0
 LEAD_TURNS: Final = 16
@@ -40,6 +40,7 @@ SAMPLE_S: Final = 1.0
 SAMPLES_MIN: Final = 4
 SAMPLES_MAX: Final = 60
 DECLARED_USES_MAX: Final = 1_000  # In one message.
+_PARTY_PREFIXES: Final[dict[type, str]] = {RenewedCost: RENEWAL, ReturningCost: "\1"}  # Each makes a party of its own.
 
 
 @dataclass(slots=True, eq=False)
@@ -78,7 +79,9 @@ class OwnUse:
         self.owner._release(self)
 
     def refund(self) -> None:
-        """End a use whose block has not begun, and take back its cost."""
+        """End a use that has made no request, and take back its cost."""
+        if self.holder is not None:
+            self.holder.discard(self)
         if not self.is_refunded:
             self.is_refunded = True
             self.owner._refund(self)
@@ -143,7 +146,7 @@ class LimitUses:
 
     async def acquire(self, cost: int, party: str, session: str) -> OwnUse:
         """Wait for a grant, and return the use, which a call ends."""
-        wanted = WantedUse(next(self._tickets), int(cost), RENEWAL + party if type(cost) is RenewedCost else party, session)
+        wanted = WantedUse(next(self._tickets), int(cost), _PARTY_PREFIXES.get(type(cost), "") + party, session)
         use = self._undeclared[wanted.ticket] = OwnUse(self, wanted, self._loop.create_future())
         self._on_change()
         try:

@@ -7,7 +7,7 @@
 4. An event makes *progress* when it wakes, when a step returns, and when an awaited call begins, ends or makes progress.
    Of many awaited actors, only the first are asked, unless all of those sleep.
 5. The time in which an event, or an actor that it awaits, is queued (``queued_calls``) counts as progress.
-6. An event is *working* if a connected worker runs it or could begin it, and it has an open step or awaits no actor. That is
+6. An event is *working* if a connected worker runs it or could begin it, and it has an open step or awaits nothing. That is
    not progress, but it keeps calls from timing out behind the event, and behind those that await it (``wait_graph``).
 """
 
@@ -176,7 +176,8 @@ class _Search:
         """Apply rule 6. A step is committed only with the next outcome, so a running one may be missing from `requests`."""
         served = self._served.get(session)
         awaited = [*_awaited(requests.calls, children)] if served is not None else []
-        self._graph.add(session, awaited, is_working=served is not None and (requests.is_working or not awaited))
+        is_working = requests.is_working or not (awaited or requests.waits)
+        self._graph.add(session, awaited, is_working=served is not None and is_working)
 
     async def _last_limited(self, sessions: Sequence[str]) -> dict[str, int]:
         """Return when each of these sessions last waited for a named limit, if that is known."""

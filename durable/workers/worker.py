@@ -69,7 +69,7 @@ from trilogue.durable.bookkeeping.suspended_list import SuspendedList
 from trilogue.durable.bookkeeping.value_collector import ValueCollector
 from trilogue.durable.catalogue.publishing import check_class_names, publish_classes
 from trilogue.durable.handlers.group import Group
-from trilogue.durable.handlers.limit import GrantedUse, limit_host, sleeping_in_blocks, warn_if_held
+from trilogue.durable.handlers.limit import GrantedUse, limit_host, warn_if_held
 from trilogue.durable.handlers.resources import Resources, opened
 from trilogue.durable.replay import loop_hooks
 from trilogue.durable.replay.attempt_timeouts import counted_by_timeouts
@@ -463,9 +463,7 @@ class _PartitionWorker:
         self.tasks.spawn(retry_forever(leave), "trilogue-leave")
         self._set_shares(0, 0)
         self._calls.leave()
-        await self._until(lambda: not self._dispatcher.busy, self.limits.worker_end_ms // 2)
-        self._calls.close_queues()
-        await self._until(lambda: not self._dispatcher.busy, self.limits.worker_end_ms // 2)
+        await self._until(lambda: not self._dispatcher.busy, self.limits.worker_end_ms)
         self._calls.abandon()
         await self._until(lambda: not self._dispatcher.busy, self.limits.settle_ms)
 
@@ -998,7 +996,7 @@ class _PartitionWorker:
     async def wait(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:
         if not woken.done() and not 0 < due_us <= self.now_us():
             self._now().call_awaits(handled)
-            with sleeping_in_blocks():
+            with self._calls.sleeping(handled):
                 async with self._calls.waiting(handled, None):
                     await self._until_woken(handled, woken, due_us)
 

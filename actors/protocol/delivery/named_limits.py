@@ -10,7 +10,7 @@ Pure, and kept only in memory. A worker declares its new and withdrawn *uses*, h
    period after its last use, or for the shorter period of a later deploy.
 4. If a period outlasts the pause after a takeover, each grant tells several *witnesses* what all workers have spent. They pass
    that on to the next table, for the workers that do not reconnect.
-5. A *renewal* takes the cost of a held use again, so the concurrency does not apply to it. Renewals and other uses alternate.
+5. A *renewal* takes the cost of a held use again, so the concurrency does not apply to it. Renewals are served first.
 """
 
 from __future__ import annotations
@@ -168,14 +168,12 @@ class _SharedLimit:
     users: dict[bytes, _LimitUser] = field(default_factory=dict)
     queue: _UseQueue = field(default_factory=_UseQueue)
     renewals: _UseQueue = field(default_factory=_UseQueue)
-    has_just_renewed: bool = False
 
     def queue_of(self, use: WantedUse) -> _UseQueue:
         return self.renewals if use.is_renewal else self.queue
 
     def next_use(self, *, is_full: bool) -> _QueuedUse | None:
-        use, renewal = None if is_full else self.queue.first(), self.renewals.first()
-        return (use or renewal) if self.has_just_renewed else (renewal or use)
+        return self.renewals.first() or (None if is_full else self.queue.first())
 
     def withdraw(self, user: _LimitUser, tickets: Iterable[int]) -> None:
         for ticket in tickets:
@@ -304,7 +302,6 @@ class LimitTable:
             if spent and 0 < settings.rate < spent + use.cost:
                 break
             limit.queue_of(use).discard(user.waiting.pop(use.ticket), had_turn=True)
-            limit.has_just_renewed = use.is_renewal
             held, spent = held + 1, spent + use.cost
             user.held += 1
             user.used_ms = now_ms

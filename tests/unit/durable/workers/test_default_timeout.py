@@ -136,6 +136,9 @@ class Busy:
     async def sleep(self, ctx: Context) -> None:
         await ctx.sleep("slow", SLOW_S)
 
+    async def signal_in_memory(self, ctx: Context) -> None:
+        await asyncio.wait_for(ctx.receive("approval"), 86_400)
+
     def park(self) -> None:
         raise TerminalError("broken")
 
@@ -160,7 +163,7 @@ def small_bounds(monkeypatch):
 @in_system
 async def test_a_queue_times_out_only_behind_a_stuck_actor(system):
     working = ["step", "second_step", "retries", "no_step", "scheduled", "step_beside_a_sleep", "descendant", "last_child"]
-    stuck = ["park", "sleep", "parked_child", "unserved_child"]
+    stuck = ["park", "sleep", "signal_in_memory", "parked_child", "unserved_child"]
     expected = dict.fromkeys(stuck, "CallTimeout") | dict.fromkeys([*working, "large_journal"])
     async with system.working(app):
         for name in expected:

@@ -37,6 +37,42 @@ class Provider:
                 async with provider.block("requests", 2):
                     await asyncio.gather(ctx.once("left", request), ctx.once("right", request))
 
+            async def pages(self, ctx: Context, costs: list[tuple[str, int]], count: int, shape: str) -> None:
+                async def read():
+                    for _ in range(count):
+                        await step_of(provider, costs, costs, takes_s=0.9)()
+
+                if shape == "around steps":
+                    for k in range(count):
+                        async with provider.block(*costs[0]), provider.block(*costs[1]):
+                            await ctx.once(f"page {k}", step_of(provider, [], costs, takes_s=0.9))
+                else:
+                    await (ctx.once("read", read) if shape == "in a step" else read())
+
+            async def hold(self, name: str, seconds: float) -> None:
+                await step_of(provider, [(name, 1)], [], takes_s=seconds)()
+
+            async def fall_back(self) -> None:
+                async with provider.block("quota", 1):
+                    with contextlib.suppress(TimeoutError):
+                        async with asyncio.timeout(1), provider.block("gpu", 1):
+                            pass
+                    await step_of(provider, [], [("quota", 1)])()
+
+            @retried(HURRIED)
+            async def hang(self, ctx: Context, is_step: bool) -> None:
+                async with provider.block("gpu", 1):
+                    work = ctx.once("hang", asyncio.sleep, 999) if is_step else asyncio.sleep(999)
+                    await asyncio.gather(work, ctx.receive("abort"))
+
+            @retried(HURRIED)
+            async def naps(self, ctx: Context) -> None:
+                async def nap(name):
+                    async with provider.block("gpu", 1):
+                        await ctx.sleep(name, 6)
+
+                await asyncio.gather(nap("left"), nap("right"))
+
         self.Asker = Asker
 
     @contextlib.asynccontextmanager
@@ -136,3 +172,75 @@ async def test_concurrencies_in_both_orders_get_a_warning_and_time_out(system, c
         with pytest.raises(TimeoutError, match="longer than 4 s"):
             await provider.ask(system, [[("a", 1), ("b", 1)], [("b", 1), ("a", 1)]], gap_s=3)
     assert "job/a and job/b in both orders" in caplog.text
+
+
+@in_system
+async def test_a_deadlock_times_out_although_no_worker_sees_both_orders(system):
+    provider = Provider(a={"concurrency": 1}, b={"concurrency": 1})
+    elsewhere = Provider(**provider.settings)
+    provider.limits |= {name.upper(): limit for name, limit in elsewhere.limits.items()}
+    provider.settings |= {"A": {}, "B": {}}
+    async with system.working(provider.app):
+        with pytest.raises(TimeoutError, match="longer than 4 s"):
+            await provider.ask(system, [[("a", 1), ("b", 1)], [("B", 1), ("A", 1)]], gap_s=3)
+
+
+@in_system
+async def test_a_moving_queue_within_a_concurrency_does_not_time_out(system):
+    provider = Provider(a={"concurrency": 20}, b={"concurrency": 1})
+    async with system.working(provider.app):
+        await provider.ask(system, [[("a", 1), ("b", 1)]] * 14, takes_s=3)
+
+
+@in_system
+async def test_a_wait_in_a_block_pauses_the_timeout_only_if_the_whole_call_waits(system):
+    provider = Provider(gpu={"concurrency": 1})
+    async with system.working(provider.app):
+        asker = system.client.actor(provider.Asker, 1)
+        await asker.naps()
+        for is_step in (False, True):
+            with pytest.raises(TimeoutError, match="longer than 4 s"):
+                await asker.hang(is_step)
+
+
+@pytest.mark.parametrize("shape", ["in a step", "around steps", "without steps"])
+@pytest.mark.parametrize(("calls", "pages"), [(1, 8), (8, 1)])
+@in_system
+async def test_a_deploy_neither_repeats_a_request_nor_wastes_a_quota(system, shape, calls, pages):
+    replayed = shape == "around steps" and pages > 1  # Outside of a step, each attempt takes its cost again.
+    provider = Provider(quota={"rate": 8 + replayed, "per": 86_400}, pace={"rate": pages})
+    async with system.working(provider.app):
+        askers = [system.client.actor(provider.Asker, k) for k in range(calls)]
+        handles = [await one.pages.start([("quota", 1), ("pace", 1)], pages, shape) for one in askers]
+        while not provider.served["quota"]:  # noqa: ASYNC110
+            await asyncio.sleep(0.3)
+    assert len(provider.served["quota"]) == (1 if shape == "around steps" else pages)
+    async with system.working(provider.app):
+        await asyncio.gather(*(one.result(timeout_s=40) for one in handles))
+    assert len(provider.served["quota"]) == 8
+
+
+@in_system
+async def test_a_block_that_outlives_a_cancelled_inner_wait_keeps_its_cost(system):
+    provider = Provider(quota={"rate": 1, "per": 3}, gpu={"concurrency": 1})
+    async with system.working(provider.app):
+        await system.client.actor(provider.Asker, "other").hold.start("gpu", 8)
+        for _ in range(3):
+            await system.client.actor(provider.Asker, 1).fall_back()
+    provider.check_rates()
+
+
+@pytest.mark.parametrize("rivals", [1, 5])
+@in_system
+async def test_a_slow_renewal_frees_the_inner_concurrency_and_still_ends(system, rivals):
+    provider = Provider(quota={"rate": 1, "per": 10}, gpu={"concurrency": 1})
+    async with system.working(provider.app):
+        other = system.client.actor(provider.Asker, "other")
+        holds = [await other.hold.start("gpu", 13) for _ in range(rivals)]
+        await asyncio.sleep(1)
+        asking = provider.ask(system, [[("quota", 1), ("gpu", 1)]] * 3)
+        await holds[-1].result(timeout_s=200)
+        await other.hold.options(timeout_s=2 if rivals == 1 else 60)("gpu", 0)
+        await asking
+    del provider.served["gpu"]
+    provider.check_rates()

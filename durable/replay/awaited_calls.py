@@ -11,6 +11,7 @@
 5. If a call fails, and the attempt then fails without having acted on that, the next attempt makes a new call.
 6. The calls that were made before a stop are stopped once the handler gives them up (``stopping``). Until their stops
    are stored, the commit says that the stop is being *passed on*, and all workers hold them back (``workers.stop_holds``).
+   It also gives up the calls of the tasks that it leaves running while it compensates (``bystanders``).
 """
 
 from __future__ import annotations
@@ -156,10 +157,13 @@ class AwaitedCalls:
     def _stopped_with_caller(self, request: BranchRequest, call: OutgoingCall) -> Iterator[None]:
         if self._attempt.machine.phase is not CallPhase.STOPPING:
             self._stoppable[request] = call
+        elif (stop := self._stop()) is not None and request.branch in (stop.bystanders or ()):
+            self._stoppable[request] = call
+            stop.stop_bystanders = self._stop_bystanders
         try:
             yield
         except asyncio.CancelledError:
-            self._unstarted.withdraw_kept(request.branch.lineage(), like=call)
+            self._unstarted.withdraw_kept(request.branch.lineage())
             self._pass_on_stop(request)
             raise
         finally:
@@ -181,7 +185,18 @@ class AwaitedCalls:
     def stop_delivered(self, stop: Stop) -> None:
         """Keep the calls held until it is known which of them the stop cancels."""
         if self._stoppable:
+            stop.stop_bystanders = self._stop_bystanders
             self._begin_passing(stop)
+
+    def _stop_bystanders(self) -> None:
+        if (stop := self._stop()) is not None and stop.bystanders is not None and stop.bystanders.are_unwanted:
+            for request in [*self._stoppable]:
+                if isinstance(request.subject, int) and request.branch in stop.bystanders:
+                    self._pass_on_stop(request)
+
+    async def _pause_bystander(self, request: BranchRequest) -> None:
+        if (stop := self._stop()) is not None and stop.bystanders is not None:
+            await stop.bystanders.pause(request.branch)
 
     def _begin_passing(self, stop: Stop) -> None:
         if not self._attempt.machine.is_passing_stop:
@@ -195,11 +210,13 @@ class AwaitedCalls:
         self._host.hold_awaited()
         for _ in range(CANCELLING_ITERATIONS):
             await asyncio.sleep(0)
+        self._stop_bystanders()
         while self._unwanted:
             attempt.check()
             calls, self._unwanted = self._unwanted, {}
             stored = [(call, await self._seq_of(index)) for index, call in calls.items()]
             await asyncio.gather(*(self._host.stop_call(call, seq) for call, seq in stored if seq))
+            self._stop_bystanders()
         attempt.machine.set_passing_stop(False)
         await attempt.host.keep()
 
@@ -229,6 +246,7 @@ class AwaitedCalls:
 
     def finish(self) -> None:
         """Remove those of the event's sends that have left in an earlier attempt (rule 2)."""
+        self._unstarted.warn_of_guesses(self._attempt.host.warn)
         self._dropped |= {key: wait.call.send for key, wait in self._waits.items() if not wait.is_new}
         sends = self._remaining_sends()
         if self._journal.left:
@@ -251,6 +269,8 @@ class AwaitedCalls:
             attempt.check()
         whole = await self._read_outcome(call, index, outcome) if outcome[:2] == LARGE else outcome
         if entry is None:
+            if attempt.machine.phase is CallPhase.STOPPING:
+                await self._pause_bystander(request)
             bytes_max = JOURNAL_BYTES_MAX if recorder.may_log else INLINE_OUTCOMES_BYTES_MAX
             fits = self._journal.size_bytes + len(outcome) <= bytes_max
             entry = attempt.arrive(request, Kind.RETURNED, outcome if fits else None)
@@ -325,6 +345,8 @@ class AwaitedCalls:
                 self._attempt.identify(request, index)
                 return index
             self._check_seqs()
+            if self._attempt.machine.phase is CallPhase.STOPPING:
+                await self._pause_bystander(request)
             wait.is_new = True
             await asyncio.sleep(0)  # Let the other calls of a `gather` begin.
             self._attempt.check()

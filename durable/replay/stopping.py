@@ -22,6 +22,7 @@ from typing import Any, Final
 from trilogue.durable.replay.asyncio_internals import Waiting, awaited_by, may_proceed, position_of, waiting_of
 from trilogue.durable.replay.attempt import UNRECORDED_PAUSE_S_MAX, Attempt
 from trilogue.durable.replay.branches import current_task
+from trilogue.durable.replay.bystanders import Bystanders
 from trilogue.durable.replay.compensation import STOP_MESSAGE, Compensation
 from trilogue.durable.replay.journal import JournalEntry, Kind
 from trilogue.durable.replay.replay_order import Gate
@@ -35,6 +36,8 @@ class Stop:
 
     def __init__(self, attempt: Attempt, on_delivery: Callable[[Stop], None]) -> None:
         self._on_delivery: Callable[[Stop], None] | None = on_delivery
+        self.bystanders: Bystanders | None = None  # Set once the handler has got the stop, if it has other tasks.
+        self.stop_bystanders: Callable[[], None] | None = None  # Stops their calls.
         self.compensation: Compensation | None = None  # Set once the handler has got the stop.
         self._attempt = attempt
         self._children: set[asyncio.Task[None]] = set()
@@ -82,7 +85,10 @@ class Stop:
         self.compensation = Compensation(attempt)
         if self._on_delivery is not None:
             self._on_delivery(self)
+        self.bystanders = Bystanders(attempt) if root.running else None
         root.task.cancel(STOP_MESSAGE)
+        if self.bystanders is not None:
+            self.bystanders.watch(lambda: self.stop_bystanders() if self.stop_bystanders else None)
 
     # ------------------------------------------------------------------ a handler that has ended without its stop (rule 5)
 
@@ -130,7 +136,7 @@ class Stop:
 
     def release(self) -> None:
         """See `Attempt.release`."""
-        self._on_delivery = None
+        self._on_delivery = self.stop_bystanders = self.bystanders = None
 
     def close(self) -> None:
         """Give up the remaining stops. The next attempt repeats them."""

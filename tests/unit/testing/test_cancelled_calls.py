@@ -109,7 +109,7 @@ def system():
         yield system
 
 
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited", "ignore:.*leaves one-way")
 @pytest.mark.parametrize("way", WAYS)
 def test_a_call_that_is_cancelled_before_its_start_is_not_sent(system, way):
     for awaits in (False, True):
@@ -118,6 +118,7 @@ def test_a_call_that_is_cancelled_before_its_start_is_not_sent(system, way):
     assert sorted(seen) == ["a", "one-way", "one-way"]
 
 
+@pytest.mark.filterwarnings("ignore:.*is dropped")
 @pytest.mark.parametrize("at_once", [False, True])
 def test_a_stopped_method_that_returns_sends_only_its_one_way_calls(system, at_once):
     handle = system.client.actor(Host, "h").invite_all.start(at_once)

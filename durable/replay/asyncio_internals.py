@@ -139,6 +139,16 @@ def shielded_by(future: Any) -> list[Any]:
     return _behind_shield(future) or [task for child in getattr(future, "_children", ()) for task in shielded_by(child)]
 
 
+def is_shielded(future: Any) -> bool:
+    """Return whether `asyncio.shield` protects this task, or a `gather` of it."""
+    for callback, _ in getattr(future, "_callbacks", None) or ():
+        if getattr(callback, "__module__", "") == "asyncio.tasks":
+            cells = dict(zip(callback.__code__.co_freevars, callback.__closure__ or (), strict=True))
+            if callback.__qualname__.startswith("shield.") or ("outer" in cells and is_shielded(cells["outer"].cell_contents)):
+                return True
+    return False
+
+
 def fail_join(branch: Branch, error: BaseException) -> None:
     """Raise the error in a branch that is in `gather` or `wait`. Those could return the errors of other branches as results.
 

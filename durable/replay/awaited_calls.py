@@ -246,7 +246,6 @@ class AwaitedCalls:
 
     def finish(self) -> None:
         """Remove those of the event's sends that have left in an earlier attempt (rule 2)."""
-        self._unstarted.warn_of_guesses(self._attempt.host.warn)
         self._dropped |= {key: wait.call.send for key, wait in self._waits.items() if not wait.is_new}
         sends = self._remaining_sends()
         if self._journal.left:

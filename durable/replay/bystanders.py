@@ -11,9 +11,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextvars import Context
-from typing import Any, Final
+from typing import Final
 
-from trilogue.durable.replay.asyncio_internals import awaited_by, may_proceed
+from trilogue.durable.replay.asyncio_internals import awaited_by, is_shielded, may_proceed
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.branches import Branch
 
@@ -77,13 +77,3 @@ class Bystanders:
 def _is_suspended(branch: Branch) -> bool:
     future = awaited_by(branch)
     return future is not None and not future.done()
-
-
-def is_shielded(future: Any) -> bool:
-    """Return whether `asyncio.shield` protects this task, or a `gather` of it."""
-    for callback, _ in getattr(future, "_callbacks", None) or ():
-        if getattr(callback, "__module__", "") == "asyncio.tasks":
-            cells = dict(zip(callback.__code__.co_freevars, callback.__closure__ or (), strict=True))
-            if callback.__qualname__.startswith("shield.") or ("outer" in cells and is_shielded(cells["outer"].cell_contents)):
-                return True
-    return False

@@ -373,6 +373,7 @@ class HandlerCall:
 
     def _drop_withdrawn(self, unstarted: UnstartedCalls) -> None:
         if unstarted.may_have_withdrawn:
+            unstarted.warn_of_guesses(self.warn)
             self.sends = [*filterfalse(unstarted.is_withdrawn, self.sends)]
             self._recount_sends()
 

@@ -1,5 +1,6 @@
 """Tables of Arrow, pandas and Polars are values on every route."""
 
+import asyncio
 import json
 import subprocess
 import sys
@@ -17,7 +18,7 @@ import pytest
 from generated_tables import arrow_value, assert_same, pandas_value, polars_value
 from in_process_system import in_system
 from trilogue import DurableList
-from trilogue.client import InvalidArguments, UsageError
+from trilogue.client import ConflictingKey, InvalidArguments, UsageError
 from trilogue.client.values.codec import ValueCodec
 from trilogue.client.values.equality import are_equal
 from trilogue.client.values.value_format import join
@@ -266,3 +267,41 @@ async def test_an_actor_with_frames_has_steps_collections_read_only_calls_and_a_
             assert await sales.add(pd.DataFrame({"n": [1]})) == count
     row = {"id": "1", "total": '[{"n":4}]', "batches": ['[{"n":21}]', '[{"n":1}]'], "since": None}
     assert (await app.table(system.client, Sales)).to_pylist() == [row]
+
+
+@app.actor
+@dataclass
+class Shelf:
+    kept: Any = None
+
+    def keep(self, table: Any) -> Any:
+        self.kept = table
+        return table
+
+    async def ask(self, ctx: Context) -> pd.DataFrame:
+        ctx.emit({"frame": (frame := await ctx.receive("frame", pd.DataFrame))})
+        return frame
+
+    @read_only
+    def rows(self) -> int:
+        return len(self.kept)
+
+
+@in_system
+async def test_tables_work_with_keys_rebuilds_signals_events_and_schedules(system):
+    shelf = system.client.actor(Shelf, "1")
+    large = pl.DataFrame({"a": np.arange(300_000)})
+    async with system.working(app):
+        for table in (large, pl.concat([large[:7], large[7:]], rechunk=False)):
+            assert_same(await shelf.keep.options(key="k")(table), large)
+        with pytest.raises(ConflictingKey):
+            await shelf.keep.options(key="k")(large + 1)
+        assert await app.rebuild(system.client, Shelf) == (0, 1, {})
+        handle = await shelf.ask.start()
+        await handle.signal("frame", PANDAS)
+        assert_same(await handle.result(), PANDAS)
+        assert [event.value async for event in handle.events()] == [{"frame": ROWS}]
+        await shelf.keep.schedule(after=0)(ARROW)
+        async with asyncio.timeout(60):
+            while await shelf.rows() != len(ARROW):  # noqa: ASYNC110
+                await asyncio.sleep(0.1)

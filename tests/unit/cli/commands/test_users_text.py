@@ -19,7 +19,7 @@ TEXT = "[/x]\x1b[2J\x9b1A\r\x07\u202e\u2066\u2028\U000e0041\nforged"
 
 
 def returning(value):
-    async def answer(*_):
+    async def answer(*_, **__):
         return value
 
     return answer

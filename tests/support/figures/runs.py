@@ -85,6 +85,7 @@ RUNS = {
     "console": _script("console_scaling.py --count 20000 --rounds 9", "--count 2000 --rounds 1"),
     "folding": _script("folding_scaling.py --calls 10000 --journal-kib 512", "--calls 400"),
     "backups": Run("pytest -s tests/fault/test_backup_size.py"),
+    "large-values": _script("large_value_costs.py", "--callers 2 --routes argument"),
     "batch-job": _script("figures/batch.py --documents 10000", "--documents 400"),
 }
 

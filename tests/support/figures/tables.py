@@ -372,6 +372,25 @@ def batch_job(results: Results) -> Paragraphs:
 
 
 @block
+def large_values(results: Results) -> Paragraphs:
+    one = results["large-values"]
+    routes = [
+        (
+            f"`{route}`",
+            number(large["mb_per_s"]),
+            f"{number(large['processor_s'])} ({large['processor_s'] / small['processor_s']:.1f}×)",
+            ", ".join(f"{large['memory'][role]:.1f}" for role in ROLES),
+        )
+        for route, (small, large) in one["routes"].items()
+    ]
+    loads = [(load["callers"], number(load["mb_per_s"]), " / ".join(map(number, load["light_ms"]))) for load in one["loads"]]
+    yield commands(results, "large-values", more=f", with arrays of {one['size_mb']} MB, and {one['failovers']} failovers")
+    yield table(("Route", "MB/s", "Processor seconds", "Memory gained, in values"), routes)
+    yield table(("Callers with large arguments", "MB/s", "A light user's call, ms"), loads)
+    yield f"A call that leaves such a field unchanged takes {number(one['unchanged']['processor_s'])} processor seconds."
+
+
+@block
 def recipe(results: Results) -> Paragraphs:
     if "recipe" not in results.runs:
         yield "The recipe was not measured, because no Redis server was available."

@@ -536,8 +536,8 @@ class SyncClient:
             if not call.done():
                 call.add_done_callback(partial(cancel, loop.create_task(run())))
 
-        def cancel(task: asyncio.Task[None], _: object) -> None:
-            if call.cancelled():
+        def cancel(task: asyncio.Task[None], ended: Future[Result]) -> None:
+            if ended.cancelled():  # Using `call` here would make a cycle, which keeps the result in memory.
                 with contextlib.suppress(RuntimeError):  # The loop is already closed.
                     loop.call_soon_threadsafe(task.cancel)
 

@@ -223,3 +223,17 @@ def test_releasing_an_error_leaves_the_code_that_has_caught_it_running():
     made.clear()
     release_frames(next(running := reader()))
     assert (alive(), next(running)) == (0, "still running")
+
+
+@app.actor
+@dataclass
+class Source:
+    def make(self) -> np.ndarray:
+        return np.zeros(10)
+
+
+def test_a_sync_client_keeps_no_result(system):
+    source = system.client.actor(Source, "a")
+    result = weakref.ref(source.make())
+    source.make()
+    assert result() is None

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import gc
 import sys
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from enum import Enum, auto
 from functools import partial
 from types import AsyncGeneratorType, FrameType
@@ -201,6 +201,16 @@ def release_error(task: asyncio.Task[Any]) -> None:
 def is_unseen(task: asyncio.Task[Any]) -> bool:
     """Return whether the task has ended with an exception that nothing has retrieved."""
     return bool(getattr(task, "_log_traceback", False))
+
+
+def values_in(holder: object) -> list[Any]:
+    """Return what a cell or a coroutine refers to. This works even if the coroutine has not started."""
+    return gc.get_referents(holder)
+
+
+def variables_of(frame: FrameType) -> Mapping[str, Any]:
+    """Return the frame's local variables."""
+    return frame.f_locals
 
 
 def frames_of(task: asyncio.Task[Any] | None) -> list[FrameType]:

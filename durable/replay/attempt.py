@@ -31,7 +31,7 @@ from trilogue.durable.replay.caught import OpenFailure, OpenFailures
 from trilogue.durable.replay.failures import restore
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.inputs import Input, are_same
-from trilogue.durable.replay.journal import FAILURES, CallJournal, JournalEntry, JournalFull, Kind, RequestOrigin, Subject
+from trilogue.durable.replay.journal import FAILURES, CallJournal, CallTooLong, JournalEntry, Kind, RequestOrigin, Subject
 from trilogue.durable.replay.recorder import Recorder
 from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder
 from trilogue.durable.replay.stalls import PATIENCE_S, Stalls
@@ -126,7 +126,7 @@ class Attempt:
 
     def lacks_room(self, what: str, error: MessageTooLarge) -> UsageError:
         """Like `mistake`, for something that cannot be recorded (rule 8)."""
-        if not isinstance(error, JournalFull):
+        if not isinstance(error, CallTooLong):
             return self.mistake(f"{what}: {error}")
         if not self.overflow:
             self.overflow = f"{what}: {error}"

@@ -36,7 +36,7 @@ from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.call_values import CallValues, Send
 from trilogue.durable.replay.caught import OpenFailure
-from trilogue.durable.replay.journal import JOURNAL_BYTES_MAX, CallRecord, JournalEntry, JournalFull, Kind
+from trilogue.durable.replay.journal import JOURNAL_BYTES_MAX, CallRecord, CallTooLong, JournalEntry, Kind
 from trilogue.durable.replay.matching import CallMatcher, RecordTaken, SendMatcher, call_record, digest_of
 from trilogue.durable.replay.replay_order import QUIET_ITERATIONS, BranchRequest
 from trilogue.durable.replay.stopping import Stop
@@ -473,7 +473,7 @@ class AwaitedCalls:
                 if size > left_bytes:
                     raise _too_large(record, size, left_bytes, may_log=recorder.may_log)
             except MessageTooLarge as error:
-                if wait is None or isinstance(error, JournalFull):  # No call may overtake a one-way send.
+                if wait is None or isinstance(error, CallTooLong):  # No call may overtake a one-way send.
                     self._refuse_all(error)
                 else:
                     wait.error, wait.is_abandoned = error, True
@@ -497,7 +497,7 @@ class AwaitedCalls:
 
     def _refuse_all(self, error: MessageTooLarge) -> None:
         """Fail the calls that have not left. The one-way sends among them wait for the end of the event again."""
-        if isinstance(error, JournalFull):
+        if isinstance(error, CallTooLong):
             self._attempt.lacks_room("further calls cannot leave", error)
         self._host.sends[:0] = [one.send for one in self._leaving if one.wait is None]
         while self._leaving:

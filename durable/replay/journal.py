@@ -31,7 +31,7 @@ ENTRIES_MAX: Final = 900_000
 Subject = str | int | bytes
 
 
-class JournalFull(MessageTooLarge):
+class CallTooLong(MessageTooLarge):
     """The call has reached a bound of its journal, as each later attempt would."""
 
 
@@ -176,12 +176,12 @@ class CallJournal:
             self.timers += entry.kind == Kind.SET
 
     def check_room(self, size_bytes: int, requests: int = 0) -> None:
-        """Raise `JournalFull` unless the journal can take this many more bytes and requests."""
+        """Raise `CallTooLong` unless the journal can take this many more bytes and requests."""
         advice = "continue the work in another call"
         if self.requests + requests > REQUESTS_MAX or (requests and len(self.entries) > ENTRIES_MAX):
-            raise JournalFull(f"a call may have {REQUESTS_MAX:,} steps and awaited calls: {advice}")
+            raise CallTooLong(f"a call may have {REQUESTS_MAX:,} steps and awaited calls: {advice}")
         if self.size_bytes + size_bytes > JOURNAL_BYTES_MAX:
-            raise JournalFull(f"the steps and awaited calls of one call may take {JOURNAL_BYTES_MAX:,} bytes: {advice}")
+            raise CallTooLong(f"the steps and awaited calls of one call may take {JOURNAL_BYTES_MAX:,} bytes: {advice}")
 
     def origin_of(self, subject: Subject) -> RequestOrigin:
         """Return the origin of a request, or the handler's own branch if that is unknown."""

@@ -31,7 +31,7 @@ from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.failures import describe, restore
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.inputs import Input, Inputs, are_same
-from trilogue.durable.replay.journal import LARGE_RESULT_BYTES, JournalEntry, JournalFull, Kind, StepResult
+from trilogue.durable.replay.journal import LARGE_RESULT_BYTES, CallTooLong, JournalEntry, Kind, StepResult
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.step_runs import RunListener, StepRun, WithOwnVariables, current_run
 from trilogue.durable.retries import RetryPolicy, attempts_allowed_by
@@ -214,7 +214,7 @@ class Steps:
             self._attempt.recorder.check_room(len(packed))
             _results().load(packed, self._memory)
         except (BadValue, MessageTooLarge) as error:
-            if isinstance(error, JournalFull):
+            if isinstance(error, CallTooLong):
                 self._attempt.lacks_room(_unstorable(name), error)
             return StepResult(UNSTORABLE + str(error)[:_REASON_CHARS_MAX].encode(errors="replace"))
         if is_large:  # It goes to a log, and every reader of logs knows type annotations.

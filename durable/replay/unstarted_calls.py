@@ -14,7 +14,6 @@ Rule 3 is a guess, so the worker warns of the calls that it withdraws, and of th
 from __future__ import annotations
 
 import asyncio
-import gc
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -23,7 +22,7 @@ from typing import Any, Final
 from weakref import ref
 
 from trilogue.client.calls.one_way import ActorCall, OutgoingCall
-from trilogue.durable.replay.asyncio_internals import frames_of
+from trilogue.durable.replay.asyncio_internals import frames_of, values_in, variables_of
 from trilogue.durable.replay.branches import Branch, current_task
 from trilogue.durable.replay.call_sites import Use, use_at
 
@@ -121,7 +120,9 @@ class UnstartedCalls:
         self.withdraw_kept(branch.lineage())
         for frame in frames_of(branch.task) if self._sends else ():
             code = frame.f_code
-            for call in self._calls_in(map(frame.f_locals.get, code.co_varnames[: code.co_argcount + code.co_kwonlyargcount])):
+            for call in self._calls_in(
+                map(variables_of(frame).get, code.co_varnames[: code.co_argcount + code.co_kwonlyargcount])
+            ):
                 self.withdraw(call)
 
     def withdraw_kept(self, branches: Iterable[Branch]) -> None:
@@ -130,7 +131,7 @@ class UnstartedCalls:
         self._unexamined.clear()
         if kept := [call for call in calls if call is not None and id(call._call.send) in self._sends]:
             frames = (frame for one in branches for frame in frames_of(one.task) if "_" in frame.f_code.co_varnames)
-            for call in {*kept}.difference(self._calls_in(frame.f_locals.get("_") for frame in frames)):
+            for call in {*kept}.difference(self._calls_in(variables_of(frame).get("_") for frame in frames)):
                 self._sends[id(call._call.send)].is_kept = True
 
     def _calls_in(self, values: Iterable[Any], depth: int = 0) -> Iterator[ActorCall[Any]]:
@@ -138,9 +139,9 @@ class UnstartedCalls:
             if (kind := type(value)) is ActorCall:
                 yield value
             elif kind is CellType:
-                yield from self._calls_in(gc.get_referents(value), WRAPPERS_MAX)
+                yield from self._calls_in(values_in(value), WRAPPERS_MAX)
             elif depth < WRAPPERS_MAX and kind is CoroutineType:
-                yield from self._calls_in(gc.get_referents(value), depth + 1)
+                yield from self._calls_in(values_in(value), depth + 1)
             elif depth < WRAPPERS_MAX and kind in (list, tuple) and self._is_new_batch(value):
                 self._searched[id(value)] = value
                 yield from self._calls_in(value, depth + 1)

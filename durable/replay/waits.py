@@ -22,7 +22,7 @@ from trilogue.durable.call_machine import OpenWait
 from trilogue.durable.replay.asyncio_internals import Waiting, fail_join, waiting_of
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.branches import Branch
-from trilogue.durable.replay.journal import JournalEntry, JournalFull, Kind
+from trilogue.durable.replay.journal import CallTooLong, JournalEntry, Kind
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.wait_matching import SIGNAL, SLEEP, WaitMatcher
 
@@ -154,7 +154,7 @@ class WaitRunner:
                 value = codec.load_encoded(signal.value)
                 seen = codec.dump_seen(value) if codec.may_vary(is_plain_data=True) else None
                 attempt.recorder.check_room(signal.size_bytes + len(seen or b""))
-            except JournalFull as error:
+            except CallTooLong as error:
                 raise attempt.lacks_room(f"the signal {signal.name!r} cannot be recorded", error) from None
             except Exception as error:  # A type's validators may raise anything.
                 refusal = (str(error) or type(error).__name__)[:REFUSAL_CHARACTERS_MAX].encode(errors="replace").decode()

@@ -24,9 +24,9 @@ from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.workers.cleanup_blocks import cleanup_blocks_in
 from trilogue.durable.workers.effects import CallHandlerEffect, HandledSession
 from trilogue.durable.workers.permits import Permit
-from trilogue.durable.workers.places import Places
-from trilogue.durable.workers.scheduling.parties import Party
-from trilogue.durable.workers.scheduling.pools import Ticket, TicketState
+from trilogue.durable.workers.places import AwaitedPool
+from trilogue.durable.workers.scheduling.parties import PartyLoad
+from trilogue.durable.workers.scheduling.pools import PlaceTicket, TicketState
 
 
 @dataclass(slots=True, eq=False)
@@ -67,13 +67,13 @@ class CallNeeds:
     def __init__(
         self,
         effect: CallHandlerEffect,
-        party: Party,
+        party: PartyLoad,
         permit: Permit | None,
-        slots: Places,
+        slots: AwaitedPool,
         on_queued: Callable[[HandledSession, bool], None],
     ) -> None:
         self.permit = permit
-        self.slot = Ticket(party.path)
+        self.slot = PlaceTicket(party.path)
         self.waits = 0  # The number of its sleeps, and of the signals and calls to actors that it awaits.
         self.steps = 0  # The number of its running steps.
         self.unbegun_steps = 0

@@ -26,8 +26,8 @@ from trilogue.durable.workers.handler_call import HandlerCall, Host
 from trilogue.durable.workers.isolation import Isolation
 from trilogue.durable.workers.limit_uses import OwnUse
 from trilogue.durable.workers.permits import Permit
-from trilogue.durable.workers.places import Places
-from trilogue.durable.workers.scheduling.parties import NO_PATH, Party, TurnPath
+from trilogue.durable.workers.places import AwaitedPool
+from trilogue.durable.workers.scheduling.parties import NO_PATH, PartyLoad, TurnPath
 from trilogue.durable.workers.stop_holds import StopHolds, first_chain_of, is_settled
 from trilogue.durable.workers.value_transfers import ValueRead
 
@@ -101,7 +101,7 @@ class CallHost(Host, Protocol):
 @dataclass(slots=True, eq=False)
 class _Running:
     call: HandlerCall
-    party: Party
+    party: PartyLoad
     needs: CallNeeds
     read: ValueRead | None  # The large arguments of its first event.
     task: asyncio.Task[None] = field(init=False)
@@ -140,7 +140,7 @@ class _Running:
 class RunningCalls:
     """Runs calls in tasks, and reports each call exactly once, even if its handler ignores a cancellation."""
 
-    def __init__(self, host: CallHost, tasks: Tasks, isolation: Isolation, slots: Places) -> None:
+    def __init__(self, host: CallHost, tasks: Tasks, isolation: Isolation, slots: AwaitedPool) -> None:
         self._host = host
         self._tasks = tasks
         self._isolation = isolation
@@ -151,7 +151,7 @@ class RunningCalls:
         self._is_leaving = False
         self._sweep_timer = Timer(self._sweep)
 
-    def start(self, effect: CallHandlerEffect, permit: Permit | None, party: Party, read: ValueRead | None) -> None:
+    def start(self, effect: CallHandlerEffect, permit: Permit | None, party: PartyLoad, read: ValueRead | None) -> None:
         """Start a call in a task. If its actor class has a concurrency cap, the call holds `permit` while it runs."""
         needs = CallNeeds(effect, party, permit, self._slots, self._host.call_queued)
         one = self._running[effect.handled] = _Running(self._host.new_call(effect), party, needs, read)

@@ -131,8 +131,8 @@ from trilogue.durable.workers.pending_events import (
 )
 from trilogue.durable.workers.phases import COMMITTING, IDLE, READY, RUNNING, Phase
 from trilogue.durable.workers.scheduling.backlog import Arrival
-from trilogue.durable.workers.scheduling.parties import Party
-from trilogue.durable.workers.scheduling.scheduler import Alarm, Scheduler
+from trilogue.durable.workers.scheduling.parties import PartyLoad
+from trilogue.durable.workers.scheduling.scheduler import Alarm, CallScheduler
 from trilogue.durable.workers.state_cache import StateCache
 from trilogue.durable.workers.state_keeper import StateKeeper
 from trilogue.durable.workers.validation import validate_sessions
@@ -193,7 +193,7 @@ class Dispatcher:
         self._handler_of = handler_of
         self._limits = limits
         self._unseen_after = NEVER  # No worker has seen the frames after this one (rule 7).
-        self.scheduler = Scheduler(limits)
+        self.scheduler = CallScheduler(limits)
         self.backlog = self.scheduler.backlog
         self.states = StateKeeper(names, limits, cache or StateCache(), may_log, may_be_large)
         self._failures = Failures(names.group, limits)
@@ -759,7 +759,7 @@ class Dispatcher:
 
     # ------------------------------------------------------------------ calls and their results
 
-    def call_detached(self, effect: CallHandlerEffect) -> Party:
+    def call_detached(self, effect: CallHandlerEffect) -> PartyLoad:
         """Note that the call runs in a task, where it may wait for a long time, and return its party."""
         return self.scheduler.detach(effect)
 

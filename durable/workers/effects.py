@@ -21,7 +21,7 @@ from trilogue.client.values.collections.references import State
 from trilogue.durable.call_machine import CallMachine, WaitReport
 from trilogue.durable.replay.call_values import ValueWrite
 from trilogue.durable.workers.phases import BLOCKED, IDLE, READY, RUNNING, TRANSITIONS, Phase
-from trilogue.durable.workers.scheduling.parties import Party
+from trilogue.durable.workers.scheduling.parties import PartyLoad
 
 if TYPE_CHECKING:
     from trilogue.durable.handlers.group import Handler
@@ -143,7 +143,7 @@ class HandledSession:
     waiting_bytes: int = 0
 
     # the turn (``scheduling``)
-    party: Party | None = None  # The one that had the turn, or whose call runs in a task.
+    party: PartyLoad | None = None  # The one that had the turn, or whose call runs in a task.
     source_key: Hashable = ()  # Of the source that had the last turn. It is empty if only alarms have woken the session.
     is_active: bool = False
     is_prompt: bool = False  # True if the session's work goes before that of others.

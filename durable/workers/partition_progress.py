@@ -53,8 +53,8 @@ from trilogue.durable.workers.effects import (
     named_run,
 )
 from trilogue.durable.workers.scheduling.backlog import Backlog
-from trilogue.durable.workers.scheduling.parties import Party
-from trilogue.durable.workers.scheduling.scheduler import Alarm, Scheduler
+from trilogue.durable.workers.scheduling.parties import PartyLoad
+from trilogue.durable.workers.scheduling.scheduler import Alarm, CallScheduler
 
 NEVER: Final = 1 << 62
 # The workers of a partition together write about this many checkpoints in `checkpoint_ms`, until each waits the longest time.
@@ -73,7 +73,7 @@ class Sessions(Protocol):
     shares: int
     effects: list[Effect]
     busy: dict[str, HandledSession]
-    scheduler: Scheduler
+    scheduler: CallScheduler
     backlog: Backlog
 
     def owns(self, session: str) -> bool:
@@ -152,7 +152,7 @@ class PartitionProgress:
         return limits.checkpoint_sessions_max if is_overdue else limits.busy_sessions_max
 
     @property
-    def next_party(self) -> Party | None:
+    def next_party(self) -> PartyLoad | None:
         """The party whose next queued session may begin now."""
         party = self._scheduler.next_party(working := self.working)
         return party if party is not None and working <= self.working_max else None

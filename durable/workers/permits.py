@@ -31,9 +31,9 @@ from trilogue.durable.handlers.group import Group, Handler
 from trilogue.durable.workers.effects import CallHandlerEffect
 from trilogue.durable.workers.limit_uses import LimitUses
 from trilogue.durable.workers.pending_events import runs_up_to
-from trilogue.durable.workers.places import Places
-from trilogue.durable.workers.scheduling.parties import NO_PATH, Party, TurnPath
-from trilogue.durable.workers.scheduling.pools import PlacePool, Ticket, TicketState
+from trilogue.durable.workers.places import AwaitedPool
+from trilogue.durable.workers.scheduling.parties import NO_PATH, PartyLoad, TurnPath
+from trilogue.durable.workers.scheduling.pools import PlacePool, PlaceTicket, TicketState
 
 PLAIN_EVENTS_MAX: Final = 256  # The most non-async method calls in one handler call, if the class has a concurrency cap.
 NAMED_LIMITS_MAX: Final = 10_000
@@ -44,7 +44,7 @@ class _CappedClass:
         self.name = name
         self.cap = cap
         self.pool = PlacePool(0, party_max=cap)
-        self.places = Places(self.pool)
+        self.places = AwaitedPool(self.pool)
         self.received = 0  # Permits granted on the current connection.
 
 
@@ -53,7 +53,7 @@ class Permit:
 
     def __init__(self, capped: _CappedClass, path: TurnPath, on_change: Callable[[_CappedClass], None]) -> None:
         self._places = capped.places
-        self._ticket = Ticket(path)
+        self._ticket = PlaceTicket(path)
         self._on_change = partial(on_change, capped)
 
     @property
@@ -123,7 +123,7 @@ class Permits:
         link.on_granted = self._on_granted
         return link
 
-    def for_body(self, handler: Handler, body: bytes, party: Party | None = None) -> Permit | None:
+    def for_body(self, handler: Handler, body: bytes, party: PartyLoad | None = None) -> Permit | None:
         """Return the permit that the call with this body needs, if any. A read-only call has no party."""
         capped = self._by_pattern.get(handler.pattern)
         if capped is None or handler.runner is None or not handler.runner.may_wait(body):
@@ -133,7 +133,7 @@ class Permits:
         call = unpack_call(body) if party.source.is_awaited else None
         return Permit(capped, party.path_through(() if call is None else call.chain), self._note_change)
 
-    def for_effect(self, effect: CallHandlerEffect, party: Party) -> tuple[CallHandlerEffect, Permit | None]:
+    def for_effect(self, effect: CallHandlerEffect, party: PartyLoad) -> tuple[CallHandlerEffect, Permit | None]:
         """Return the handler call to run, and the permit that it needs.
 
         If the first events call non-async methods, the returned call has only those events, and needs no permit (None).

@@ -7,31 +7,31 @@ import contextlib
 from collections.abc import AsyncIterator
 
 from trilogue.durable.workers.scheduling.parties import TurnPath
-from trilogue.durable.workers.scheduling.pools import PlacePool, Ticket
+from trilogue.durable.workers.scheduling.pools import PlacePool, PlaceTicket
 
 
-class Places:
+class AwaitedPool:
     """The shell of a `pool`."""
 
     def __init__(self, pool: PlacePool) -> None:
         self.pool = pool
-        self._waiters: dict[Ticket, asyncio.Future[None]] = {}
+        self._waiters: dict[PlaceTicket, asyncio.Future[None]] = {}
 
     @contextlib.asynccontextmanager
     async def holding(self, path: TurnPath) -> AsyncIterator[None]:
         """Hold a place during the block."""
-        await self.take(ticket := Ticket(path))
+        await self.take(ticket := PlaceTicket(path))
         try:
             yield
         finally:
             self.release(ticket)
 
-    async def take(self, ticket: Ticket) -> None:
+    async def take(self, ticket: PlaceTicket) -> None:
         """Wait until the ticket holds a place."""
         if not self.pool.request(ticket):
             await self.wait(ticket)
 
-    async def wait(self, ticket: Ticket) -> None:
+    async def wait(self, ticket: PlaceTicket) -> None:
         """Wait for the place that the ticket has just requested. The wait is cancelled if the ticket is released."""
         self._waiters[ticket] = granted = asyncio.get_running_loop().create_future()
         try:
@@ -40,13 +40,13 @@ class Places:
             self.release(ticket)
             raise
 
-    def lend(self, ticket: Ticket) -> None:
+    def lend(self, ticket: PlaceTicket) -> None:
         """See `PlacePool.lend`."""
         self.pool.lend(ticket)
         if self.pool.queued:
             self.wake()
 
-    def release(self, ticket: Ticket) -> None:
+    def release(self, ticket: PlaceTicket) -> None:
         """See `PlacePool.release`."""
         self.pool.release(ticket)
         if ticket in self._waiters:

@@ -32,7 +32,7 @@ from trilogue.durable.workers.call_variables import isolate
 from trilogue.durable.workers.held_values import TICK_S, HeldValues
 from trilogue.durable.workers.imports import awaits_decision
 from trilogue.durable.workers.permits import Permits
-from trilogue.durable.workers.places import Places
+from trilogue.durable.workers.places import AwaitedPool
 from trilogue.durable.workers.scheduling.scheduler import pool_with_reserves
 from trilogue.durable.workers.state_loader import StateLoader
 
@@ -62,7 +62,7 @@ class ReadOnlyServer:
         self._cached_state = cached_state
         self._permits = permits
         self._resources = resources
-        self._slots = Places(pool_with_reserves(access.limits.calls_at_once_max))
+        self._slots = AwaitedPool(pool_with_reserves(access.limits.calls_at_once_max))
         self._waiting: dict[tuple[Connection, int], asyncio.Task[None]] = {}  # The calls that have not begun, by ticket.
         self._beginning = asyncio.Lock()
         self._yields_at_s = 0.0

@@ -120,10 +120,10 @@ from trilogue.durable.workers.log_keeper import RECORD_LOGS_SINCE
 from trilogue.durable.workers.notices import Notices
 from trilogue.durable.workers.partition_progress import NEVER
 from trilogue.durable.workers.permits import Permits
-from trilogue.durable.workers.places import Places
+from trilogue.durable.workers.places import AwaitedPool
 from trilogue.durable.workers.read_only_calls import ReadOnlyServer
 from trilogue.durable.workers.recovery import recover
-from trilogue.durable.workers.scheduling.pools import Ticket
+from trilogue.durable.workers.scheduling.pools import PlaceTicket
 from trilogue.durable.workers.sends import OnWritten, Sends
 from trilogue.durable.workers.simple_calls import run_if_simple
 from trilogue.durable.workers.state_loader import StateLoader
@@ -406,12 +406,12 @@ class _PartitionWorker:
         self._progress = asyncio.Event()  # Set whenever effects have been executed.
         self._timer = Timer(self._schedule)
         self.scheduler = self._dispatcher.scheduler
-        self._calls = RunningCalls(self, self.tasks, worker.isolation, Places(self.scheduler.slots))
+        self._calls = RunningCalls(self, self.tasks, worker.isolation, AwaitedPool(self.scheduler.slots))
         self._owning: asyncio.Task[None] | None = None  # A task that runs while this worker owns any share.
         self._counted = asyncio.Event()  # Set once `recover` has marked the gained shares.
         self._checks = _Batcher(self, self._check, limits.records_sessions_max)
-        self._threads = Places(self.scheduler.threads)
-        self._thread_tickets: dict[StepRun | None, Ticket] = {}
+        self._threads = AwaitedPool(self.scheduler.threads)
+        self._thread_tickets: dict[StepRun | None, PlaceTicket] = {}
         # These two are indexed by `HandledSession.is_prompt`.
         self._loads = [_Batcher(self, self._load, limits.records_sessions_max) for _ in (False, True)]
         self._reads = [_Batcher(self, self._read, limits.records_sessions_max) for _ in (False, True)]
@@ -1005,7 +1005,7 @@ class _PartitionWorker:
 
     async def _in_thread(self, function: Callable[[], Any], handled: HandledSession | None) -> Any:
         job, step = ThreadJob(function), current_run.get()
-        ticket = self._thread_tickets[step] = Ticket(self._calls.path_of(handled))
+        ticket = self._thread_tickets[step] = PlaceTicket(self._calls.path_of(handled))
         try:
             if not self._threads.pool.request(ticket):
                 with counted_by_timeouts(waits=1):

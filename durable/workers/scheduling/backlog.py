@@ -20,7 +20,7 @@ import msgpack
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.commits.commits import pack
-from trilogue.durable.workers.scheduling.parties import Party, SourceLoad
+from trilogue.durable.workers.scheduling.parties import PartyLoad, SourceLoad
 
 SHORT_QUEUE_RUNS_MAX: Final = 64
 TURN_OVERHEAD_BYTES: Final = 400
@@ -61,7 +61,7 @@ class Backlog:
         heads = (next(iter(party.backlog.values())) for source in self.sources for party in source.backlog)
         return min((above for above, _ in heads), default=None)
 
-    def add(self, party: Party, run: Run, headers: Sequence[bytes], arrival: Arrival, *, may_refuse: bool) -> bool:
+    def add(self, party: PartyLoad, run: Run, headers: Sequence[bytes], arrival: Arrival, *, may_refuse: bool) -> bool:
         """Queue a run. Return False if it is refused (rule 3)."""
         session, queue, source = run.session, party.backlog, party.source
         above, runs = queue.get(session) or (arrival.above, 0)
@@ -82,7 +82,7 @@ class Backlog:
         self._count(source, size)
         return True
 
-    def pop(self, party: Party) -> str:
+    def pop(self, party: PartyLoad) -> str:
         """Use up the party's turn, and return the session of its next run.
 
         The session is no longer in `queued` if it has begun for another reason (rule 2).

@@ -51,10 +51,10 @@ class SourceLoad:
         self.is_old = is_old
         self.is_awaited = is_awaited  # True if actors or handlers await its calls.
         self.active = 0
-        self.backlog: OrderedDict[Party, None] = OrderedDict()  # Its parties with backlogs, in the order of their turns.
+        self.backlog: OrderedDict[PartyLoad, None] = OrderedDict()  # Its parties with backlogs, in the order of their turns.
 
 
-class Party:
+class PartyLoad:
     """The sessions of a party."""
 
     __slots__ = ("active", "backlog", "path", "queued", "sender", "source", "waiting")
@@ -76,23 +76,23 @@ class Parties:
     """A partition's parties. Those without work are dropped from time to time."""
 
     def __init__(self) -> None:
-        self._parties: dict[tuple[str, str, bytes, bool], Party] = {}
+        self._parties: dict[tuple[str, str, bytes, bool], PartyLoad] = {}
         self._sources: dict[Hashable, SourceLoad] = {}
         self._methods: dict[str, MethodLoad] = {}
         self._prune_at = UNUSED_PARTIES_MAX
 
-    def of_message(self, sender_id: str, body: bytes, handler: Handler, is_old: bool = False) -> Party:
+    def of_message(self, sender_id: str, body: bytes, handler: Handler, is_old: bool = False) -> PartyLoad:
         """Return the party that has sent this message."""
         sender = sender_id[:_NAME_END] if sender_id[0] == "@" else sender_id  # An actor sends under many ids.
         key = sender, handler.pattern, b"" if handler.runner is None else kind_and_method(body), is_old
         return self._parties[key] if key in self._parties else self._add(*key)
 
-    def of_alarm(self, handler: Handler, name: str) -> Party:
+    def of_alarm(self, handler: Handler, name: str) -> PartyLoad:
         """Return the party of the handler's retries, or of one kind of its timers."""
         key = "", handler.pattern, name.encode(errors="replace"), False
         return self._parties[key] if key in self._parties else self._add(*key)
 
-    def _add(self, sender: str, pattern: str, call: bytes, is_old: bool) -> Party:
+    def _add(self, sender: str, pattern: str, call: bytes, is_old: bool) -> PartyLoad:
         if len(self._parties) >= self._prune_at:
             self._prune()
         is_actor, method = sender[:1] == "@", f"{pattern} {call!r}"
@@ -100,7 +100,7 @@ class Parties:
         if (key := (method, origin, is_old)) not in self._sources:
             load = self._methods.setdefault(method, MethodLoad(method, pattern))
             self._sources[key] = SourceLoad(key, load, is_old=is_old, is_awaited=is_actor and call.startswith(_AWAITED))
-        party = Party(self._sources[key], origin, sender if is_actor else sender[:_NAME_END])
+        party = PartyLoad(self._sources[key], origin, sender if is_actor else sender[:_NAME_END])
         self._parties[sender, pattern, call, is_old] = party
         return party
 

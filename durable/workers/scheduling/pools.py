@@ -31,7 +31,7 @@ _NOTHING: Final = TicketState.NOTHING  # A global is faster to read than an enum
 _HOLDING: Final = TicketState.HOLDING
 
 
-class Ticket:
+class PlaceTicket:
     """One user of a pool. Rule 4 applies only until its first release, because work that has begun must be able to end."""
 
     __slots__ = ("is_new", "path", "state")
@@ -51,16 +51,16 @@ class PlacePool:
         self._reserve = reserve
         self._party_max = party_max
         self._held_by: dict[str, int] = {}
-        self._queues: dict[str, FairQueue[Ticket]] = {}  # By method, in the order of their turns.
+        self._queues: dict[str, FairQueue[PlaceTicket]] = {}  # By method, in the order of their turns.
         self._party_tickets: dict[TurnPath, int] = {}  # Including those that are held back.
-        self._held_back: dict[TurnPath, OrderedDict[Ticket, None]] = {}
+        self._held_back: dict[TurnPath, OrderedDict[PlaceTicket, None]] = {}
 
     @property
     def held_back(self) -> Collection[TurnPath]:
         """The parties that have reached the bound of rule 4."""
         return self._held_back.keys()
 
-    def request(self, ticket: Ticket) -> bool:
+    def request(self, ticket: PlaceTicket) -> bool:
         """Give a place to a ticket that has nothing or lends, and return True. Or else let it wait."""
         if ticket.state is not _NOTHING:
             self.lent -= 1
@@ -77,7 +77,7 @@ class PlacePool:
         self._enqueue(ticket)
         return False
 
-    def grant(self) -> list[Ticket]:
+    def grant(self) -> list[PlaceTicket]:
         """Give out the free places, and return their new holders."""
         granted = []
         while self._queues:
@@ -89,20 +89,20 @@ class PlacePool:
             self._hold(ticket)
         return granted
 
-    def lend(self, ticket: Ticket) -> None:
+    def lend(self, ticket: PlaceTicket) -> None:
         """Free the ticket's place, if it holds one."""
         if ticket.state is _HOLDING:
             self._free(ticket)
             ticket.state = TicketState.LENDING
             self.lent += 1
 
-    def reclaim(self, ticket: Ticket) -> None:
+    def reclaim(self, ticket: PlaceTicket) -> None:
         """Give the ticket its place back if it lends that, even in a full pool."""
         if ticket.state is TicketState.LENDING:
             self.lent -= 1
             self._hold(ticket)
 
-    def release(self, ticket: Ticket) -> None:
+    def release(self, ticket: PlaceTicket) -> None:
         """Take back whatever the ticket has."""
         state, ticket.state = ticket.state, _NOTHING
         if state is _HOLDING:
@@ -117,7 +117,7 @@ class PlacePool:
             ticket.is_new = False
             self._leave_party(ticket)
 
-    def _leave_party(self, ticket: Ticket) -> None:
+    def _leave_party(self, ticket: PlaceTicket) -> None:
         party = ticket.path
         self._party_tickets[party] -= 1
         if not self._party_tickets[party]:
@@ -131,19 +131,19 @@ class PlacePool:
             if not others:
                 del self._held_back[party]
 
-    def _hold(self, ticket: Ticket) -> None:
+    def _hold(self, ticket: PlaceTicket) -> None:
         ticket.state, method = _HOLDING, ticket.path[0]
         self.held += 1
         self._held_by[method] = self._held_by.get(method, 0) + 1
 
-    def _free(self, ticket: Ticket) -> None:
+    def _free(self, ticket: PlaceTicket) -> None:
         method = ticket.path[0]
         self.held -= 1
         self._held_by[method] -= 1
         if not self._held_by[method]:
             del self._held_by[method]
 
-    def _enqueue(self, ticket: Ticket) -> None:
+    def _enqueue(self, ticket: PlaceTicket) -> None:
         method, *callers = ticket.path
         ticket.state = TicketState.QUEUED
         self.queued += 1
@@ -151,7 +151,7 @@ class PlacePool:
             self._queues[method] = FairQueue()
         self._queues[method].add(callers, ticket)
 
-    def _dequeue(self, ticket: Ticket, *, had_turn: bool) -> None:
+    def _dequeue(self, ticket: PlaceTicket, *, had_turn: bool) -> None:
         method, *callers = ticket.path
         self.queued -= 1
         self._queues[method].remove(callers, ticket, had_turn=had_turn)

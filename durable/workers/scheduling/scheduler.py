@@ -26,7 +26,7 @@ from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.durable.workers.effects import CallHandlerEffect, HandledSession
 from trilogue.durable.workers.scheduling.backlog import Backlog
-from trilogue.durable.workers.scheduling.parties import Parties, Party, SourceLoad
+from trilogue.durable.workers.scheduling.parties import Parties, PartyLoad, SourceLoad
 from trilogue.durable.workers.scheduling.pools import PlacePool
 
 LIGHT_SESSIONS_MAX: Final = 8
@@ -49,7 +49,7 @@ def pool_with_reserves(size: int, party_max: int | None = None) -> PlacePool:
     return PlacePool(size, reserve=size // PLACES_PER_RESERVED_PLACE, party_max=party_max)
 
 
-class Scheduler:
+class CallScheduler:
     """The order of one partition's work."""
 
     def __init__(self, limits: Limits) -> None:
@@ -79,14 +79,14 @@ class Scheduler:
 
     # ------------------------------------------------------------------ whose turn it is
 
-    def has_turn(self, party: Party, working: int) -> bool:
+    def has_turn(self, party: PartyLoad, working: int) -> bool:
         """Return whether one more of the party's sessions may begin, while `working` busy sessions do not wait."""
         if party.waiting >= PARTY_SESSIONS_MAX and self._counted(party) >= PARTY_SESSIONS_MAX:
             return False
         slots = self.slots.size if party.active < LIGHT_SESSIONS_MAX else self._heavy_slots
         return self._has_room(party.source, slots, working)
 
-    def next_party(self, working: int) -> Party | None:
+    def next_party(self, working: int) -> PartyLoad | None:
         """Return the first party with a backlog that may begin a session."""
         for source in self.backlog.sources:
             if self._has_room(source, self.slots.size, working):
@@ -104,7 +104,7 @@ class Scheduler:
         has_slot = method.active < slots or source.active * method.active_sources < slots
         return has_slot and working < self._working_max and len(self.starting) < STARTING_SESSIONS_MAX
 
-    def _counted(self, party: Party) -> int:
+    def _counted(self, party: PartyLoad) -> int:
         """Return the number of the party's sessions that count for rule 3."""
         return party.waiting if len(self.waiting) >= WAITING_SESSIONS_MAX else party.queued
 
@@ -133,7 +133,7 @@ class Scheduler:
 
     # ------------------------------------------------------------------ what the sessions do
 
-    def begin(self, handled: HandledSession, party: Party) -> None:
+    def begin(self, handled: HandledSession, party: PartyLoad) -> None:
         """Give the party's turn to a session that was idle."""
         handled.party, handled.source_key = party, party.source.key
         handled.is_prompt = party.source.active < LIGHT_SESSIONS_MAX and not party.queued
@@ -150,7 +150,7 @@ class Scheduler:
         elif handled in self._queued:
             self._queued[handled] = False
 
-    def detach(self, effect: CallHandlerEffect) -> Party:
+    def detach(self, effect: CallHandlerEffect) -> PartyLoad:
         """Note that the call runs in a task, and return its party."""
         handled = effect.handled
         self.starting.discard(handled)
@@ -162,7 +162,7 @@ class Scheduler:
             self.begin_wait(handled)
         return handled.party
 
-    def _party_of(self, effect: CallHandlerEffect) -> Party:
+    def _party_of(self, effect: CallHandlerEffect) -> PartyLoad:
         handler = effect.handled.handler
         if effect.commit.parked is not None or effect.handled.tries:
             return self.parties.of_alarm(handler, "retries")
@@ -225,7 +225,7 @@ class Scheduler:
                 del self.deferred[pattern]
 
 
-def _count_active(handled: HandledSession, party: Party, change: int) -> None:
+def _count_active(handled: HandledSession, party: PartyLoad, change: int) -> None:
     source = party.source
     handled.is_active = change > 0
     party.active += change

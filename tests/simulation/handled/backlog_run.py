@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from handled.seeded_run import HandlerRun
-from trilogue.durable.workers.scheduling.scheduler import Scheduler
+from trilogue.durable.workers.scheduling.scheduler import CallScheduler
 
 
 class BacklogRun(HandlerRun):
@@ -15,7 +15,7 @@ class BacklogRun(HandlerRun):
 
     def play(self) -> list[str]:
         with pytest.MonkeyPatch.context() as monkeypatch:
-            monkeypatch.setattr(Scheduler, "_has_room", lambda scheduler, *_: not scheduler.starting)
+            monkeypatch.setattr(CallScheduler, "_has_room", lambda scheduler, *_: not scheduler.starting)
             return super().play()
 
 

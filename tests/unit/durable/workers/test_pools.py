@@ -5,13 +5,13 @@ from collections import Counter
 
 import pytest
 
-from trilogue.durable.workers.scheduling.pools import PlacePool, Ticket, TicketState
+from trilogue.durable.workers.scheduling.pools import PlacePool, PlaceTicket, TicketState
 
 
 def test_methods_sources_and_callers_take_turns():
     pool, order = PlacePool(0), []
     for path in ["mxa"] * 4 + ["mxb", "myc", "nxa"]:
-        assert not pool.request(Ticket(tuple(path)))
+        assert not pool.request(PlaceTicket(tuple(path)))
     pool.size = 1
     while granted := pool.grant():
         order += ["".join(ticket.path) for ticket in granted]
@@ -21,7 +21,7 @@ def test_methods_sources_and_callers_take_turns():
 
 def test_each_method_has_its_reserve_in_a_full_pool():
     pool = PlacePool(3, reserve=2)
-    assert Counter(method for method in "aaaaabbbbccc" if pool.request(Ticket((method,)))) == {"a": 3, "b": 2, "c": 2}
+    assert Counter(method for method in "aaaaabbbbccc" if pool.request(PlaceTicket((method,)))) == {"a": 3, "b": 2, "c": 2}
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -29,7 +29,7 @@ def test_no_place_stays_free_while_a_party_below_its_bound_waits(seed):
     dice, pool, tickets = random.Random(seed), PlacePool(4, party_max=3), []
     for _ in range(500):
         if not tickets or dice.random() < 0.4:
-            tickets.append(Ticket((dice.choice("mn"), "x", dice.choice("ab"))))
+            tickets.append(PlaceTicket((dice.choice("mn"), "x", dice.choice("ab"))))
             pool.request(tickets[-1])
         elif dice.random() < 0.6:
             pool.release(tickets.pop(dice.randrange(len(tickets))))

@@ -131,6 +131,15 @@ class PartitionAccess:
         """Return the number of the last committed frame."""
         return await self._bulk.stores_of(self.log).committed()
 
+    async def last_number(self, session: str, sender_id: str) -> int:
+        """Return the number of the sender's last message in the session, even if that is trimmed or deleted, or 0."""
+
+        def read(response: Any) -> int:
+            _, _, [(_, last_numbers, *_)], *_ = response
+            return int(last_numbers.get(sender_id, 0))
+
+        return await self._bulk.stores_of(self.log).ask(read, MessageType.STATES, [[session, [sender_id], []]])
+
     async def frames(self, above: int, upto: int) -> tuple[int, list[Any]]:
         """Read the feed's runs from a store, from frame `above` + 1 to at most `upto`. Return (last frame read, runs)."""
 

@@ -2,7 +2,7 @@
 
 1. a message of the actor has its reference, or an unfinished call or a schedule may have it;
 2. it is the outcome of an unfinished call, or an outcome in the newest commit, the archive or the kept outcomes;
-3. a *holder* has its reference: the handler that sends the call, or that has the outcome in its journal;
+3. a *holder* has its reference: the handler that has yet to send the call, or that has the outcome in its journal;
 4. it has an open lease. Each call that refers to the value ends one lease, and the others expire.
 
 A reference moves from a holder to a message to a timer, and from a commit to the archive. A review reads these places in that
@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from trilogue.actors.protocol.errors import HistoryTrimmed, Unavailable, UsageError
 from trilogue.actors.protocol.format.handler_sessions import archived_results, class_of, values_marker, values_of
 from trilogue.actors.protocol.format.records import Run
-from trilogue.actors.protocol.ids import check_session
+from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, check_session, sender_id_of
 from trilogue.client.calls.large_values import ref_of_body
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, pack, unpack
 from trilogue.client.commits.partition_io import PartitionAccess, access_to, partitions_of_handler
@@ -256,7 +256,7 @@ async def _is_held(access: PartitionAccess, value: NotedValue, now_us: int) -> b
             names = there.names_of(group)
             _, commit = await there.newest_commit(names, session)
             if use == ValueUse.LEASE:
-                if digest in pack((commit.sends, commit.parked)):
+                if digest in pack(commit.parked) or await _is_unsent(access, value.header, holder, commit):
                     return True
             elif commit.steps:
                 if now_us < at_us + LEASE_S * 1_000_000:
@@ -264,6 +264,16 @@ async def _is_held(access: PartitionAccess, value: NotedValue, now_us: int) -> b
                 entries = await journal_of(there, names, session, commit)
                 if entries is None or any(digest in entry for entry in (*commit.steps.values(), *entries)):
                     return True
+    return False
+
+
+async def _is_unsent(access: PartitionAccess, header: ValueHeader, holder: str, commit: HandlerCommit) -> bool:
+    """Return whether the commit has an unstored call with this value. An idle handler's commit also has its stored sends."""
+    for target, identity, first_n, bodies in commit.sends:
+        if target == header.actor and any(header.digest in body for body in bodies):
+            sender_id = sender_id_of(holder, f"{identity:0{OUTBOX_ID_HEX_DIGITS}x}")
+            if await access.last_number(target, sender_id) < first_n + len(bodies) - 1:
+                return True
     return False
 
 

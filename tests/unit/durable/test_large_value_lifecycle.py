@@ -51,6 +51,9 @@ class Box:
     def ask(self, ctx: Context) -> None:
         ctx.actor(Box, "b").echo.options(reply_to=self.put)(DATA)
 
+    def give(self, ctx: Context) -> None:
+        ctx.actor(Box, "b").put(DATA)
+
     def leave(self, ctx: Context) -> None:
         ctx.forget()
 
@@ -303,3 +306,22 @@ def test_timelines_and_listings_show_the_size_of_a_large_value():
     assert arguments_of(unpack_call(body), 100) == {"arguments": {"omitted_bytes": value.ref.size_bytes}}
     assert call_text(body) == "put(<2,200,011 bytes>)"
     assert result_of(detach_outcome(DATA)[0], 1000) == {"omitted_bytes": len(DATA)}
+
+
+@pytest.mark.parametrize(("how", "sender"), [("forget", "a"), ("erase", LONG), ("trim", "a")])
+@in_system
+async def test_an_idle_sender_does_not_keep_the_arguments_of_a_delivered_call(system, how, sender):
+    async with system.working(app):
+        await system.client.actor(Box, sender).give()
+        while not (await system.client.heads(["Box/b"]))["Box/b"]:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+        assert await system.client.actor(Box, "b").count() == len(DATA)
+    assert await after_review(system) == 1
+    if how == "forget":
+        await system.client.forget("Box/b")
+    elif how == "erase":
+        await system.client.erase("Box/b", 1)
+    else:
+        await trim_all(system, "Box/b")
+        await after_review(system)
+    assert await stored(system) == 0

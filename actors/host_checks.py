@@ -9,6 +9,7 @@ import resource
 import shutil
 import sqlite3
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
 from time import monotonic
 from typing import Any, Final
@@ -19,6 +20,9 @@ from trilogue.actors.runtime import system_calls
 SYNCS: Final = 30
 SYNCS_S_MAX: Final = 2.0
 RAY_VARIABLES: Final = ("RAY_gcs_", "RAY_STARTED_BY_")
+
+further_checks: list[Callable[[], dict[str, Any]]] = []
+"""The process that hosts a store adds the checks that need Ray, which this package does not import."""
 
 
 def checkup(directory: str, tls: str = "") -> dict[str, Any]:
@@ -41,6 +45,8 @@ def checkup(directory: str, tls: str = "") -> dict[str, Any]:
         with contextlib.suppress(OSError, ValueError):
             own, raylets = (int(Path(f"/proc/{pid}/oom_score_adj").read_text()) for pid in ("self", os.getppid()))
             found["oom_score_raised_by"] = own - max(raylets, 0)
+    for check in further_checks:
+        found |= check()
     if tls:
         found["certificate"] = b""
         with contextlib.suppress(OSError):

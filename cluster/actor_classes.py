@@ -118,8 +118,11 @@ class StoreActor(_Remote):
     """A StoreActor that listens on its Ray node."""
 
     def __init__(self, config: StoreConfig) -> None:
+        from trilogue.actors.host_checks import further_checks
         from trilogue.actors.store import actor as store_actor
+        from trilogue.cluster.health.guard_reports import guard_facts
 
+        further_checks.append(guard_facts)
         refuse_if_moved(config.data, config.cluster_id, config.ray_moves)
         _start_logs_and_metrics(self, config.data, config.system, config.name)
         self._actor = store_actor.StoreActor(replace(config, listen=_listen_here(config.listen)))

@@ -1,7 +1,8 @@
 """Locates the running system and sends requests to its actors, for commands and `launch`. Works even when Ray is down.
 
 The location comes from the first of these that exists: `--address`, `--data`, `TRILOGUE_ADDRESS`, the run file of `dev` or of
-the last `up` (``connection.projects``), the run file in the default data directory, the Ray cluster at `RAY_ADDRESS`.
+the last `up` (``connection.projects``), the run file in the default data directory, the Ray cluster at `RAY_ADDRESS`, the
+data directory or the Ray cluster of this user's `trilogue node`.
 """
 
 from __future__ import annotations
@@ -23,10 +24,12 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import Client
 from trilogue.client.addresses import split_addresses
-from trilogue.client.connection.discovery import through_ray_address
+from trilogue.client.connection.discovery import SUPERVISORS, DiscoveredSystem, own_namespace, through_ray_address
 from trilogue.client.connection.projects import all_run_files
+from trilogue.client.connection.ray_lookup import ask_supervisors
 from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.files import RunFile, data_run_file, default_data, find_run_file, read_run_file
+from trilogue.cluster.local_nodes import node_data, own_nodes, running_heads
 from trilogue.cluster.status_types import RunFacts
 from trilogue.cluster.terminal import shell_command_line
 
@@ -100,20 +103,50 @@ def locate(address: str | None, data: Path | None) -> LocatedSystem:
         # Also try the run file's addresses, because the actor at the given address may be down.
         others = run.addresses if run is not None else []
         return _with_credentials(list(dict.fromkeys([*addresses, *others])), run)
-    run = find_run_file(data) or (find_run_file(default_data()) if data is None else None)
-    if run is None and data is None and (found := through_ray_address()) is not None:
+    run = local_run_file(data)
+    if run is None and data is None and (found := through_ray_address() or _through_own_node()) is not None:
         token_file = os.environ.get("TRILOGUE_TOKEN_FILE", "")
         token = read_token(token_file) if token_file else found.token
         return LocatedSystem(found.addresses, token, None, token_file, os.environ.get("TRILOGUE_TLS_DIR") or found.tls)
     if run is None:
-        where = f" on {absolute_data_path(data)}" if data is not None else ""
-        option = ("--data", data) if data is not None else ()
-        up = shell_command_line("up", *option)
-        raise Unavailable(
-            f"nothing is running{where}: start it with `{up}` or `trilogue dev`; "
-            "pass --address for a system that runs elsewhere"
-        )
+        raise Unavailable(_not_found_in_words(data))
     return _with_credentials(run.addresses, run)
+
+
+def local_run_file(data: Path | None) -> RunFile | None:
+    """Return the run file in `data`, or without `data` that of this machine's default system. None if there is none."""
+    if data is not None:
+        return find_run_file(data)
+    run = find_run_file(None) or find_run_file(default_data())
+    if run is None and not os.environ.get("RAY_ADDRESS") and (directory := node_data()) is not None:
+        return find_run_file(directory)
+    return run
+
+
+def _through_own_node() -> DiscoveredSystem | None:
+    """Ask the Ray of this machine's node, because a machine without stores has no run file."""
+    for head in own_nodes() if node_data() is not None else ():
+        with contextlib.suppress(Unavailable):
+            where = ask_supervisors(head, own_namespace(), SUPERVISORS)
+            return DiscoveredSystem(where["addresses"], where["token"], "trilogue node", where.get("tls", ""))
+    return None
+
+
+def _not_found_in_words(data: Path | None) -> str:
+    where = f" on {absolute_data_path(data)}" if data is not None else ""
+    elsewhere = "pass --address for a system that runs elsewhere"
+    wanted = absolute_data_path(data) if data is not None else node_data()
+    for head, directory in own_nodes().items():
+        if directory == wanted:
+            up = shell_command_line("up", "--ray-address", head, "--data", directory)
+            return f"nothing is running{where} that this machine knows of: `{up}` finds the system or starts it; {elsewhere}"
+    if data is None and (heads := running_heads()):
+        return (
+            f"this machine is a node of the Ray at {heads[0]}: run the command as the user of `trilogue node`, such as with "
+            "`sudo -u trilogue`, or pass that node's --data DIR"
+        )
+    up = shell_command_line("up", *(("--data", data) if data is not None else ()))
+    return f"nothing is running{where}: start it with `{up}` or `trilogue dev`; {elsewhere}"
 
 
 def _with_credentials(addresses: list[str], run: RunFile | None) -> LocatedSystem:
@@ -136,8 +169,11 @@ async def data_unless_running(address: str | None, data: Path | None) -> Path | 
     except Unavailable:
         if address is not None or (data is None and os.environ.get("TRILOGUE_ADDRESS")):
             raise
-        run = find_run_file(None) if data is None else None
-        return absolute_data_path(data) if data is not None else Path(run.data) if run is not None else default_data()
+        if data is not None:
+            return absolute_data_path(data)
+        if (run := find_run_file(None)) is not None:
+            return Path(run.data)
+        return default_data() if os.path.exists(default_data()) else node_data() or default_data()
     return None
 
 

@@ -18,6 +18,7 @@ from trilogue.cli.operations import remembered_apps
 from trilogue.cli.operations.gateway_launcher import create_gateway_actor, is_installed, url_of
 from trilogue.cli.operations.remembered_apps import RememberedApp
 from trilogue.client.extras import install_advice
+from trilogue.cluster.config.hosts import is_same_address
 from trilogue.cluster.config.quantities import SettingsWarning, warn
 from trilogue.cluster.config.settings import Settings
 from trilogue.cluster.files import make_directory, write_whole
@@ -119,4 +120,4 @@ def finish(move: RayMove, timeout_s: float, progress: Progress) -> dict[str, tup
         advice = "start its workers on the new Ray before you stop the former nodes"
         warn(f"{group} runs only on the former Ray, because `up --app` did not start it: {advice}", SettingsWarning)
     address = move.run_file.ray.address
-    return {"ray_address": (move.former_ray, address)} if move.former_ray != address else {}
+    return {"ray_address": (move.former_ray, address)} if not is_same_address(move.former_ray, address) else {}

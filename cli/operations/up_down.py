@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from trilogue.actors.protocol.errors import LaunchError, NotAuthorized, SettingsDiffer, TrilogueError
+from trilogue.actors.protocol.errors import LaunchError, NotAuthorized, SettingsDiffer, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.retention_policy import GRACE_SINCE, RULES_SINCE
@@ -20,6 +20,7 @@ from trilogue.actors.runtime.platforms import check_platform
 from trilogue.cli.operations.project_records import yield_to_up
 from trilogue.cluster.changes import add_copies, grow, request_supervisor
 from trilogue.cluster.config.descriptions import grace_in_words
+from trilogue.cluster.config.hosts import is_same_address
 from trilogue.cluster.config.keep_rules import options_text
 from trilogue.cluster.config.placement import machine_of
 from trilogue.cluster.config.settings import Settings, changes, check_running, settings_of
@@ -29,7 +30,6 @@ from trilogue.cluster.files import (
     RayRun,
     RunFile,
     actor_names,
-    default_data,
     find_run_file,
     make_directory,
     read_record,
@@ -38,7 +38,8 @@ from trilogue.cluster.files import (
     writable_user_run_file,
 )
 from trilogue.cluster.former_ray import move_advice
-from trilogue.cluster.locate import LocatedSystem, locate, run_file_behind, wait_for
+from trilogue.cluster.local_nodes import forget_witnesses, node_data
+from trilogue.cluster.locate import LocatedSystem, local_run_file, locate, run_file_behind, wait_for
 from trilogue.cluster.machines import adopt, living_nodes, note, on_each
 from trilogue.cluster.on_ray.head import (
     AUTO,
@@ -291,7 +292,7 @@ def _start(settings: Settings, ray_address: str | None, timeout_s: float, progre
 def check_same(settings: Settings, run_file: RunFile, ray_address: str | None) -> None:
     """Raise `SettingsDiffer` if the settings differ from the running system's in a way that needs a restart."""
     stop_first = f"`{shell_command_line('down', '--data', settings.data)}` first"
-    if ray_address not in (None, AUTO, run_file.ray.address):
+    if ray_address is not None and ray_address != AUTO and not is_same_address(ray_address, run_file.ray.address):
         where = f"on the Ray at {run_file.ray.address}" if run_file.ray.address else "inside a program"
         can_move = run_file.ray.address and not run_file.ray.temp_dir and run_file.started_by == "up"
         remedy = "add --move to move it" if can_move else stop_first
@@ -329,8 +330,13 @@ def down(address: str | None, data: Path | None, progress: Progress) -> RunFile 
     Raises `LaunchError` if the program that launched the system still runs, or if the system was started on another machine.
     """
     run_file = _find_run_file_to_stop(address, data)
-    if run_file is None:
-        return None
+    stopped = _stop(run_file, progress) if run_file is not None else None
+    if directory := (Path(run_file.data) if run_file is not None else data):
+        forget_witnesses(directory)
+    return stopped
+
+
+def _stop(run_file: RunFile, progress: Progress) -> RunFile | None:
     if run_file.started_by == "launch":
         if find_alive(Path(run_file.data)) is None:
             return None
@@ -365,7 +371,11 @@ def _has_program(run_file: RunFile) -> bool:
 
 def _find_run_file_to_stop(address: str | None, data: Path | None) -> RunFile | None:
     if address is None and not os.environ.get("TRILOGUE_ADDRESS"):
-        run_file = find_run_file(data) or (find_run_file(default_data()) if data is None else None)
+        run_file = local_run_file(data)
+        if run_file is None and data is None and node_data() is not None:
+            with contextlib.suppress(Unavailable):
+                host = machine_of(locate(None, None).addresses[0])
+                raise LaunchError(f"this node has none of the system's stores: run `trilogue down` on {host}")
         if run_file is None or not os.environ.get("TRILOGUE_TOKEN_FILE"):
             return run_file
     found = locate(address, data)

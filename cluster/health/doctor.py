@@ -17,8 +17,18 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.cluster.changes import copies_in_words, division_in_words
 from trilogue.cluster.config.descriptions import grace_in_words
-from trilogue.cluster.config.placement import machine_name, machine_of
-from trilogue.cluster.config.ray_settings import Lack, lacks_without_head
+from trilogue.cluster.config.hosts import is_same_host
+from trilogue.cluster.config.placement import machine_of
+from trilogue.cluster.config.ray_settings import (
+    CUT_COST,
+    GUARD_REPORT_AGE_S_MAX,
+    NODE_MARK,
+    TABLES,
+    WITNESSES_MIN,
+    Lack,
+    keeps_tables,
+    lacks_without_head,
+)
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.health.groups import group_problems_in_words, with_group_problems
 from trilogue.cluster.health.problems import crowded_groups_in_words, niceness_in_words, problems_in_words, saturation_in_words
@@ -31,6 +41,7 @@ SYNC_SLOW_S, SYNC_TOO_FAST_S = 0.02, 0.000_01
 FREE_SHARE_MIN: Final = 0.15
 CERTIFICATE_DAYS_MIN: Final = 14
 OPEN_FILES_MIN: Final = 2 * DEFAULT_LIMITS.connections_max
+SILENT_HEAD: Final = "the head does not respond, so its guards were not checked"
 
 
 class Finding(NamedTuple):
@@ -77,7 +88,8 @@ async def examine_system(system: LocatedSystem) -> list[Finding]:
         if connection.machine not in machines:
             machines[connection.machine] = facts
             findings.append(of_clock(connection.machine, before_us, clock_us + round(store["clock_jump_s"] * 1e6), after_us))
-    return [*findings, *of_machines(machines), *of_head_loss(status, machines), *of_actors(status["actors"])]
+    of_head = await asyncio.to_thread(lambda: [*of_head_loss(status, machines)])
+    return [*findings, *of_machines(machines), *of_head, *of_actors(status["actors"])]
 
 
 async def examine_ray(system: LocatedSystem) -> list[str]:
@@ -94,19 +106,44 @@ async def examine_ray(system: LocatedSystem) -> list[str]:
     of_memory = (one for host, facts in machines.items() if "ray_memory_monitor" in facts for one in _of_memory(host, facts))
     of_ray = (one for one in of_actors(status["actors"]) if one.topic == "Ray")
     findings = [*of_head_loss(status, machines), *of_memory, *of_ray]
-    return [*dict.fromkeys(f"{one.found}: {one.advice}" for one in findings if one.advice)]
+    return [*dict.fromkeys(f"{one.found}: {one.advice}" for one in findings if one.advice and one.found != SILENT_HEAD)]
 
 
 def of_head_loss(status: RunFacts, machines: Mapping[str, Mapping[str, Any]]) -> Iterator[Finding]:
-    """Check whether a system on several machines would survive the loss of Ray's head. `machines` has `checkup` results."""
-    if (ray := status["ray"]) is None or len(machines) < 2:
+    """Say whether each protection against the loss of Ray's head is in force. `machines` has `checkup` results. Blocks."""
+    # An earlier release does not report the variables.
+    nodes = {host: facts["ray_variables"] for host, facts in machines.items() if "ray_variables" in facts}
+    has_remote_head = any(NODE_MARK in variables and TABLES not in variables for variables in nodes.values())
+    if (ray := status["ray"]) is None or not nodes or (len(machines) < 2 and not has_remote_head):
         return
+    head = machine_of(ray["address"])
+    head = next((host for host in nodes if is_same_host(host, head)), head)
     lacking = defaultdict[Lack, list[str]](list)
-    for host, facts in machines.items():
-        if "ray_variables" in facts:  # An earlier release does not report them.
-            for lack in lacks_without_head(facts["ray_variables"], is_head=machine_name(host) == machine_of(ray["address"])):
-                lacking[lack].append(host)
+    for host, variables in nodes.items():
+        for lack in lacks_without_head(variables, is_head=host == head):
+            lacking[lack].append(host)
     yield from (Finding("Ray", ", ".join(hosts), lack.cost, lack.advice) for lack, hosts in lacking.items())
+    if patient := [host for host, variables in nodes.items() if not any(lacks_without_head(variables, is_head=False))]:
+        yield Finding("Ray", ", ".join(patient), "the actors outlive the loss of the head")
+    reports = [facts["head_guard"] for facts in machines.values() if "head_guard" in facts]
+    fresh = next((one for one in reports if one and wall_us() / 1e6 - one["at_s"] < GUARD_REPORT_AGE_S_MAX), None)
+    if fresh or keeps_tables(nodes.get(head, {})):
+        yield Finding("Ray", head, "the head keeps its tables across a restart")
+    if fresh:
+        yield from _of_guarded_head(head, fresh["others"])
+    elif reports and all(one is None for one in reports):
+        yield Finding("Ray", head, SILENT_HEAD, "see whether `trilogue node` runs there, and what it prints")
+    elif head not in nodes or NODE_MARK in nodes[head]:
+        advice = "start each node with `trilogue node` of this release, and see what the head's node prints"
+        yield Finding("Ray", head, f"the head reports neither a guard nor its settings. Without a guard, {CUT_COST}", advice)
+
+
+def _of_guarded_head(head: str, others: int) -> Iterator[Finding]:
+    yield Finding("Ray", head, "a head that has lost its tables waits until the former nodes have stopped")
+    if others >= WITNESSES_MIN:
+        yield Finding("Ray", head, "the head stops itself while it is cut off")
+    else:
+        yield Finding("Ray", head, CUT_COST, "run `trilogue node` on a third machine, so that the head can detect a cut")
 
 
 def of_disk(where: str, facts: Mapping[str, Any]) -> Iterator[Finding]:

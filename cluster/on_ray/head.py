@@ -34,12 +34,13 @@ from trilogue.actors.protocol.errors import LaunchError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import ownership
 from trilogue.client.connection.discovery import RAY_NAMESPACE
-from trilogue.cluster.config.ports import free_port, is_own_host
+from trilogue.cluster.config.hosts import is_own_name, network_address
+from trilogue.cluster.config.ports import free_port
 from trilogue.cluster.config.ray_settings import ACTORS_ENVIRONMENT
-from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.files import PROGRAM, RayRun, make_directory, write_whole
 from trilogue.cluster.locate import wait_for
 from trilogue.cluster.on_ray.ray_start import with_chosen_agent_ports, with_own_switches, without_unused_processes
+from trilogue.cluster.on_ray.start_failures import VERSION_MISMATCH, mismatch_in_words
 from trilogue.cluster.ray_auth import check_ray_version, check_token, enable_token, read_settings_again
 from trilogue.cluster.terminal import one_line
 
@@ -273,6 +274,7 @@ def join(address: str, environment: dict[str, str] | None = None) -> None:
     """Connect to the Ray cluster at `address` ("auto" for this machine's). `environment` holds the variables needed for our own
     head. Raises `LaunchError` quickly if Ray does not respond or requires a token that we lack."""
     if address != AUTO:
+        address = _as_others_see(address)
         check_reachable(address)
     options = DRIVER_OPTIONS
     if environment:
@@ -310,23 +312,20 @@ def is_connected() -> bool:
 
 def _from_outside(address: str) -> LaunchError:
     return LaunchError(
-        f"{address} connects to a Ray cluster from outside, from where the actors are unreachable: run the program on the "
-        "cluster instead, with `ray job submit --address http://HEAD:8265 -- python PROGRAM`"
+        f"{address} connects to a Ray cluster from outside, from where the actors are unreachable: run your program or "
+        "`trilogue bench …` on a node, with RAY_ADDRESS=HEAD:6379"
     )
 
 
-def is_same_address(first: str, second: str) -> bool:
-    """Return whether two addresses (HOST:PORT) name the same port of the same machine."""
-    (host, _, port), (other_host, _, other_port) = first.rpartition(":"), second.rpartition(":")
-    hosts, others = _resolved(host), _resolved(other_host)
-    is_loopback = not (hosts | others).isdisjoint(LOOPBACK)
-    return port == other_port and bool(hosts & others or (is_loopback and all(map(is_own_host, (host, other_host)))))
-
-
-def _resolved(host: str) -> set[str]:
-    with contextlib.suppress(OSError, UnicodeError):
-        return {str(address) for *_, (address, *_) in socket.getaddrinfo(host.strip("[]"), None)}
-    return {host}
+def _as_others_see(address: str) -> str:
+    """Replace a name that means loopback only here. Ray derives this process's own address from the route to the head."""
+    host, _, port = address.rpartition(":")
+    if "://" not in address and is_own_name(host):
+        outward = f"{network_address(host)}:{port}"
+        with contextlib.suppress(LaunchError):
+            check_reachable(outward)
+            return outward
+    return address
 
 
 def check_reachable(address: str) -> None:
@@ -370,6 +369,8 @@ def check_ray_accepts_token(address: str) -> None:
                     f"the Ray at {address} requires a token: set RAY_AUTH_MODE=token, and RAY_AUTH_TOKEN_PATH to the file "
                     "with its token"
                 )
+            if f"RuntimeError: {VERSION_MISMATCH}" in line:
+                raise LaunchError(f"cannot join Ray at {address}: {mismatch_in_words(process.stdout.read())}")
             last = line.strip() or last
         raise LaunchError(f"the Ray at {address} does not accept the connection: {last}")
     finally:

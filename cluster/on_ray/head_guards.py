@@ -2,14 +2,17 @@
 
 1. A head that is cut off declares the other nodes dead. They abort when they hear of that, after the network has recovered.
 2. A head without its tables is a new cluster. The nodes of the former one abort when it refuses them.
+
+A head is cut off if it reaches none of its *witnesses*: other machines, which ``head_watch`` takes from Ray's own tables.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import socket
-from collections.abc import Iterable
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -17,11 +20,13 @@ from trilogue.actors.net.addresses import split_address
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.cluster.config.placement import machine_of
 from trilogue.cluster.config.ports import is_own_host
-from trilogue.cluster.files import RunFile, find_run_file, read_record
+from trilogue.cluster.config.ray_settings import WITNESSES_MIN
+from trilogue.cluster.files import find_run_file, write_whole
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.status import gather
 from trilogue.cluster.terminal import run, shell_command_line
 
+WITNESSES_MAX: Final = 32
 CONNECT_S_MAX: Final = 1.5
 LISTEN_S: Final = 10.0
 """A running `trilogue node` connects to its head's address every few seconds."""
@@ -30,40 +35,65 @@ HAS_RAY: Final = b"Ray is running here\n"
 GREETING_S_MAX: Final = 0.5
 
 
-def isolation(data: Path) -> str:
-    """Return a description if this machine is cut off from the system that runs on `data`, and an empty string otherwise.
+def choose_witnesses(machines: Mapping[str, int], with_stores: Collection[str]) -> dict[str, int]:
+    """Choose the witnesses among the other `machines` ({host: port}). There are none if no store runs elsewhere."""
+    if not with_stores or len(machines) < WITNESSES_MIN:
+        return {}
+    hosts = with_stores if len(with_stores) >= WITNESSES_MIN else machines
+    ordered = sorted(hosts, key=lambda host: (host not in with_stores, host))
+    return {host: machines[host] for host in ordered[:WITNESSES_MAX]}
 
-    With only one other machine, or with the metadata quorum on this one, this side may be the one that still serves.
+
+def recorded_machines(data: Path) -> dict[str, int]:
+    """Return {host: port} for the other machines in the run file, if there is one. Ray may have given some of them up."""
+    with contextlib.suppress(TrilogueError):
+        if (run_file := find_run_file(data)) is not None:
+            ports = {machine_of(address): split_address(address)[1] for address in run_file.addresses}
+            return {host: port for host, port in ports.items() if not is_own_host(host)}
+    return {}
+
+
+def _read_witnesses(path: Path) -> dict[str, int] | None:
+    with contextlib.suppress(OSError, ValueError, TypeError, AttributeError):
+        return {host: int(port) for host, port in json.loads(path.read_bytes()).items()}
+    return None
+
+
+async def keep_witnesses(path: Path, witnesses: dict[str, int]) -> None:
+    """Store the witnesses. Those that `down` has removed return only if one responds: Ray lists lost machines for a while."""
+    known = _read_witnesses(path)
+    if known != witnesses and (known is not None or await _reaches_any(witnesses)):
+        write_whole(path, json.dumps(witnesses).encode())
+
+
+def isolation(witness_file: Path, data: Path) -> str:
+    """Return a description if this machine is cut off, and an empty string otherwise.
+
+    If the metadata quorum of the system in `data` is on this machine, this side is the one that still serves.
     """
-    try:
-        run_file, record = find_run_file(data), read_record(data)
-    except TrilogueError:
-        return ""
-    if run_file is None or record is None or record.places is None:
-        return ""
-    others = {machine_of(address): split_address(address)[1] for address in run_file.addresses}
-    others = {host: port for host, port in others.items() if not is_own_host(host)}
-    if len(others) < 2:
-        return ""
-    # The run file may lack machines that have joined since the system was started.
-    homes = {host: record.places.ports.get(store, 0) for store, host in record.places.hosts.items() if not is_own_host(host)}
-    if run(_is_connected(run_file, (others | homes).items())):
+    witnesses = _read_witnesses(witness_file)
+    if not witnesses or run(_reaches_any(witnesses)) or run(_has_quorum(data)):
         return ""
     return (
-        f"this machine reaches none of {', '.join(sorted(others))}, and Ray's head would declare them dead. If they are "
-        f"permanently lost or have new addresses, run `{shell_command_line('down', '--data', data)}`"
+        f"this machine reaches none of {', '.join(sorted(witnesses))}, and Ray's head would declare them dead. If they are "
+        f"permanently lost or have new addresses, run `{shell_command_line('down', '--data', data)}` here, as this node's user"
     )
 
 
-async def _is_connected(run_file: RunFile, others: Iterable[tuple[str, int]]) -> bool:
-    probes = [asyncio.create_task(_is_reachable(host, port)) for host, port in others]
+async def _reaches_any(machines: Mapping[str, int]) -> bool:
+    probes = [asyncio.create_task(_is_reachable(host, port)) for host, port in machines.items()]
     for probe in asyncio.as_completed(probes):
         if await probe:
             return True
-    own = [address for address in run_file.addresses if is_own_host(machine_of(address))]
+    return False
+
+
+async def _has_quorum(data: Path) -> bool:
     with contextlib.suppress(TrilogueError):
-        may_lose = (await gather(LocatedSystem.of(run_file)._replace(addresses=own)))["register"]["may_lose"]
-        return may_lose is not None and may_lose >= 0
+        run_file = find_run_file(data)
+        if run_file is not None and (own := [address for address in run_file.addresses if is_own_host(machine_of(address))]):
+            may_lose = (await gather(LocatedSystem.of(run_file)._replace(addresses=own)))["register"]["may_lose"]
+            return may_lose is not None and may_lose >= 0
     return False
 
 

@@ -35,6 +35,7 @@ from trilogue.client.connection.discovery import (
 from trilogue.cluster import files
 from trilogue.cluster.changes import add_copies, grow
 from trilogue.cluster.config.descriptions import grace_in_words
+from trilogue.cluster.config.hosts import is_same_address
 from trilogue.cluster.config.keep_rules import Keep
 from trilogue.cluster.config.quantities import KeepBytes, KeepFor, SettingsWarning, warn
 from trilogue.cluster.config.settings import (
@@ -51,7 +52,7 @@ from trilogue.cluster.config.spread import spread_advice
 from trilogue.cluster.files import LAUNCHER, PROGRAM, Desired, RayRun, RunFile
 from trilogue.cluster.locate import LocatedSystem, wait_for
 from trilogue.cluster.machines import adopt, living_nodes
-from trilogue.cluster.on_ray.head import AUTO, boot_mark, is_connected, is_same_address, join, keep_logs, start_private
+from trilogue.cluster.on_ray.head import AUTO, boot_mark, is_connected, join, keep_logs, start_private
 from trilogue.cluster.on_ray.startup import (
     call_actor,
     check_free,

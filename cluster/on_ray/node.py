@@ -9,13 +9,12 @@
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
-import socket
 import subprocess
 import sys
+import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from importlib.metadata import version
 from pathlib import Path
 from typing import Final
@@ -24,11 +23,15 @@ import psutil
 
 from trilogue.actors.net.addresses import join_address
 from trilogue.actors.protocol.errors import LaunchError, UsageError
+from trilogue.cluster.config.hosts import is_own_name, network_address, resolved
 from trilogue.cluster.config.ports import is_free, is_own_host
 from trilogue.cluster.config.ray_settings import NODE_ENVIRONMENT, NODE_MARK, TABLES, TABLES_PATH
+from trilogue.cluster.config.settings import ANY_HOST
 from trilogue.cluster.files import RayRun, make_directory
+from trilogue.cluster.local_nodes import only_node_of, witness_file
 from trilogue.cluster.on_ray import head_guards
 from trilogue.cluster.on_ray.head import NOT_FOR_RAY, QUIET, boot_mark, end_session, members, name_of
+from trilogue.cluster.on_ray.start_failures import BAD_OPTION, REFUSED, StartFailure
 from trilogue.cluster.ray_auth import installed_ray
 from trilogue.cluster.terminal import Progress
 
@@ -38,14 +41,15 @@ LOOK_S: Final = 1.0
 RESTART_S: Final = 2.0
 ISOLATED_S_MAX: Final = 6.0
 """The GCS declares a node dead after five failed checks, which take at least 12 s."""
-RAY_USAGE_ERROR: Final = 2
+PROGRAM: Final = "trilogue.cluster.on_ray.node_process"
+HEAD_OPTIONS: Final = ("--include-dashboard", "--redis-shard-ports", "--system-config")
 OWN_OPTIONS: Final = ("--head", "--address", "--port", "--block")
 GCS, RAYLET = "gcs_server", "raylet"
 
 
 def run_node(head: str, data: Path, ray_options: Sequence[str], say: Progress) -> None:
     """Run the node until a signal raises `KeyboardInterrupt`. Raises `UsageError` or `LaunchError` if it can never start."""
-    host, port = _parse_head(head)
+    host, port = _parse_head(head, say)
     if own := [word for word in ray_options if word.partition("=")[0] in OWN_OPTIONS]:
         raise UsageError(f"{own[0]}: `trilogue node` sets this option of Ray itself, from --head HOST:PORT")
     if sys.platform != "linux" or installed_ray() < RAY_WITH_TABLES:
@@ -53,20 +57,22 @@ def run_node(head: str, data: Path, ray_options: Sequence[str], say: Progress) -
         raise LaunchError(f"a head that keeps its tables on disk needs Linux, and Ray {oldest} or newer on every machine")
     _check_token()
     node = _Node(host, port, data, ray_options, say)
-    with _only_node_of(node.address):
+    with only_node_of(node.address, data):
         node.run()
 
 
-def _parse_head(head: str) -> tuple[str, int]:
+def _parse_head(head: str, say: Progress) -> tuple[str, int]:
     host, colon, port = head.rpartition(":")
     if not colon or (":" in host and not host.endswith("]")):  # A name, or an IPv6 address without a port.
         host, port = head, str(HEAD_PORT)
     if not host or "/" in host or not port.isdecimal() or not 0 < int(port) < 65_536:
         raise UsageError(f"--head {head!r} is not an address: write the HOST or HOST:PORT of the head's machine")
-    try:
-        return str(socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)[0][4][0]), int(port)
-    except (OSError, UnicodeError):
-        raise LaunchError(f"--head {head}: this name has no address; write the IP address of the head's machine") from None
+    if not (address := network_address(host)) or address in ANY_HOST:
+        found = f"it means {addresses[0]} here" if (addresses := resolved(host)) else "this name has no address"
+        raise LaunchError(f"--head {head}: {found}; write the IP address at which the other machines reach the head")
+    if is_own_name(host):
+        say(f"{host} means loopback on this machine, so the head uses {address}; for another address, pass it as --head")
+    return address, int(port)
 
 
 def _check_token() -> None:
@@ -79,17 +85,15 @@ def _check_token() -> None:
         )
 
 
-@contextlib.contextmanager
-def _only_node_of(head: str) -> Iterator[None]:
-    """Lock this machine's node with an abstract socket. A file in a home directory could be shared with other machines."""
-    with socket.socket(socket.AF_UNIX) as lock:
-        try:
-            lock.bind(f"\0trilogue node {head}")
-        except OSError as error:
-            if error.errno != errno.EADDRINUSE:
-                raise
-            raise LaunchError(f"`trilogue node` is already running on this machine, for the head at {head}") from None
-        yield
+def without_head_options(options: Sequence[str]) -> list[str]:
+    """Leave out the options that Ray accepts only on a head, so that all machines can run the same command."""
+    kept, words = [], iter(options)
+    for word in words:
+        if word in HEAD_OPTIONS:
+            next(words, None)
+        elif word.partition("=")[0] not in HEAD_OPTIONS:
+            kept.append(word)
+    return kept
 
 
 class _Node:
@@ -98,6 +102,7 @@ class _Node:
         self._host, self._port, self._data, self._ray_options = host, port, data, ray_options
         self._say, self._said = say, ""
         self._is_head = False
+        self._witnesses = witness_file(self.address)
         # Tables belong to one address and one version of Ray and Python, like the nodes that they list.
         python = "{}.{}".format(*sys.version_info)
         self._tables = Path.home() / ".ray" / f"tables-{host}-{port}-ray{version('ray')}-python{python}"
@@ -126,26 +131,43 @@ class _Node:
         if not is_free(self._host, self._port):
             return f"another program listens on {self.address}: if that is a Ray, stop it"
         has_tables = self._tables.is_dir() and any(self._tables.iterdir())
-        return head_guards.isolation(self._data) or ("" if has_tables else head_guards.earlier_nodes(self._host, self._port))
+        isolation = head_guards.isolation(self._witnesses, self._data)
+        return isolation or ("" if has_tables else head_guards.earlier_nodes(self._host, self._port))
 
     def _run_ray(self) -> str:
         """Run Ray until it fails or must be stopped, and return the reason."""
         environment = {**QUIET, **NODE_ENVIRONMENT, **os.environ, "RAY_AUTH_MODE": "token", NODE_MARK: "1"}
-        where = [f"--address={self.address}"]
+        own: list[str] = []
+        options = [f"--address={self.address}", *without_head_options(self._ray_options)]
         if self._is_head:
             make_directory(self._tables)
             environment |= {TABLES: "rocksdb", TABLES_PATH: str(self._tables)}
-            where = ["--head", f"--port={self._port}", f"--node-ip-address={self._host}"]
-        program = "trilogue.cluster.on_ray.node_process"
-        command = [sys.executable, "-m", program, "start", "--block", "--log-style=record", *where, *self._ray_options]
+            own = ["--watch", str(self._witnesses), str(self._data)]
+            options = ["--head", f"--port={self._port}", f"--node-ip-address={self._host}", *self._ray_options]
         environment = {name: value for name, value in environment.items() if name not in NOT_FOR_RAY}
-        with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, start_new_session=True, cwd="/") as process:
-            # `members` recognises the session by a word of its leader's command line.
-            session = RayRun(self.address, temp_dir=program, session_id=process.pid, boot=boot_mark())
-            try:
-                return self._watch(process, session)
-            finally:
-                self._end(session)
+        with tempfile.TemporaryFile("w+", errors="replace") as reasons:
+            own.append(f"--reason-fd={reasons.fileno()}")
+            command = [sys.executable, "-m", PROGRAM, *own, "start", "--block", "--log-style=record", *options]
+            with subprocess.Popen(
+                command, env=environment, stdin=subprocess.PIPE, start_new_session=True, cwd="/", pass_fds=[reasons.fileno()]
+            ) as process:
+                # `members` recognises the session by a word of its leader's command line.
+                session = RayRun(self.address, temp_dir=PROGRAM, session_id=process.pid, boot=boot_mark())
+                try:
+                    observed = self._watch(process, session)
+                finally:
+                    self._end(session)
+            reasons.seek(0)
+            code, _, reason = reasons.read().strip().partition(" ")
+        return self._judge(StartFailure(int(code), reason)) if code else observed
+
+    def _judge(self, failure: StartFailure) -> str:
+        """Raise if no further start could succeed, and otherwise describe the failure."""
+        if failure.code == REFUSED:
+            raise LaunchError(f"cannot join Ray at {self.address}: {failure.reason}")
+        if failure.code == BAD_OPTION and self._ray_options:
+            raise UsageError(f"`ray start` does not accept these options: {' '.join(self._ray_options)}: {failure.reason}")
+        return f"`ray start` has failed: {failure.reason}"
 
     def _watch(self, process: subprocess.Popen[bytes], session: RayRun) -> str:
         servers: dict[str, psutil.Process] = {}
@@ -159,13 +181,11 @@ class _Node:
                 return f"its {ended[0]} has exited"
             if not self._is_head:
                 head_guards.probe_head(self._host, self._port, has_ray=RAYLET in servers)
-            elif not (isolation := head_guards.isolation(self._data)):
+            elif not (isolation := head_guards.isolation(self._witnesses, self._data)):
                 connected_s = time.monotonic()
             elif time.monotonic() - connected_s >= ISOLATED_S_MAX:
                 return isolation
             time.sleep(LOOK_S)
-        if process.returncode == RAY_USAGE_ERROR and not servers:
-            raise UsageError(f"`ray start` does not accept these options: {' '.join(self._ray_options)}")
         return f"`ray start` has exited with {process.returncode}"
 
     def _end(self, session: RayRun) -> None:

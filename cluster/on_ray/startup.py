@@ -37,6 +37,7 @@ from trilogue.cluster import files
 from trilogue.cluster.backups import first_start
 from trilogue.cluster.backups.manifest import FOLDER
 from trilogue.cluster.backups.restoring import restore_in_place
+from trilogue.cluster.config.hosts import check_node_addresses
 from trilogue.cluster.config.partitions import partitions_for
 from trilogue.cluster.config.placement import RayNode, check_on, homes_for, own_directory, plan, spot_warning
 from trilogue.cluster.config.ports import check_host, choose_ports, listening
@@ -368,6 +369,7 @@ def _desired(settings: Settings, run_files: tuple[str, ...], started_by: str) ->
     here_id = ray.get_runtime_context().get_node_id()
     here = next((node for node in nodes if node.node_id == here_id), nodes[0])
     record, _ = open_data(settings)
+    check_node_addresses((node.host for node in homes_for(record, nodes)), (node.host for node in nodes))
     record, token = open_data(settings, len(homes_for(record, nodes)))
     on_servers = any(map(record.server_of, store_names(record)))
     credentials = redis_credentials() if on_servers else NOBODY

@@ -1,5 +1,7 @@
 """`status`, `doctor` and `trilogue node` name what keeps a system from surviving the loss of one machine."""
 
+import time
+
 import pytest
 
 from trilogue.cli.main import run
@@ -22,9 +24,29 @@ NODE = {**WAITS, "RAY_STARTED_BY_TRILOGUE": "1"}
 )
 def test_doctor_names_each_missing_setting_with_its_machines_and_its_cost(head, other, named):
     machines = {"10.0.0.1": {"ray_variables": head}, "10.0.0.2": {"ray_variables": other}, "an earlier release": {}}
-    findings = [*of_head_loss(ON_RAY, machines)]
+    if "RAY_STARTED_BY_TRILOGUE" in head:
+        machines["10.0.0.1"]["head_guard"] = {"at_s": time.time(), "others": 2}
+    findings = [one for one in of_head_loss(ON_RAY, machines) if one.advice]
     assert [one.where for one in findings] == [where for where, _ in named]
     assert all(cost in one.found and "`trilogue node`" in one.advice for one, (_, cost) in zip(findings, named, strict=True))
+
+
+@pytest.mark.parametrize("hosts", [["10.0.0.2"], ["10.0.0.2", "10.0.0.3"]])
+@pytest.mark.parametrize(
+    ("report", "words", "is_in_force"),
+    [
+        ({"others": 2}, "stops itself while it is cut off", True),
+        ({"others": 1}, "a third machine", False),
+        ({"others": 2, "at_s": 0}, "neither a guard", False),
+        ({}, "neither a guard", False),
+        (None, "does not respond", False),
+    ],
+)
+def test_doctor_says_whether_a_head_without_stores_is_guarded(hosts, report, words, is_in_force):
+    facts = {"ray_variables": NODE, "head_guard": report and {"at_s": time.time(), **report}}
+    *others, last = of_head_loss(ON_RAY, dict.fromkeys(hosts, facts))
+    assert (last.where, words in last.found + last.advice, not last.advice) == ("10.0.0.1", True, is_in_force)
+    assert not any(one.advice for one in others)
 
 
 def test_a_system_on_one_machine_needs_none_of_these_settings():
@@ -50,6 +72,7 @@ def test_status_warns_while_a_groups_workers_share_one_of_several_machines(machi
         (["--head", "127.0.0.1", "--", "--port=1"], 2, "sets this option of Ray itself"),
         (["--head", "127.0.0.1"], 1, "ray get-auth-token --generate"),
         (["--head", "[::1]:6379"], 1, "ray get-auth-token --generate"),
+        (["--head", "0.0.0.0"], 1, "at which the other machines reach the head"),
         (["--head", "::1"], 1, "ray get-auth-token --generate"),
     ],
 )

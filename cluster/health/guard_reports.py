@@ -1,0 +1,28 @@
+"""Carries the report of the head's guard through Ray's key-value store, from which the stores read it for `doctor`."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from importlib import import_module
+from typing import Any, Final
+
+from trilogue.cluster.config.ray_settings import NODE_MARK
+
+GUARD_KEY: Final = b"trilogue/head-guard"
+ANSWER_S_MAX: Final = 2
+
+
+def gcs_client() -> Any:
+    """Return this process's client of Ray's head, or None if it has none yet. Ray's public calls have no timeout."""
+    return import_module("ray.experimental.internal_kv").internal_kv_get_gcs_client()
+
+
+def guard_facts() -> dict[str, Any]:
+    """Return `head_guard` for a `checkup` on `trilogue node`: the report, {} without one, or None if the head is silent."""
+    if NODE_MARK not in os.environ:
+        return {}
+    with contextlib.suppress(Exception):  # The client's errors differ between versions of Ray.
+        return {"head_guard": json.loads(gcs_client().internal_kv_get(GUARD_KEY, None, timeout=ANSWER_S_MAX) or "{}")}
+    return {"head_guard": None}

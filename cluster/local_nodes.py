@@ -1,0 +1,77 @@
+"""Lets commands find the `trilogue node` processes of this machine.
+
+A node holds an abstract socket that is named after its head, because a lock file in a home directory could be shared with other
+machines. Any user can create such a socket, so a command acts on it only if its own user has that node's files.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import re
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from trilogue.actors.protocol.errors import DirectoryUnusable, LaunchError
+from trilogue.cluster.files import make_directory, write_whole
+
+SOCKET_PREFIX: Final = "trilogue node "
+
+
+def witness_file(head: str) -> Path:
+    """Return the file in which the head at this address keeps its witnesses (``on_ray.head_guards``)."""
+    return Path.home() / ".ray" / f"witnesses-{head}.json"
+
+
+def _data_note(head: str) -> Path:
+    return Path.home() / ".ray" / f"data-{head}"
+
+
+@contextlib.contextmanager
+def only_node_of(head: str, data: Path) -> Iterator[None]:
+    """Be this machine's node of that head during the block. Raises `LaunchError` if it has one already."""
+    with socket.socket(socket.AF_UNIX) as lock:
+        try:
+            lock.bind(f"\0{SOCKET_PREFIX}{head}")
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+            raise LaunchError(f"`trilogue node` is already running on this machine, for the head at {head}") from None
+        with contextlib.suppress(DirectoryUnusable):  # Commands then ask for --data.
+            make_directory(_data_note(head).parent)
+            write_whole(_data_note(head), os.fsencode(data))
+        yield
+
+
+def running_heads() -> list[str]:
+    """Return the head's address for each node on this machine, of any user."""
+    try:
+        sockets = Path("/proc/net/unix").read_text(errors="replace")
+    except OSError:
+        return []
+    return sorted(re.findall(rf" @{SOCKET_PREFIX}([0-9a-f.:\[\]]+)$", sockets, re.MULTILINE))
+
+
+def own_nodes() -> dict[str, Path]:
+    """Return {head's address: data directory} for this user's nodes on this machine."""
+    found = {}
+    for head in running_heads():
+        with contextlib.suppress(OSError, RuntimeError):  # The user may have no home.
+            found[head] = Path(os.fsdecode(_data_note(head).read_bytes()))
+    return found
+
+
+def node_data() -> Path | None:
+    """Return the data directory of this user's nodes, unless they have none or several."""
+    directories = {*own_nodes().values()}
+    return directories.pop() if len(directories) == 1 else None
+
+
+def forget_witnesses(data: Path) -> None:
+    """Let a head on this machine start although it reaches no other machine of the system in `data`."""
+    for head, directory in own_nodes().items():
+        if directory.resolve() == data.resolve():
+            witness_file(head).unlink(missing_ok=True)

@@ -1,0 +1,60 @@
+"""A head stops only if it is cut off from machines on which Ray runs stores, whatever its own data directory holds."""
+
+import asyncio
+import os
+
+import pytest
+
+from trilogue.cli.main import run
+from trilogue.cluster.local_nodes import only_node_of, witness_file
+from trilogue.cluster.on_ray import head_guards
+from trilogue.cluster.on_ray.head_guards import WITNESSES_MAX, choose_witnesses, isolation, keep_witnesses
+
+
+@pytest.mark.parametrize(
+    ("machines", "with_stores", "witnesses"),
+    [("", "", ""), ("abc", "", ""), ("a", "a", ""), ("ab", "a", "ab"), ("abc", "bc", "bc")],
+    ids=["one machine", "after down", "two machines", "stores on one", "stores on several"],
+)
+def test_the_witnesses_are_the_machines_with_stores_if_those_are_enough(machines, with_stores, witnesses):
+    assert "".join(choose_witnesses(dict.fromkeys(machines, 1), {*with_stores})) == witnesses
+
+
+def test_a_large_cluster_has_few_witnesses_and_the_stores_are_among_them():
+    witnesses = choose_witnesses({str(k): 1 for k in range(1000)}, {"999"})
+    assert (len(witnesses), "999" in witnesses) == (WITNESSES_MAX, True)
+
+
+@pytest.fixture
+def reachable(monkeypatch):
+    hosts = {"a"}
+
+    async def is_reachable(host, _):
+        return host in hosts
+
+    monkeypatch.setattr(head_guards, "_is_reachable", is_reachable)
+    return hosts
+
+
+def test_a_head_without_data_is_isolated_while_it_reaches_no_witness(tmp_path, reachable):
+    path = tmp_path / "witnesses"
+    asyncio.run(keep_witnesses(path, {"a": 1, "b": 1}))
+    assert isolation(path, tmp_path) == ""
+    reachable.clear()
+    assert "reaches none of a, b" in isolation(path, tmp_path)
+    asyncio.run(keep_witnesses(path, {}))
+    assert isolation(path, tmp_path) == ""
+
+
+def test_down_releases_a_head_although_ray_still_lists_the_lost_machines(tmp_path, reachable, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setattr("trilogue.cluster.local_nodes.SOCKET_PREFIX", f"test node {os.getpid()} ")
+    path = witness_file("127.0.0.1:1")
+    with only_node_of("127.0.0.1:1", tmp_path):
+        asyncio.run(keep_witnesses(path, {"a": 1, "b": 1}))
+        reachable.clear()
+        assert run(["down", "--data", str(tmp_path / "other")]) == 0
+        assert isolation(path, tmp_path)
+        assert run(["down", "--data", str(tmp_path)]) == 0
+    asyncio.run(keep_witnesses(path, {"a": 1, "b": 1}))
+    assert isolation(path, tmp_path) == ""

@@ -86,6 +86,7 @@ nav:
       - Build a messenger: messenger.md
   - Operating:
       - Operations: operations.md
+      - Setting up a cluster: cluster.md
       - Kubernetes: kubernetes.md
       - Backups: backups.md
       - Recovery: recovery.md

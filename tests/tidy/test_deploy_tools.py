@@ -68,6 +68,17 @@ def test_systemd_accepts_the_units_of_one_machine_and_of_a_node(machine, service
     machine.verify("opt/trilogue")
 
 
+def test_systemd_accepts_the_units_during_and_after_a_move_to_another_ray(machine):
+    machine.copy("trilogue-node.service", *BACKUP)
+    for command in re.findall(r"(?m)^\$ (sed .* deploy/.*)", (ROOT / "docs/operations.md").read_text()):
+        machine.run(command)
+    machine.verify("opt/trilogue", "opt/trilogue-2")
+    (machine.units / "trilogue-node.service").unlink()
+    shutil.rmtree(machine.root / "opt/trilogue")
+    assert {unit.name for unit in machine.units.iterdir()} == {"trilogue-node-2.service", *BACKUP}
+    machine.verify("opt/trilogue-2")
+
+
 def test_systemd_accepts_the_units_that_ray_up_installs(machine):
     [target] = [target for target, source in RAY_UP["file_mounts"].items() if source == "deploy"]
     shutil.copytree(ROOT / "deploy", machine.root / target.removeprefix("~/"))

@@ -70,7 +70,8 @@ def time_option(help: str) -> Any:
             time = parse_time(text)
             return time.astimezone() if isinstance(time, datetime) and time.tzinfo is None else time
         except (ValueError, OverflowError) as error:
-            raise typer.BadParameter(f"{text!r}: {error}; use a value such as 10m, 2030-01-31 or 2030-01-31T09:30Z") from None
+            examples = "10m, '10:30 UTC', 2030-01-31 or 2030-01-31T09:30Z"
+            raise typer.BadParameter(f"{text!r}: {error}; use a value such as {examples}") from None
 
     return typer.Option(metavar="TIME", help=help, parser=convert)
 

@@ -131,7 +131,7 @@ def tail(
     json: Annotated[bool, flag("Print one JSON object per message.", "--json")] = False,
     address: Address = None,
     data: Data = None,
-    since: Annotated[Any, time_option("Start at this age, such as 10m, or at this ISO 8601 time (local by default).")] = None,
+    since: Annotated[Any, time_option("Start at this age, such as 10m, or at this date or time (local by default).")] = None,
     cursor: Annotated[str | None, option("CURSOR", "For a pattern: begin at start, now, or a cursor.", "--cursor")] = None,
     pattern: Annotated[
         bool | None,

@@ -10,12 +10,13 @@ import inspect
 import math
 import re
 import warnings
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from fractions import Fraction
 from typing import Final
 
 from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.errors import InvalidSettings
+from trilogue.cluster.config.dates import read_moment
 
 # The ClusterRecord stores 0 for "keep everything". Users may not pass 0, because it could also mean "keep nothing".
 FOREVER, ALL = "forever", "all"
@@ -64,7 +65,7 @@ _SIZE_UNITS: Final = dict.fromkeys(("", "b", "byte", "bytes"), 1) | {
 }
 _NUMBER: Final = r"\d+(?:_\d{3})*(?:\.\d+)?|\.\d+"
 _TERM: Final = re.compile(rf"({_NUMBER})\s*([A-Za-z]*)(?:,?\s+(?:and\s+)?)?")
-_DATE: Final = re.compile(r"\d{4}-|\d{8}T")
+_DATE: Final = re.compile(r"\d[-/:]\w|\d{8}[Tt]|\d\.\d+\.\d|\s\d{4}$")
 _ISO_8601: Final = re.compile(r"P((?:[\d.]+[YMWD])*)(?:T((?:[\d.]+[HMS])+))?")
 
 
@@ -96,10 +97,13 @@ def parse_duration(text: str) -> Fraction:
 
 
 def parse_time(text: str) -> datetime | timedelta:
-    """Parse an age such as `10m`, or an ISO 8601 date or time, which may lack a time zone. Raises `ValueError`."""
+    """Parse an age such as `10m`, or a date or time (`read_moment`), which may lack a time zone. Raises `ValueError`."""
     text = text.strip()
-    if _DATE.match(text):
-        return datetime.fromisoformat(text.upper())
+    if len(text) <= TEXT_CHARACTERS_MAX and _DATE.search(text):
+        try:
+            return read_moment(text, datetime.now(UTC))
+        except OverflowError:
+            raise ValueError("it is out of range") from None
     return timedelta(seconds=min(float(parse_duration(text)), KEEP_S_MAX))
 
 

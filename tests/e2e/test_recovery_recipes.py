@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from backed_up.in_process import started
 from local_system.system import UP_TIMEOUT_S, LocalSystem
 from ray_home import quiet_home
 
@@ -19,6 +20,12 @@ SECTIONS = dict(re.findall(r"^##+ (.*?)\n(.*?)(?=^##|\Z)", PAGE, re.MULTILINE | 
 
 def block(title, language="sh"):
     return re.search(rf"```{language}\n(.*?)```", SECTIONS[title], re.DOTALL)[1]
+
+
+def attempt(title, folder, data="data"):
+    variables = os.environ | {"DATA": data, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    command = ["sh", "-c", block(title)]
+    return subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, timeout=UP_TIMEOUT_S)
 
 
 class Operator:
@@ -84,7 +91,35 @@ def test_each_recipe_undoes_its_mistake(operator):
     operator.run(block("Remove the copy"))
     assert operator.balance("bob") == "7"
 
+    directory = os.stat(operator.variables["DATA"])
     assert "holds 4 states" in operator.run(block("The whole system"))
+    assert os.path.samestat(directory, os.stat(operator.variables["DATA"]))
     assert operator.history("invoices") == [(1, "a"), (2, "b")]
     operator.run("trilogue call Account bob deposit amount=1")
     assert (operator.balance("ann"), operator.balance("bob")) == ("10.50", "1")
+
+
+@pytest.mark.parametrize("elsewhere", ["link", "url", "machine"])
+def test_a_system_with_stores_elsewhere_is_not_set_back_onto_one_disk(tmp_path, elsewhere):
+    hosts = {"store-1": "a", "store-2": "b" if elsewhere == "machine" else "a"}
+    record = {"urls": ["file:///disk"] if elsewhere == "url" else [], "places": {"hosts": hosts}}
+    (tmp_path / "cluster.json").write_text(json.dumps(record))
+    if elsewhere == "link":
+        (tmp_path / "store-1").symlink_to("disk")
+    done = attempt("The whole system", tmp_path, data=".")
+    assert (done.returncode, done.stderr.partition(":")[0]) == (1, "Nothing was changed")
+
+
+@pytest.mark.long
+def test_a_wholly_trimmed_session_is_joined_unless_an_earlier_attempt_has_left_its_files(tmp_path):
+    title = "A session that still has messages"
+    with started(tmp_path / "data") as live, started(tmp_path / "copy") as copy:
+        copy.send("orders", b"\xff", headers={"kind": "old"})
+        live.send_batch("orders", [b"\xff", b"lost"])
+        live.trim("orders", before=3)
+        (tmp_path / "joining").mkdir()
+        assert attempt(title, tmp_path).returncode == 1
+        (tmp_path / "joining").rmdir()
+        done = attempt(title, tmp_path)
+        assert "Erase again" in done.stdout, done.stderr
+        assert [(one.seq, one.body, one.headers) for one in live.history("orders", last=9)] == [(3, b"\xff", {"kind": "old"})]

@@ -48,6 +48,7 @@ from trilogue.client.connection.discovery import SUPERVISORS, namespace_of
 from trilogue.client.connection.projects import all_projects, default_run_file, enclosing
 from trilogue.client.connection.projects import run_file as user_run_file
 from trilogue.client.paths import absolute_data_path, users_directory
+from trilogue.cluster.file_owners import hand_over, other_owner
 from trilogue.cluster.status_types import RayStatus, RunFacts
 
 GATEWAYS: Final = "gateway/"  # prefix of a gateway's actor name; its machine follows, or in earlier releases its Ray node id
@@ -451,10 +452,11 @@ def data_run_file(data: Path) -> Path:
 def writable_user_run_file() -> Path | None:
     """Return the path of the run file in the user's home directory, or None if it cannot be written.
 
-    Containers and services often have no writable home directory. Commands then need `--data`.
+    Containers and services often have no writable home directory, and `sudo -E` gives root another user's.
+    Commands then need `--data`.
     """
     path = user_run_file()
-    if path is None:
+    if path is None or other_owner(path.parent, path.name) is not None:
         return None
     with contextlib.suppress(DirectoryUnusable):
         make_directory(path.parent)
@@ -504,14 +506,16 @@ def remove_run_files(run: RunFile) -> None:
 # ---------------------------------------------------------------------- reading and writing
 
 
-def write_whole(path: Path, content: bytes, mode: int = 0o644) -> None:
-    """Write `content` to `path` atomically and durably. Raises `DirectoryUnusable`."""
+def write_whole(path: Path, content: bytes, mode: int = 0o644, *, keeps_owner: bool = False) -> None:
+    """Write `content` to `path` atomically and durably. See `hand_over` for `keeps_owner`. Raises `DirectoryUnusable`."""
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     make_room_in(path.parent)
     try:
         descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
         try:
             with open(descriptor, "wb") as file:
+                if keeps_owner:
+                    hand_over(descriptor, path)
                 file.write(content)
                 file.flush()
                 system_calls.sync_file(file.fileno())

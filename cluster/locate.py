@@ -56,6 +56,11 @@ class LocatedSystem(NamedTuple):
         """The credentials for connecting to the system."""
         return Trust(self.token, self.token_file, self.tls)
 
+    @property
+    def data(self) -> Path | None:
+        """The data directory, or None if only an address is known."""
+        return Path(self.run.data) if self.run is not None else None
+
     def client(self, **options: Any) -> Client:
         """Return an unopened client for the system."""
         token = Path(self.token_file) if self.token_file else self.token

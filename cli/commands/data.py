@@ -87,7 +87,7 @@ def backup(
     json: Json = False,
     keep_for: Annotated[
         str | None,
-        option("TIME", "Keep each run's state for TIME (7d, 36h). Stays in force for the place until changed or `none`."),
+        option("TIME", "Keep the states that cover the last TIME (7d, 36h). Stays in force until changed or `none`."),
     ] = None,
 ) -> None:
     from trilogue.cluster.backups.writing import open_place, write_backup
@@ -121,7 +121,7 @@ def _print_backed_up(report: dict[str, Any]) -> None:
     print_lines(f"{frames} ({size(report['bytes_in_all'])}) are in {report['to']}; this run wrote {size(report['bytes'])}")
     if report["keep_s"]:
         held = f"{counted(len(report['states']), 'state')}, from {report['states'][0]} on"
-        print_lines(f"the place keeps each state for {time_text(report['keep_s'])}, and holds {held}")
+        print_lines(f"the place keeps each state for {time_text(report['keep_s'])} after the next one, and holds {held}")
     else:
         print_lines("this system keeps only one state there, which each run replaces: to keep earlier ones, pass --keep-for 7d")
     print_lines(f"to restore, run `{shell_command_line('restore', report['to'], '--data', 'DIR')}`")
@@ -132,7 +132,9 @@ def restore(
     source: Annotated[str, typer.Argument(metavar="FROM", help="The backup: a directory or a URL.", parser=_named_place)],
     data: Annotated[Path, option("DIR", "An empty or new directory for the data.", "--data", parser=named_path)],
     json: Json = False,
-    at: Annotated[Any, time_option("Restore the newest state up to TIME: 2030-01-31T09:30Z, or an age such as 2h.")] = None,
+    at: Annotated[
+        Any, time_option("Restore the newest state up to TIME: 2030-01-31T09:30Z, '10:30 UTC', or an age: 2h.")
+    ] = None,
 ) -> None:
     from trilogue.cluster.backups.restore import restore_backup
     from trilogue.cluster.backups.writing import open_place
@@ -147,6 +149,7 @@ def restore(
 def _print_restored(report: dict[str, Any]) -> None:
     made = f" of {report['made_at']}" if report["made_at"] else ""
     print_lines(f"the backup{made} ({size(report['bytes'])}) is restored in {report['data']}")
+    print_lines("it has whatever was erased, deleted or forgotten since that backup: erase that again")
     up = shell_command_line("up", "--data", report["data"])
     print_lines(f"to replace the original system, stop it, then run `{up}`")
     first = "its token, and apps.json, whose apps would repeat their work" if report["has_apps"] else "its token"

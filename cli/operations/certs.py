@@ -24,6 +24,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from trilogue.actors.net.tls import AUTHORITY, CERTIFICATE, KEY, NAME, read_pem
 from trilogue.actors.protocol.errors import DirectoryUnusable, UsageError
+from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import make_directory, write_whole
 
 AUTHORITY_DAYS: Final = 3_650
@@ -38,6 +39,10 @@ def issue(directory: Path, client: str | None = None, days: int = 365) -> Path:
     if client is not None and not re.fullmatch(r"\w[\w.-]{0,63}", client, re.ASCII):
         raise UsageError(f"--client {client!r}: use at most 64 letters, digits, '-', '.' and '_'")
     own = directory / "clients" / client if client is not None else directory / "system"
+    if not (directory / "authority" / AUTHORITY).exists() or not (own / KEY).exists():
+        refuse_root(directory, "authority")
+    if own.exists() and not (own / KEY).exists():
+        refuse_root(own, KEY)
     try:
         authority, signer = _authority(directory / "authority")
         key = _key(own / KEY)
@@ -52,8 +57,8 @@ def issue(directory: Path, client: str | None = None, days: int = 365) -> Path:
         draft = draft.add_extension(x509.SubjectAlternativeName([x509.DNSName(NAME)]), False)
     trusted = read_pem(own / AUTHORITY) if (own / AUTHORITY).exists() else b""
     if (pem := authority.public_bytes(Encoding.PEM)) not in trusted:
-        write_whole(own / AUTHORITY, pem + trusted)
-    write_whole(own / CERTIFICATE, draft.sign(signer, SHA256()).public_bytes(Encoding.PEM))
+        write_whole(own / AUTHORITY, pem + trusted, keeps_owner=True)
+    write_whole(own / CERTIFICATE, draft.sign(signer, SHA256()).public_bytes(Encoding.PEM), keeps_owner=True)
     return own
 
 

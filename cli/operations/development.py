@@ -24,6 +24,8 @@ from trilogue.cli.operations.development_worker import WorkerProcess
 from trilogue.cli.operations.handler_groups import check_module
 from trilogue.cli.operations.project_records import claiming_data, recorded
 from trilogue.cli.operations.source_watch import SourceWatch
+from trilogue.client.paths import absolute_data_path
+from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.on_ray.launcher import launch
 from trilogue.cluster.terminal import shell_word
@@ -38,6 +40,8 @@ Say = Callable[[str], object]
 
 def develop(target: str, data: Path | None, gateway: GatewayOptions | None, say: Say, *, is_port_fixed: bool = True) -> None:
     """Run until interrupted. Raises the errors of `launch`, and `UsageError` if the module does not exist."""
+    if data is not None:
+        refuse_root(absolute_data_path(data))
     check_module(target)
     project = Path.cwd()
     with contextlib.ExitStack() as stack:

@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import getpass
 import glob
+import os
 import sys
 import time
 from collections.abc import Callable
@@ -32,8 +33,10 @@ from trilogue.actors.protocol.name_filter import check_listing
 from trilogue.client import PatternSubscription
 from trilogue.client.client import parts_of
 from trilogue.client.connection.queries import LIMIT_MAX, SEQ_MAX, START, Since, check_since
+from trilogue.client.paths import absolute_data_path
 from trilogue.client.reading.pattern_search import cursor_before, newest_matches
 from trilogue.client.reading.pattern_source import check_patterns
+from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.locate import LocatedSystem, check_system_responds, client_of
 from trilogue.cluster.status import gather
 from trilogue.cluster.terminal import shell_command_line
@@ -59,6 +62,8 @@ async def send(
         raise UsageError(f"--timeout {timeout_s:g}: must be between {TIMEOUT_S_MIN:g} and {TIMEOUT_S_MAX:,} seconds")
     if outbox is None:
         await check_system_responds(system)
+    elif not os.path.exists(file := absolute_data_path(outbox)):  # SQLite keeps the owner of an existing file.
+        refuse_root(file, source=system.data)
     client = system.client(
         sender=sender if sender is not None else default_sender(system),
         outbox=outbox,

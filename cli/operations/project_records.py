@@ -18,6 +18,7 @@ from typing import Final
 
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.client.connection.projects import all_projects, enclosing, records_directory
+from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import data_home, make_directory, read_record
 from trilogue.cluster.terminal import shell_word
 
@@ -78,6 +79,7 @@ def _owner_of(data: Path) -> Path | None:
 
 def _claim(data: Path, project: Path) -> bool:
     """Make `project` the owner, unless the directory has one. Return whether it had none."""
+    refuse_root(data)
     make_directory(data)
     try:
         with (data / OWNER_FILE).open("xb") as file:
@@ -100,6 +102,7 @@ def recorded(project: Path, data: Path) -> Iterator[bool]:
 
 
 def _write_locked(records: Path, project: Path, data: Path, stack: contextlib.ExitStack) -> None:
+    refuse_root(records, "*.json")
     make_directory(records)
     for old in all_projects():
         if not old.is_running and (old.directory == project or not os.path.exists(old.directory)):

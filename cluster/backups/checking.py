@@ -8,7 +8,7 @@ from typing import Any, Final
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.layout import partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.cluster.backups.history import is_expired
+from trilogue.cluster.backups.history import unexpired
 from trilogue.cluster.backups.manifest import FOLDER, BackupManifest, Piece, manifests_in, time_of
 from trilogue.cluster.backups.pieces import bad_copies, bad_pieces, read_piece
 from trilogue.cluster.backups.places import BackupPlace, read_manifest
@@ -61,9 +61,9 @@ class _BackupCheck:
         self.findings.notes += filter(None, [manifest.doubt])
         for path, problem in bad_copies(self._place, manifest):
             self._add(path, problem)
-        for state in manifest.earlier:
-            # A run removes the expired states before it writes its manifest.
-            if state.manifest not in self.files and not is_expired(state, manifest.keep_s, int(1000 * time.time())):
+        # A run removes the expired states before it writes its manifest.
+        for state in unexpired(manifest.earlier, manifest.keep_s, manifest.made_ms, int(1000 * time.time())):
+            if state.manifest not in self.files:
                 self._add(state.manifest, f"is missing, and with it the state of {time_of(state.made_ms)}")
         self._check_sizes(manifest)
         record = manifest.record

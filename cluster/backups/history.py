@@ -1,14 +1,16 @@
 """Decides which earlier states a place keeps. Pure. Rules:
 
-1. A state is kept until it is `keep_s` older than the newest one. The newest one never expires.
+1. A state serves every moment until the next one, so it is kept for `keep_s` from then on. The newest one never expires.
 2. `keep_s` belongs to the place: a run that is not given one uses the last. A new value applies to all states.
 3. A state can also be *held* until a fixed time (``succession``).
 4. The states that share a piece are consecutive. The newest manifest lists the piece with the last of them, so a run reads no
    other manifest.
+5. Beyond `STATES_MAX`, the states that leave the smallest gaps go, so that the rest still cover the whole period.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Sequence
 from typing import Final
 
@@ -25,20 +27,45 @@ def as_earlier(path: str, manifest: BackupManifest, shared: Collection[str], hel
     """
     earlier = list(manifest.earlier)
     if held_until_ms:
-        earlier = [one._replace(held_until_ms=max(one.held_until_ms, one.made_ms + 1000 * manifest.keep_s)) for one in earlier]
+        ends = period_ends(earlier, manifest.keep_s, manifest.made_ms)
+        earlier = [one._replace(held_until_ms=max(one.held_until_ms, ends[one.manifest])) for one in earlier]
     own = tuple(piece.path for piece in manifest.pieces if piece.path not in shared)
     return [*earlier, KeptState(path, manifest.made_ms, held_until_ms, own)]
 
 
-def is_expired(state: KeptState, keep_s: int, now_ms: int) -> bool:
+def period_ends(states: Sequence[KeptState], keep_s: int, newest_ms: int) -> dict[str, int]:
+    """Return the Unix time in ms until which rule 1 keeps each state, by its manifest. A state of `newest_ms` follows them."""
+    times = [*(state.made_ms for state in states), newest_ms]
+    return {state.manifest: next_ms + 1000 * keep_s if keep_s else 0 for state, next_ms in zip(states, times[1:], strict=True)}
+
+
+def unexpired(states: Sequence[KeptState], keep_s: int, newest_ms: int, now_ms: int) -> list[KeptState]:
     """Apply rules 1 and 3."""
-    return now_ms >= state.held_until_ms and (not keep_s or now_ms >= state.made_ms + 1000 * keep_s)
+    ends = period_ends(states, keep_s, newest_ms)
+    return [state for state in states if now_ms < max(ends[state.manifest], state.held_until_ms)]
+
+
+def _thinned(states: Sequence[KeptState], now_ms: int) -> list[KeptState]:
+    """Apply rule 5. A state stays if it is the first to cover the period, or is held for longer than the next one."""
+    left = list(states)
+
+    def gap_ms(index: int) -> float:
+        state, following = left[index], left[index + 1]
+        if state.held_until_ms > max(now_ms, following.held_until_ms):
+            return math.inf
+        if index == 0:
+            return math.inf if state.made_ms < following.made_ms else 0
+        return following.made_ms - left[index - 1].made_ms
+
+    while len(left) > STATES_MAX:
+        del left[min(range(len(left) - 1), key=gap_ms)]
+    return left
 
 
 def kept_states(states: Sequence[KeptState], keep_s: int, now_ms: int, files: Collection[str]) -> tuple[KeptState, ...]:
     """Return the states that stay, with the pieces that they need. A state whose manifest is not in `files` is gone."""
-    lasting = [state.manifest for state in states if state.manifest in files and not is_expired(state, keep_s, now_ms)]
-    staying = set(lasting[-STATES_MAX:])
+    present = [state for state in states if state.manifest in files]
+    staying = {state.manifest for state in _thinned(unexpired(present, keep_s, now_ms, now_ms), now_ms)}
     kept: list[KeptState] = []
     for state in states:
         if state.manifest in staying:

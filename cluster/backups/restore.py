@@ -17,6 +17,7 @@ from trilogue.cluster.backups.pieces import bad_copies, bad_pieces
 from trilogue.cluster.backups.places import BackupPlace, Directory, is_backup, read_file, read_manifest
 from trilogue.cluster.backups.restoring import OF_A_REFUSED_START, building, finish_move, not_whole, unpack
 from trilogue.cluster.config.settings import FILE
+from trilogue.cluster.file_owners import other_owner, refuse_root, user_word
 from trilogue.cluster.files import make_directory, read_record, store_name, sync
 from trilogue.cluster.terminal import Bars, shell_command_line, shell_word
 from trilogue.cluster.verify.stopped_system import verify_down
@@ -33,7 +34,7 @@ def restore_backup(place: BackupPlace, data: Path, bars: Bars, at: datetime | No
         raise UsageError(f"{data} is in the backup itself: name another directory with --data")
     if at is not None and not has_manifest:
         raise UsageError(f"the backup in {place.name} is from an earlier release, and records no time: leave out --at")
-    warnings: list[str] = []
+    warnings = [_check_user(place, data)]
     if at is not None and at > datetime.now(UTC):
         warnings.append(f"--at {at.isoformat()} is in the future, so it selects the newest state: check its time zone")
     path, manifest = _chosen_state(place, files, at, warnings) if has_manifest else ("", None)
@@ -60,6 +61,21 @@ def restore_backup(place: BackupPlace, data: Path, bars: Bars, at: datetime | No
         "has_apps": (data / APPS).exists(),
         "warnings": [*filter(None, warnings)],
     }
+
+
+def _check_user(place: BackupPlace, data: Path) -> str:
+    """Let root restore another user's backup only into an existing directory of its own. Return a warning, or ""."""
+    source = place.path if isinstance(place, Directory) else None
+    refuse_root(data, source=source)
+    if source is None or (uid := other_owner(source)) is None:
+        return ""
+    user = user_word(uid)
+    if not data.exists():
+        raise DirectoryUnusable(
+            f"the backup belongs to {user}, who could not use what root restores: create {data} for that user, and run the "
+            f"command with `sudo -u {user}`; if root is to run the system, create the directory for root"
+        )
+    return f"{data} belongs to root, and the backup to {user}: before that user starts it, change its owner with `chown -RH`"
 
 
 def _chosen_state(

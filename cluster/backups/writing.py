@@ -26,6 +26,7 @@ from trilogue.cluster.backups.log_source import LogDivided
 from trilogue.cluster.backups.manifest import APPS, RECORD, TOKEN, BackupManifest, KeptState, LogCopy, Piece, time_of
 from trilogue.cluster.backups.places import BackupPlace, Directory, read_file
 from trilogue.cluster.backups.succession import HOLD_S, Succession, home_of, succession_of
+from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import MEMORY_DEFAULT, ClusterRecord, record_text
 from trilogue.cluster.locate import LocatedSystem, connection_to
 from trilogue.cluster.terminal import Bars, duration, size
@@ -43,8 +44,10 @@ def open_place(where: str) -> BackupPlace:
 async def write_backup(system: LocatedSystem, place: BackupPlace, bars: Bars, keep_s: int | None = None) -> dict[str, Any]:
     """Write a backup to `place`. Return the `--json` report. Raises `Unavailable` or `DataError`.
 
-    The place keeps earlier states for `keep_s` seconds. With None, it keeps them as long as it did before.
+    The place keeps the states that cover the last `keep_s` seconds. With None, its period stays as it is.
     """
+    if isinstance(place, Directory):
+        refuse_root(place.path, source=system.data)
     run = _BackupRun(system, await read_cut(system), bars, keep_s)
     with place.lock() as is_locked:
         manifest = await run.make_pass(place, None, is_locked=is_locked)
@@ -57,13 +60,12 @@ async def write_backup(system: LocatedSystem, place: BackupPlace, bars: Bars, ke
             owed = left
     if owed:
         run.warnings.append(_shortage(manifest, place))
-    if held := [
-        one for one in manifest.earlier if one.made_ms + 1000 * manifest.keep_s <= manifest.made_ms < one.held_until_ms
-    ]:
+    ends = history.period_ends(manifest.earlier, manifest.keep_s, manifest.made_ms)
+    if held := [one for one in manifest.earlier if ends[one.manifest] <= manifest.made_ms < one.held_until_ms]:
         until = time_of(max(one.held_until_ms for one in held))
         run.warnings.append(f"the states of a former copy of this system stay until {until}, with any text erased since")
     if len(manifest.earlier) == history.STATES_MAX:
-        run.warnings.append(f"a place keeps only {history.STATES_MAX:,} earlier states: back up less often to keep older ones")
+        run.warnings.append(f"a place keeps only {history.STATES_MAX:,} earlier states, so it drops the closest ones")
     run.warnings.append(await note_backup(system, run.cut))
     return {
         "to": place.name,

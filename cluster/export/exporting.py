@@ -30,6 +30,7 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from functools import partial
 from itertools import count
+from pathlib import Path
 from typing import Any, Final
 
 import pyarrow as pa
@@ -64,7 +65,8 @@ from trilogue.cluster.export.manifest import (
     without_deleted,
 )
 from trilogue.cluster.export.selection import ExportSelection, Selector
-from trilogue.cluster.export.target import ExportTarget
+from trilogue.cluster.export.target import MARKER, ExportTarget
+from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.file_trees import UNFINISHED
 from trilogue.cluster.locate import LocatedSystem, client_of
 from trilogue.cluster.terminal import Progress
@@ -93,6 +95,8 @@ async def export(
         raise InvalidRange(f"--after {chosen.after}: a seq must be 0 or more")
     started = time.monotonic()
     target = ExportTarget.open(where)
+    if target.is_local:
+        refuse_root(Path(target.root), MARKER, source=system.data)
     async with client_of(system) as client:
         parts = parts_of(client)
         tables = parts.tables

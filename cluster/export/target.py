@@ -24,6 +24,8 @@ from trilogue.cluster.file_trees import FileTree
 
 NOTE: Final = b"trilogue"
 """The Parquet metadata key that holds the manifest or the seq ranges. The value is base64, since some readers require text."""
+MARKER: Final = "partition=*"
+"""The folders that show whose export a directory holds (``file_owners``)."""
 NO_LOCKS = (errno.ENOLCK, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS)
 """The errno values of a file system that does not support locks."""
 

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 
 import yaml
 
+from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import write_whole
 from trilogue.cluster.metrics.definitions import PREFIX
 
@@ -304,8 +305,10 @@ def alert_rules() -> dict[str, Any]:
 
 def write_files(directory: Path) -> dict[str, str]:
     """Write the dashboard and the alert rules, and return their paths. Raises `OSError` or `DirectoryUnusable`."""
+    if not directory.exists():
+        refuse_root(directory)
     directory.mkdir(parents=True, exist_ok=True)
     board, alerts = directory / "trilogue-dashboard.json", directory / "trilogue-alerts.yml"
-    write_whole(board, json.dumps(dashboard(), indent=1).encode() + b"\n")
-    write_whole(alerts, yaml.safe_dump(alert_rules(), sort_keys=False, width=200).encode())
+    write_whole(board, json.dumps(dashboard(), indent=1).encode() + b"\n", keeps_owner=True)
+    write_whole(alerts, yaml.safe_dump(alert_rules(), sort_keys=False, width=200).encode(), keeps_owner=True)
     return {"dashboard": str(board), "alerts": str(alerts)}

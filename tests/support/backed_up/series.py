@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime
-from itertools import count
+from itertools import count, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -192,12 +192,12 @@ class KeptSeries(Series):
         assert states == sorted(self._relayed_by_state)
         older, newer = states[: len(states) // 2], states[len(states) // 2 :]
         self._audit_states(older)
-        keep_s = int(time.time() - older[-1] / 1000)
+        keep_s = int(time.time() - newer[0] / 1000)
         self.backup_options = ("--keep-for", f"{keep_s}s")
         self._finish(self._start_backup(), self._relayed_before)
         self._audit()
         *kept, newest = states_in(place)
-        assert kept == [made_ms for made_ms in newer if newest - made_ms < 1000 * keep_s] != []
+        assert kept == [made_ms for made_ms, next_ms in pairwise([*newer, newest]) if newest - next_ms < 1000 * keep_s] != []
         assert stray_files(place) == set()
         self._audit_states([*kept, newest])
         print(f"Of {len(states) + 1} states, {len(older)} were audited before they expired, and all {len(kept) + 1} kept ones.")

@@ -25,6 +25,7 @@ from trilogue.cli.commands.options import (
 from trilogue.cli.commands.output import end_with, print_table, step_progress
 from trilogue.cli.operations.nodes import MachineStatus, drain_machine, machines_of
 from trilogue.client.paths import absolute_data_path
+from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.locate import locate
 from trilogue.cluster.status import gather
 from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, shell_word, write_lines
@@ -63,6 +64,8 @@ def node(
 ) -> None:
     from trilogue.cluster.on_ray.node import run_node
 
+    refuse_root(absolute_data_path(data))
+    refuse_root(Path.home() / ".ray", "tables-*")
     with contextlib.suppress(KeyboardInterrupt):
         run_node(head, absolute_data_path(data), ray_options or (), lambda text: write_lines(f"trilogue: {text}", stderr=True))
 

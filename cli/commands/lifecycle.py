@@ -19,6 +19,7 @@ from trilogue.cli.commands.output import end_with, print_lines, step_progress
 from trilogue.cluster.config.quantities import SettingsWarning, warn
 from trilogue.cluster.config.settings import option_text, settings_of
 from trilogue.cluster.config.spread import spread_advice
+from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import data_run_file, read_record
 from trilogue.cluster.locate import LocatedSystem, locate
 from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, write_lines
@@ -200,6 +201,7 @@ def up(
         keep=keep or None,
         confirm_keep=confirm_keep,
     )
+    refuse_root(settings.data)
     state_left = partial(_state_left, settings.data, move)
     with (
         reporting_interruption("moving the system" if move else "starting the system", state_left),

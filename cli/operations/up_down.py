@@ -25,6 +25,7 @@ from trilogue.cluster.config.keep_rules import options_text
 from trilogue.cluster.config.placement import machine_of
 from trilogue.cluster.config.settings import Settings, changes, check_running, settings_of
 from trilogue.cluster.config.settings import changed as changed_record
+from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import (
     LAUNCHER,
     RayRun,
@@ -337,6 +338,7 @@ def down(address: str | None, data: Path | None, progress: Progress) -> RunFile 
 
 
 def _stop(run_file: RunFile, progress: Progress) -> RunFile | None:
+    refuse_root(Path(run_file.data), "run.json")
     if run_file.started_by == "launch":
         if find_alive(Path(run_file.data)) is None:
             return None

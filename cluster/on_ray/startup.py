@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import shutil
 import time
 from collections.abc import Iterator
@@ -43,6 +44,7 @@ from trilogue.cluster.config.placement import RayNode, check_on, homes_for, own_
 from trilogue.cluster.config.ports import check_host, choose_ports, listening
 from trilogue.cluster.config.quantities import SettingsWarning, warn
 from trilogue.cluster.config.settings import Settings, applied, open_data, redis_credentials, split_listen
+from trilogue.cluster.file_owners import RECORD_MARKER, refuse_root
 from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, Desired, RayRun, RunFile, store_names
 from trilogue.cluster.locate import LocatedSystem, first_responding_address, stop_workers, wait_for
 from trilogue.cluster.machines import (
@@ -74,6 +76,8 @@ def start_lock(data: Path) -> Iterator[None]:
     """Serialize starts on one data directory: a second start waits, and then finds the running system. Raises `DirectoryInUse`
     on timeout, `DirectoryUnusable` if the directory is not writable, and `LaunchError` on an unsupported platform."""
     check_platform(on_ray=False)
+    if os.path.exists(data / RECORD_MARKER):  # A program may begin a system of its own anywhere.
+        refuse_root(data)
     lock = _lock_when_free(data, True, DEFAULT_LIMITS.start_lock_wait_ms)
     try:
         yield

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 TESTS = Path(__file__).parents[1]
-GENERATORS = ("Random", "default_rng", "RandomState")
+GENERATORS = ("Random", "default_rng", "RandomState", "SFC64")
 CLASSES = (*GENERATORS, "Generator")
 DRAWS_NEW_SEEDS = "support/exploration/"
 

@@ -32,6 +32,7 @@ class Bystanders:
         self._shielded = {one for one in attempt.branches.by_task.values() if is_shielded(one.task)}
         self._may_continue = asyncio.Event()
         self._is_watching = False
+        self._next_look: asyncio.TimerHandle | None = None
 
     def __contains__(self, branch: Branch) -> bool:
         for one in branch.lineage():
@@ -60,9 +61,17 @@ class Bystanders:
         is_over = attempt.is_closed or attempt.machine.is_over
         self._is_watching = not is_over and any(one in self for one in attempt.branches.by_task.values())
         if self._is_watching:
-            Context().run(asyncio.get_running_loop().call_later, delay_s, self._look, stop_calls, delay_s)
+            self._next_look = Context().run(asyncio.get_running_loop().call_later, delay_s, self._look, stop_calls, delay_s)
         else:
-            self._may_continue.set()
+            self.close()
+
+    def close(self) -> None:
+        """End the pauses, and the timer, which would keep the attempt in memory."""
+        self._is_watching = False
+        self._may_continue.set()
+        if self._next_look is not None:
+            self._next_look.cancel()
+            self._next_look = None
 
     def _look(self, stop_calls: Callable[[], None], delay_s: float) -> None:
         self.watch(stop_calls, min(2 * delay_s, LOOK_AGAIN_S_MAX))

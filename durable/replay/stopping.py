@@ -136,6 +136,8 @@ class Stop:
 
     def release(self) -> None:
         """See `Attempt.release`."""
+        if self.bystanders is not None:
+            self.bystanders.close()
         self._on_delivery = self.stop_bystanders = self.bystanders = None
 
     def close(self) -> None:

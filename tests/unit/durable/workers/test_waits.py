@@ -200,7 +200,7 @@ async def assert_is_quiet(requests: Counter) -> None:
     await asyncio.sleep(15)
     assert "FEED" in requests
     assert not {"AWAIT", "CONTEST", "WRITE"} & {*requests}
-    assert requests["HEADS"] <= 4  # Each worker reads the notices.
+    assert requests["HEADS"] <= 8  # Two partitions each have two reviews of suspended calls and of large values.
 
 
 @in_system

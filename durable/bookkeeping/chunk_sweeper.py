@@ -25,7 +25,7 @@ from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.timers import first_due_us
 from trilogue.client.reading.bulk import SeqRange, SessionBounds
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("trilogue.client.handlers.worker")
 
 FIRST_PAUSE_S: Final = 60.0
 PAUSE_S: Final = 600.0

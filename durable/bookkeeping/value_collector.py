@@ -25,7 +25,7 @@ from trilogue.client.commits.value_review import TEMPORARY, Referrer, ValueRevie
 from trilogue.client.direct.value_store import header_at
 from trilogue.client.reading.bulk import SessionBounds
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("trilogue.client.handlers.worker")
 
 INTERVAL_S: Final = 10.0
 QUIET_S: Final = 5.0

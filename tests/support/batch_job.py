@@ -65,7 +65,7 @@ class Service:
 
     async def _serve(self, request):
         self.times_s.append(time.monotonic())
-        number = int((await request.read())[:8])
+        number = int((await request.content.read())[:8])  # `request.read` refuses more than 1 MiB.
         self.requests.append((number, request.headers["Idempotency-Key"]))
         while number in self.held:  # noqa: ASYNC110  # Another thread changes it.
             await asyncio.sleep(TICK_S)

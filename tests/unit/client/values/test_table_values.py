@@ -88,6 +88,7 @@ def test_a_frame_is_restored_writable():
     for value in (frame, frame[["x"]], *(column for _, column in frame.items())):
         restored = load(dump(value))
         restored.iloc[1] = restored.iloc[0]
+        assert restored.iloc[[1]].reset_index(drop=True).equals(restored.iloc[[0]].reset_index(drop=True))
 
 
 def test_the_bytes_do_not_depend_on_chunks_or_slices():

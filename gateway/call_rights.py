@@ -25,7 +25,7 @@ from trilogue.client.commits.record_io import journal_of
 from trilogue.client.commits.signals import STOP
 from trilogue.client.parts import ClientParts
 from trilogue.durable.catalogue.entries import ClassDescription
-from trilogue.durable.workers.long_calls import kept_message
+from trilogue.durable.workers.rules.long_calls import kept_message
 from trilogue.gateway.responses import BadRequest
 
 

@@ -10,8 +10,8 @@ from trilogue.actors.protocol.delivery.named_limits import LimitSettings, UsesDe
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.runtime.clocks import wall_us
-from trilogue.durable.workers.limit_uses import CostExpiry, LimitUses, OwnUse
-from trilogue.durable.workers.permits import Permits
+from trilogue.durable.workers.limits.limit_uses import CostExpiry, LimitUses, OwnUse
+from trilogue.durable.workers.limits.permits import Permits
 
 WORKER: Final = b"test"
 

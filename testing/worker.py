@@ -36,10 +36,10 @@ from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.limit import GrantedUse, waiting_thread
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.tracebacks import stack_of
-from trilogue.durable.workers.call_outcomes import CallOutcomes
-from trilogue.durable.workers.call_tasks import SuspensionPolicy
-from trilogue.durable.workers.dispatcher import Dispatcher
-from trilogue.durable.workers.effects import (
+from trilogue.durable.workers.awaiting.call_outcomes import CallOutcomes
+from trilogue.durable.workers.calls.call_tasks import SuspensionPolicy
+from trilogue.durable.workers.rules.dispatcher import Dispatcher
+from trilogue.durable.workers.rules.effects import (
     CallHandlerEffect,
     Effect,
     HandledSession,
@@ -49,8 +49,8 @@ from trilogue.durable.workers.effects import (
     WriteCommitEffect,
     WriteEffect,
 )
-from trilogue.durable.workers.pending_events import runs_up_to
-from trilogue.durable.workers.value_transfers import ValueRead
+from trilogue.durable.workers.rules.pending_events import runs_up_to
+from trilogue.durable.workers.values.value_transfers import ValueRead
 from trilogue.durable.workers.worker import HandlerWorker, _PartitionWorker
 from trilogue.testing.crashes import SUSPENSION, Crashed, CrashPlan, Moment
 from trilogue.testing.loops import WorkerLoop

@@ -11,7 +11,7 @@ from trilogue.cluster.terminal import shell_command_line
 from trilogue.durable.catalogue.readable import duration_text
 from trilogue.durable.management.timeline.building import ScheduleEntry, Timeline, TimelineEntry
 from trilogue.durable.management.timeline.values import Value
-from trilogue.durable.workers.sleeping_calls import WaitStatus
+from trilogue.durable.workers.awaiting.sleeping_calls import WaitStatus
 
 VALUE_CHARACTERS_MAX: Final = 200
 _INDENT: Final = " " * 8

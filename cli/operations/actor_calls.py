@@ -34,7 +34,7 @@ from trilogue.durable.management.timeline.building import Timeline, timeline_of
 from trilogue.durable.management.timeline.reading import read_past
 from trilogue.durable.management.unfinished_calls import CallQuery, calls_report, unfinished_calls
 from trilogue.durable.states import MISSING_CHUNKS
-from trilogue.durable.workers.sleeping_calls import WaitStatus, sleeps_of
+from trilogue.durable.workers.awaiting.sleeping_calls import WaitStatus, sleeps_of
 
 Mode = Literal["wait", "start", "one-way"]
 

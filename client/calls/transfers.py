@@ -1,7 +1,7 @@
 """Moves the large body or outcome of a read-only call in pieces, without storing anything.
 
 Each step is sent like a read-only call to the same actor, so it needs the same rights and reaches the same worker. That worker
-holds the value in memory under a random *token* (``workers.held_values``). A step is `STEP` and a `TransferStep` in msgpack:
+holds the value in memory under a random *token* (``held_values``). A step is `STEP` and a `TransferStep` in msgpack:
 
     PUT    adds a piece to a body                   -> `VALUE`, or `BUSY` if there is no room for a new body
     RUN    runs the call with that body             -> like any read-only call

@@ -1,4 +1,4 @@
-"""Tells the user what workers will do with imported calls and imported messages of handlers (``durable.workers.imports``)."""
+"""Tells the user what workers will do with imported calls and imported messages of handlers (``workers.rules.imports``)."""
 
 from __future__ import annotations
 

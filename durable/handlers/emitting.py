@@ -1,4 +1,4 @@
-"""Collects what one attempt emits (`Context.emit`), from any thread, until the worker takes it (``workers.event_writers``).
+"""Collects what one attempt emits (`Context.emit`), from any thread, until the worker takes it (``event_writers``).
 
 Nothing counts that an attempt emits after its end, or that a step emits after it was cancelled. A thread that lacks the call's
 context variables, such as one of a library's pool, emits for the only running step.

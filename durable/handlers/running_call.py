@@ -1,4 +1,4 @@
-"""The interfaces between the code of this package and the worker that runs it (``workers.handler_call``)."""
+"""The interfaces between the code of this package and the worker that runs it (``workers.calls.handler_call``)."""
 
 from __future__ import annotations
 

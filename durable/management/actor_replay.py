@@ -26,7 +26,7 @@ from trilogue.durable.management.equality import different_fields
 from trilogue.durable.management.replay import Refusal, Replay
 from trilogue.durable.management.replayed_answers import ReplayedAnswers
 from trilogue.durable.states import StateCodec, are_same
-from trilogue.durable.workers.effects import HandledSession
+from trilogue.durable.workers.rules.effects import HandledSession
 
 _STABLE_VALUES: Final = "take times and random values from ctx.now, ctx.random and ctx.uuid()"
 

@@ -24,9 +24,9 @@ from trilogue.client.commits.timers import UnreadTimers
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER, Checkpoint, checkpoint_of
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of, read_from_both_ends
-from trilogue.durable.workers.notices import pattern_conflict, read_notices
-from trilogue.durable.workers.queued_calls import read_limits
-from trilogue.durable.workers.sleeping_calls import Sleep, sleeps_of
+from trilogue.durable.workers.awaiting.queued_calls import read_limits
+from trilogue.durable.workers.awaiting.sleeping_calls import Sleep, sleeps_of
+from trilogue.durable.workers.group.notices import pattern_conflict, read_notices
 
 HUNG_S: Final = 10
 """A running call that has made no progress (``sleeping_calls``) for this long is reported as hung."""

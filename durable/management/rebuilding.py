@@ -34,7 +34,7 @@ from trilogue.durable.management.replay import Refusal, Replay
 from trilogue.durable.management.replayed_answers import ReplayedAnswers
 from trilogue.durable.management.sent_replies import SentReplies
 from trilogue.durable.states import are_same, in_full
-from trilogue.durable.workers.effects import HandledSession
+from trilogue.durable.workers.rules.effects import HandledSession
 from trilogue.former_paths import keeps_former_path
 
 SESSIONS_AT_ONCE_MAX: Final = 16

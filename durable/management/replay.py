@@ -33,9 +33,9 @@ from trilogue.durable.handlers.limit import GrantedUse, limit_host
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.management.replayed_answers import ReplayedAnswers
 from trilogue.durable.replay import loop_hooks
-from trilogue.durable.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession, PendingRun
-from trilogue.durable.workers.handler_call import HandlerCall
-from trilogue.durable.workers.value_transfers import ValueRead, first_read_of
+from trilogue.durable.workers.calls.handler_call import HandlerCall
+from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming, HandledSession, PendingRun
+from trilogue.durable.workers.values.value_transfers import ValueRead, first_read_of
 
 
 class Refusal(BaseException):

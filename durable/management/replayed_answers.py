@@ -24,7 +24,7 @@ from trilogue.client.values.value_format import split
 from trilogue.durable.management.equality import are_equal
 from trilogue.durable.management.sent_replies import SentReplies
 from trilogue.durable.management.stored_results import StoredResults
-from trilogue.durable.workers.effects import CallResult, HandledSession, PendingRun
+from trilogue.durable.workers.rules.effects import CallResult, HandledSession, PendingRun
 
 SHOWN_CHARACTERS_MAX: Final = 80
 REPLIES_BYTES_MAX: Final = 64 << 20

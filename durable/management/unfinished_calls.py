@@ -35,9 +35,9 @@ from trilogue.durable.management.timeline.evidence import has_failed
 from trilogue.durable.management.timeline.reading import ActorPast, Page
 from trilogue.durable.management.timeline.values import NAME_CHARACTERS_MAX
 from trilogue.durable.replay.waits import wait_named_by
-from trilogue.durable.workers.long_calls import is_due, kept_message
-from trilogue.durable.workers.queued_calls import read_limits
-from trilogue.durable.workers.sleeping_calls import Sleep, open_requests, sleeps_of
+from trilogue.durable.workers.awaiting.queued_calls import read_limits
+from trilogue.durable.workers.awaiting.sleeping_calls import Sleep, open_requests, sleeps_of
+from trilogue.durable.workers.rules.long_calls import is_due, kept_message
 
 STATUSES: Final = "waiting", "running", "hung", "suspended", "failing", "parked", "paused"
 WAIT_KINDS: Final = "signal", "sleep", "actor", "limit"

@@ -10,7 +10,7 @@
    outcome, the journal has only the reference, and each attempt reads the value.
 5. If a call fails, and the attempt then fails without having acted on that, the next attempt makes a new call.
 6. The calls that were made before a stop are stopped once the handler gives them up (``stopping``). Until their stops
-   are stored, the commit says that the stop is being *passed on*, and all workers hold them back (``workers.stop_holds``).
+   are stored, the commit says that the stop is being *passed on*, and all workers hold them back (``stop_holds``).
    It also gives up the calls of the tasks that it leaves running while it compensates (``bystanders``).
 """
 

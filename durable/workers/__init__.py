@@ -1,11 +1,9 @@
 """What runs handlers and durable actors.
 
-``dispatcher`` and ``partition_progress`` have the rules for sessions, and ``effects`` defines their inputs and outputs.
-``scheduling`` decides which call runs next.
-``worker`` follows the feed and executes the effects. ``handler_call`` runs a handler on its events, and ``call_tasks``
-supervises the calls that can suspend.
+``rules`` is pure: it decides which call runs next, and what to write. ``worker`` is its shell, which follows the feed and
+executes the effects. The other folders serve that shell.
 """
 
-from trilogue.durable.workers.failure_log import bound_failure_logs
+from trilogue.durable.workers.group.failure_log import bound_failure_logs
 
 bound_failure_logs()

@@ -76,11 +76,25 @@ from trilogue.durable.replay.attempt_timeouts import counted_by_timeouts
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.step_runs import StepRun, StepWrapper, current_run
 from trilogue.durable.retries import is_expected, needs_newer_code
-from trilogue.durable.workers.call_outcomes import CallOutcomes
-from trilogue.durable.workers.call_tasks import SWEEP_S, Children, RunningCalls, SuspensionPolicy
-from trilogue.durable.workers.contested import Contested
-from trilogue.durable.workers.dispatcher import Dispatcher
-from trilogue.durable.workers.effects import (
+from trilogue.durable.workers.awaiting.call_outcomes import CallOutcomes
+from trilogue.durable.workers.awaiting.stop_holds import StopHolds, first_chain_of
+from trilogue.durable.workers.calls.call_tasks import SWEEP_S, Children, RunningCalls, SuspensionPolicy
+from trilogue.durable.workers.calls.event_writers import EventWriters
+from trilogue.durable.workers.calls.handler_call import HandlerCall, may_wait
+from trilogue.durable.workers.calls.isolation import Isolation
+from trilogue.durable.workers.calls.read_only_calls import ReadOnlyServer
+from trilogue.durable.workers.calls.simple_calls import run_if_simple
+from trilogue.durable.workers.calls.step_threads import StepThreads, ThreadJob
+from trilogue.durable.workers.group.contested import Contested
+from trilogue.durable.workers.group.group_start import begin_group, retention_warnings
+from trilogue.durable.workers.group.notices import Notices
+from trilogue.durable.workers.limits.permits import Permits
+from trilogue.durable.workers.limits.places import AwaitedPool
+from trilogue.durable.workers.partition.recovery import recover
+from trilogue.durable.workers.partition.sends import OnWritten, Sends
+from trilogue.durable.workers.partition.turns import BRIEF_COMMIT_BYTES_MAX, SHARED_TURN_MS, PartitionTurns
+from trilogue.durable.workers.rules.dispatcher import Dispatcher
+from trilogue.durable.workers.rules.effects import (
     CallHandlerEffect,
     CallResult,
     CancelCallEffect,
@@ -111,26 +125,12 @@ from trilogue.durable.workers.effects import (
     WriteEffect,
     WriteValuesEffect,
 )
-from trilogue.durable.workers.event_writers import EventWriters
-from trilogue.durable.workers.group_start import begin_group, retention_warnings
-from trilogue.durable.workers.group_version import GroupVersion, shares_and_version
-from trilogue.durable.workers.handler_call import HandlerCall, may_wait
-from trilogue.durable.workers.isolation import Isolation
-from trilogue.durable.workers.log_keeper import RECORD_LOGS_SINCE
-from trilogue.durable.workers.notices import Notices
-from trilogue.durable.workers.partition_progress import NEVER
-from trilogue.durable.workers.permits import Permits
-from trilogue.durable.workers.places import AwaitedPool
-from trilogue.durable.workers.read_only_calls import ReadOnlyServer
-from trilogue.durable.workers.recovery import recover
-from trilogue.durable.workers.scheduling.pools import PlaceTicket
-from trilogue.durable.workers.sends import OnWritten, Sends
-from trilogue.durable.workers.simple_calls import run_if_simple
-from trilogue.durable.workers.state_loader import StateLoader
-from trilogue.durable.workers.step_threads import StepThreads, ThreadJob
-from trilogue.durable.workers.stop_holds import StopHolds, first_chain_of
-from trilogue.durable.workers.turns import BRIEF_COMMIT_BYTES_MAX, SHARED_TURN_MS, PartitionTurns
-from trilogue.durable.workers.value_transfers import ValueRead, ValueTransfers, first_read_of
+from trilogue.durable.workers.rules.group_version import GroupVersion, shares_and_version
+from trilogue.durable.workers.rules.log_keeper import RECORD_LOGS_SINCE
+from trilogue.durable.workers.rules.partition_progress import NEVER
+from trilogue.durable.workers.rules.scheduling.pools import PlaceTicket
+from trilogue.durable.workers.values.state_loader import StateLoader
+from trilogue.durable.workers.values.value_transfers import ValueRead, ValueTransfers, first_read_of
 
 logger = logging.getLogger("trilogue.client.handlers.worker")  # Programs configure the handlers' loggers by name.
 T = TypeVar("T")

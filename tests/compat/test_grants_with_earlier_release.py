@@ -29,7 +29,7 @@ def handle(event, ctx):
     (ctx.grant if event.body == b"grant" else ctx.revoke)("ann", "room")
 
 if "dies" in sys.argv:  # between the commit and its sends
-    from trilogue.durable.workers.sends import Sends
+    from trilogue.durable.workers.partition.sends import Sends
     post = Sends.post
     Sends.post = lambda self, send: os._exit(0) if b"revoke" in send.bodies[-1] else post(self, send)
 app.start()

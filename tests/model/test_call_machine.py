@@ -14,8 +14,8 @@ from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.client.commits.commits import HandlerCommit
 from trilogue.client.commits.signals import CallSignal, stop_of
 from trilogue.durable.call_machine import CALL_TRANSITIONS, CallInput, CallMachine, CallPhase, OpenWait
-from trilogue.durable.workers import long_calls
-from trilogue.durable.workers.effects import CallResult
+from trilogue.durable.workers.rules import long_calls
+from trilogue.durable.workers.rules.effects import CallResult
 
 DEPTH = 10
 JOBS = [CallSignal(1, "job", bytes([number]), bytes([number])) for number in range(2)]

@@ -14,9 +14,9 @@ from soak import failures_of, play_seeds, play_until_covered
 from trilogue.durable.handlers.limit import _LimitUse
 from trilogue.durable.replay.attempt_timeouts import TimeoutHold
 from trilogue.durable.replay.unstarted_calls import UnstartedCalls
-from trilogue.durable.workers.call_needs import CallNeeds
-from trilogue.durable.workers.call_tasks import RunningCalls
-from trilogue.durable.workers.stop_holds import StopHolds
+from trilogue.durable.workers.awaiting.stop_holds import StopHolds
+from trilogue.durable.workers.calls.call_needs import CallNeeds
+from trilogue.durable.workers.calls.call_tasks import RunningCalls
 
 SEEDS, SEEDS_MAX = 6, 60
 EXPECTED_COVERAGE = [

@@ -11,7 +11,7 @@ from real_shells.long_calls import LongCallsRun
 from real_shells.seeded_run import play
 from soak import failures_of, play_until_covered
 
-from trilogue.durable.workers import dispatcher, long_calls
+from trilogue.durable.workers.rules import dispatcher, long_calls
 
 SEEDS, SEEDS_MAX = 2, 60
 EXPECTED_COVERAGE = ("approved", "timed out", "stopped", "children stopped", "signals stored", "signals too late")

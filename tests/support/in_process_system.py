@@ -28,7 +28,9 @@ from trilogue.cluster.locate import LocatedSystem, ask, connection_to
 from trilogue.durable.bookkeeping import parked_list
 from trilogue.durable.management import group_status, operator_commands, unfinished_calls
 from trilogue.durable.management.timeline import reading as timeline_reading
-from trilogue.durable.workers import call_outcomes, group_start, worker
+from trilogue.durable.workers import worker
+from trilogue.durable.workers.awaiting import call_outcomes
+from trilogue.durable.workers.group import group_start
 from trilogue.testing.in_process import InProcessActors
 from virtual_time import monotonic_ns
 

@@ -36,8 +36,8 @@ from trilogue.durable.management.timeline.values import (
     summary_of,
     value_of,
 )
-from trilogue.durable.workers.long_calls import kept_message
-from trilogue.durable.workers.sleeping_calls import WaitStatus
+from trilogue.durable.workers.awaiting.sleeping_calls import WaitStatus
+from trilogue.durable.workers.rules.long_calls import kept_message
 
 SCHEDULES_MAX: Final = 100
 TEXT_CHARACTERS_MAX: Final = 1_000

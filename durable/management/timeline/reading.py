@@ -18,7 +18,7 @@ from trilogue.client.commits.partition_io import PartitionAccess, with_partition
 from trilogue.client.connection.queries import History
 from trilogue.client.parts import ClientParts
 from trilogue.durable.management.timeline.logged import with_logs
-from trilogue.durable.workers.sleeping_calls import Sleep, sleeps_of
+from trilogue.durable.workers.awaiting.sleeping_calls import Sleep, sleeps_of
 
 PAGE_BYTES: Final = 1 << 20
 """A page's messages, outcomes and earlier commits each take about this much. A page has at least one message."""

@@ -8,10 +8,10 @@ from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
 from trilogue.actors.session.call_results import CallResults
 from trilogue.client.commits.commits import HandlerCommit
 from trilogue.durable.handlers.method_runner import ActorRunner
-from trilogue.durable.workers import dispatcher, failures
-from trilogue.durable.workers.dispatcher import Dispatcher
-from trilogue.durable.workers.failures import Failures
-from trilogue.durable.workers.handler_call import HandlerCall
+from trilogue.durable.workers.calls.handler_call import HandlerCall
+from trilogue.durable.workers.rules import dispatcher, failures
+from trilogue.durable.workers.rules.dispatcher import Dispatcher
+from trilogue.durable.workers.rules.failures import Failures
 
 BUGS = {
     # the worker

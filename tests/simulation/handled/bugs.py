@@ -16,12 +16,12 @@ from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.record_logs import LogsWrite
 from trilogue.durable.bookkeeping.checkpoints import Checkpoint
-from trilogue.durable.workers import dispatcher
-from trilogue.durable.workers.dispatcher import Dispatcher
-from trilogue.durable.workers.failures import Failures
-from trilogue.durable.workers.handler_call import HandlerCall
-from trilogue.durable.workers.partition_progress import PartitionProgress
-from trilogue.durable.workers.state_cache import StateCache
+from trilogue.durable.workers.calls.handler_call import HandlerCall
+from trilogue.durable.workers.rules import dispatcher
+from trilogue.durable.workers.rules.dispatcher import Dispatcher
+from trilogue.durable.workers.rules.failures import Failures
+from trilogue.durable.workers.rules.partition_progress import PartitionProgress
+from trilogue.durable.workers.rules.state_cache import StateCache
 
 SEEDS = 20_000
 

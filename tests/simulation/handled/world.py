@@ -39,9 +39,9 @@ from trilogue.client.commits.record_io import load_log, trim_spent
 from trilogue.client.commits.state_io import write_chunks
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.durable.handlers.group import Group
-from trilogue.durable.workers import effects as rules
-from trilogue.durable.workers.dispatcher import Dispatcher
-from trilogue.durable.workers.handler_call import HandlerCall
+from trilogue.durable.workers.calls.handler_call import HandlerCall
+from trilogue.durable.workers.rules import effects as rules
+from trilogue.durable.workers.rules.dispatcher import Dispatcher
 
 BEGIN_US = 1_766_000_000_000_000
 

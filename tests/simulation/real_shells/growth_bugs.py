@@ -11,8 +11,8 @@ from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.client.commits import chunked_log, state_log
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.durable.bookkeeping.checkpoints import Checkpoint
-from trilogue.durable.workers import state_keeper
-from trilogue.durable.workers.partition_progress import PartitionProgress
+from trilogue.durable.workers.rules import state_keeper
+from trilogue.durable.workers.rules.partition_progress import PartitionProgress
 
 SEEDS_MAX = 60
 

@@ -29,8 +29,8 @@ from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import Client, Limits
 from trilogue.cluster.files import SUPERVISOR
-from trilogue.durable.workers import call_outcomes
-from trilogue.durable.workers.scheduling import scheduler
+from trilogue.durable.workers.awaiting import call_outcomes
+from trilogue.durable.workers.rules.scheduling import scheduler
 
 WARM_UP_S = 4.0  # A new system grants nothing for 3 s.
 RECOVERY_S = 5.0

@@ -11,7 +11,7 @@ from real_shells import calls
 from trilogue import App, Context, read_only
 from trilogue.client import Limits
 from trilogue.client.direct import value_store
-from trilogue.durable.workers import value_transfers
+from trilogue.durable.workers.values import value_transfers
 
 COMMIT_BYTES = 16_384
 app = App("g")

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from trilogue.client.commits.partition_io import PartitionAccess
-from trilogue.durable.workers.dispatcher import Dispatcher
+from trilogue.durable.workers.rules.dispatcher import Dispatcher
 from trilogue.durable.workers.worker import HandlerWorker, _PartitionWorker
 
 # An input is a public method that returns nothing.

@@ -20,7 +20,7 @@ from trilogue.cluster.health.problems import problems_in_words, warnings_in_word
 from trilogue.cluster.locate import connection_to
 from trilogue.cluster.metrics.definitions import samples_of
 from trilogue.cluster.status import gather
-from trilogue.durable.workers.group_start import retention_warnings
+from trilogue.durable.workers.group.group_start import retention_warnings
 
 LOOK_S = 0.02
 

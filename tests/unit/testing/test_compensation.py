@@ -16,9 +16,11 @@ from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.compensation import Compensation
 from trilogue.durable.replay.stopping import Stop
 from trilogue.durable.replay.waits import WaitRunner
-from trilogue.durable.workers import call_tasks, dispatcher, worker
-from trilogue.durable.workers.event_requests import EventRequests
-from trilogue.durable.workers.failures import Failures
+from trilogue.durable.workers import worker
+from trilogue.durable.workers.calls import call_tasks
+from trilogue.durable.workers.calls.event_requests import EventRequests
+from trilogue.durable.workers.rules import dispatcher
+from trilogue.durable.workers.rules.failures import Failures
 from trilogue.testing import TestSystem
 
 app = App("compensation")

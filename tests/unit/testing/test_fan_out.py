@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from trilogue import App, CallFailed, Context
-from trilogue.durable.workers.group_version import GroupVersion
+from trilogue.durable.workers.rules.group_version import GroupVersion
 from trilogue.testing import TestSystem, at_every_crash_point
 
 app = App("job")

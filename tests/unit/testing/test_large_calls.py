@@ -12,8 +12,8 @@ from trilogue.client.calls.large_values import detach_arguments
 from trilogue.client.direct.value_store import ValueStore
 from trilogue.durable.replay import call_values, journal
 from trilogue.durable.retries import DeadLetter
-from trilogue.durable.workers import dispatcher
-from trilogue.durable.workers.group_version import GroupVersion
+from trilogue.durable.workers.rules import dispatcher
+from trilogue.durable.workers.rules.group_version import GroupVersion
 from trilogue.testing import TestSystem, at_every_crash_point
 
 LARGE = 1_100_000

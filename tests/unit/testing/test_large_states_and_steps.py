@@ -7,7 +7,7 @@ from zlib import crc32
 import pytest
 
 from trilogue import App, CallFailed, Context
-from trilogue.durable.workers import group_version
+from trilogue.durable.workers.rules import group_version
 from trilogue.testing import TestSystem
 
 SIZE = 2_500_000

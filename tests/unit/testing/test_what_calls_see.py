@@ -19,7 +19,7 @@ from trilogue.client.values.arguments import UntypedArgumentDecoder
 from trilogue.cluster import App, Context, read_only
 from trilogue.durable.handlers.method_runner import ActorRunner
 from trilogue.durable.replay.waits import WaitRunner
-from trilogue.durable.workers.handler_call import HandlerCall
+from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.testing import TestSystem
 
 app = App("sights")

@@ -37,7 +37,7 @@ from trilogue.client.client import parts_of
 from trilogue.client.outbox.partition_flow import PartitionFlow
 from trilogue.client.reading.bulk import SeqRange, each
 from trilogue.cluster.locate import ask
-from trilogue.durable.workers.read_only_calls import ReadOnlyServer
+from trilogue.durable.workers.calls.read_only_calls import ReadOnlyServer
 
 SENDER = "ann/" + "1" * 32
 SESSIONS = [name for k in range(500) if partition_of(name := f"s{k}", PARTITIONS) == 0][:200]

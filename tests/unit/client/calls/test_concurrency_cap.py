@@ -15,7 +15,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import InvalidRange, UsageError
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.cluster import App, RetryPolicy, read_only, retried
-from trilogue.durable.workers.permits import Permits
+from trilogue.durable.workers.limits.permits import Permits
 
 
 class Service:

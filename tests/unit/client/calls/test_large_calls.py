@@ -42,7 +42,8 @@ from trilogue.client.direct.value_store import LEASE_S, ValueStore
 from trilogue.client.outbox import outbox
 from trilogue.cluster import App, read_only
 from trilogue.cluster.gateway import Gateway
-from trilogue.durable.workers import held_values, read_only_calls
+from trilogue.durable.workers.calls import read_only_calls
+from trilogue.durable.workers.values import held_values
 
 app = App("large")
 SIZE = 2_200_000

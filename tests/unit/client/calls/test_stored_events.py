@@ -21,9 +21,10 @@ from trilogue.client.connection import queries
 from trilogue.cluster import App, Context
 from trilogue.durable.bookkeeping.event_expiry import expire_events
 from trilogue.durable.management import operator_commands
-from trilogue.durable.workers import dispatcher, worker
-from trilogue.durable.workers.effects import ForeignClaims
-from trilogue.durable.workers.event_writers import EventWriter
+from trilogue.durable.workers import worker
+from trilogue.durable.workers.calls.event_writers import EventWriter
+from trilogue.durable.workers.rules import dispatcher
+from trilogue.durable.workers.rules.effects import ForeignClaims
 
 app = App("talks")
 runs = itertools.count()

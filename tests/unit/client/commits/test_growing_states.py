@@ -27,7 +27,7 @@ from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.cluster import App, Context, read_only
 from trilogue.durable import states
 from trilogue.durable.management import operator_commands
-from trilogue.durable.workers import state_cache
+from trilogue.durable.workers.rules import state_cache
 
 NAMES = GroupSessionNames("chats", partition_of("Chat/a", PARTITIONS), PARTITIONS)
 CHUNKS, COMMITS = states_of(NAMES, "Chat/a"), NAMES.commits("Chat/a")

@@ -19,7 +19,7 @@ from trilogue.client.commits import commits
 from trilogue.cluster import App, Context, import_messages, read_only
 from trilogue.cluster.importing import loading
 from trilogue.durable.management import operator_commands
-from trilogue.durable.workers import dispatcher
+from trilogue.durable.workers.rules import dispatcher
 from trilogue.testing import TestSystem
 
 EARLIER_ID = "0" * 31 + "1"

@@ -23,8 +23,8 @@ from trilogue.cluster import App, Context, Event
 from trilogue.cluster.locate import stop_workers
 from trilogue.durable.management import group_status, operator_commands
 from trilogue.durable.states import StateCodec
-from trilogue.durable.workers.dispatcher import Dispatcher
-from trilogue.durable.workers.group_start import begin_group
+from trilogue.durable.workers.group.group_start import begin_group
+from trilogue.durable.workers.rules.dispatcher import Dispatcher
 
 
 def note(event: Event, ctx: Context) -> None:

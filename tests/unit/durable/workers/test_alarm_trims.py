@@ -5,7 +5,7 @@ import pytest
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.commits.commits import SPAN_US, GroupSessionNames, pack
 from trilogue.durable.bookkeeping.checkpoints import Checkpoint
-from trilogue.durable.workers.dispatcher import Dispatcher
+from trilogue.durable.workers.rules.dispatcher import Dispatcher
 
 NAMES = GroupSessionNames("g", 0, 1)
 

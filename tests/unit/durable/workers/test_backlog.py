@@ -16,8 +16,8 @@ from trilogue.actors.protocol.limits import KIB, MIB, Limits
 from trilogue.client.direct.write_requests import Writes
 from trilogue.cluster import App, Context, Event
 from trilogue.durable.workers import worker
-from trilogue.durable.workers.scheduling.backlog import Arrival, Backlog
-from trilogue.durable.workers.scheduling.parties import Parties
+from trilogue.durable.workers.rules.scheduling.backlog import Arrival, Backlog
+from trilogue.durable.workers.rules.scheduling.parties import Parties
 
 
 async def until(holds: Callable[[], object]) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from in_process_system import in_system
 from trilogue import App, Context, RetryPolicy, TerminalError
-from trilogue.durable.workers import sleeping_calls
+from trilogue.durable.workers.awaiting import sleeping_calls
 
 app = App("job")
 service = app.limit("service", rate=1, per=65)

@@ -19,7 +19,7 @@ from trilogue.client.commits.commits import GroupSessionNames, pack
 from trilogue.cluster import App, Context, RetryPolicy, read_only
 from trilogue.durable.bookkeeping.checkpoints import Checkpoint
 from trilogue.durable.management import group_status, operator_commands
-from trilogue.durable.workers.dispatcher import Dispatcher
+from trilogue.durable.workers.rules.dispatcher import Dispatcher
 
 IDS = [f"{number:02d}" for number in range(12)]
 

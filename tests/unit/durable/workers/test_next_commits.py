@@ -4,8 +4,8 @@ import pytest
 
 from trilogue.client.commits.commit_codec import commit_of, pack_commit
 from trilogue.client.commits.commits import HandlerCommit
-from trilogue.durable.workers.effects import CallResult, HandledSession, PendingRun
-from trilogue.durable.workers.next_commits import plain_commit_after
+from trilogue.durable.workers.rules.effects import CallResult, HandledSession, PendingRun
+from trilogue.durable.workers.rules.next_commits import plain_commit_after
 
 LAST = HandlerCommit(4, b"old", alarm_us=9, identity=2, next_n={"room": 3}, results={4: b"a"}, archive=(1, 0, False), trail=[0])
 RESULT = CallResult(5, b"new", {}, {}, "", (), {5: b"b"})

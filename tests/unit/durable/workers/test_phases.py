@@ -18,9 +18,9 @@ from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.client.calls.cancellations import Cancellation
 from trilogue.client.commits.commits import AT_ONCE, Claim, GroupSessionNames, HandlerCommit, Parked, pack
 from trilogue.cluster import App
-from trilogue.durable.workers.dispatcher import Dispatcher
-from trilogue.durable.workers.effects import CallResult, CancelCallEffect, ResumeCallEffect
-from trilogue.durable.workers.phases import TRANSITIONS, Phase
+from trilogue.durable.workers.rules.dispatcher import Dispatcher
+from trilogue.durable.workers.rules.effects import CallResult, CancelCallEffect, ResumeCallEffect
+from trilogue.durable.workers.rules.phases import TRANSITIONS, Phase
 
 SESSION = "Tally/a"
 STATE = pack({"count": 1})

@@ -10,7 +10,7 @@ from in_process_system import in_system
 from trilogue import App, Context
 from trilogue.client import Limits
 from trilogue.durable.management import group_status
-from trilogue.durable.workers.scheduling import scheduler
+from trilogue.durable.workers.rules.scheduling import scheduler
 
 FEW_SLOTS = Limits(calls_at_once_max=4)
 

@@ -8,8 +8,8 @@ from trilogue.actors.protocol.delivery.shares import divide
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.commits.commits import GroupSessionNames, pack
 from trilogue.durable.bookkeeping.checkpoints import Checkpoint
-from trilogue.durable.workers.dispatcher import Dispatcher
-from trilogue.durable.workers.effects import LoadAlarmsEffect, LoadCheckpointEffect
+from trilogue.durable.workers.rules.dispatcher import Dispatcher
+from trilogue.durable.workers.rules.effects import LoadAlarmsEffect, LoadCheckpointEffect
 
 ROUND_TRIP_US = 20_000
 SECONDS = 60

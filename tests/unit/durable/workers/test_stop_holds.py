@@ -9,8 +9,8 @@ import pytest
 from in_process_system import in_system
 from trilogue import App, Context
 from trilogue.client.commits import cancelling
-from trilogue.durable.workers import stop_holds
-from trilogue.durable.workers.call_outcomes import CallOutcomes
+from trilogue.durable.workers.awaiting import stop_holds
+from trilogue.durable.workers.awaiting.call_outcomes import CallOutcomes
 
 office, press = App("office"), App("press")
 ink = press.limit("ink", concurrency=2)

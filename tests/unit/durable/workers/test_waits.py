@@ -21,7 +21,7 @@ from trilogue.client.commits.partition_io import all_partitions
 from trilogue.cluster import App, Context, RetryPolicy, retried
 from trilogue.durable.management import group_status
 from trilogue.durable.workers import worker as worker_module
-from trilogue.durable.workers.scheduling import scheduler
+from trilogue.durable.workers.rules.scheduling import scheduler
 
 app = App("harbour")
 world = SimpleNamespace()

@@ -1,0 +1,241 @@
+"""Waits for the outcomes of the calls that a worker's handlers await, and ends their deadlocks. Rules:
+
+1. A call that has not begun when its timeout ends is cancelled (``commits.cancelling``), and then never runs.
+2. Once a commit shows that a call has begun, it is awaited without a limit, and without further requests. Any cycle of waiting
+   actors includes a call that has not begun, so rule 1 ends every deadlock.
+3. An outcome that retention has deleted is read from the ``bookkeeping.kept_outcomes``.
+4. The call of a stopped caller is cancelled, or gets a stop. If its worker runs an earlier release, it may run on.
+5. The default timeout ends only when two *looks* in a row have found the called actor stuck at the same call, without being
+   queued (``queued_calls``) in between. Looks are half a timeout apart, or more while the call itself is the queued one.
+   An actor that is working, or awaits one that is, is not stuck (``sleeping_calls``, rule 6).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
+from contextvars import Context
+from functools import partial
+from itertools import filterfalse, islice
+from typing import Final, Generic, TypeVar
+
+from trilogue.actors.protocol.errors import NoResult, Unavailable, VersionMismatch
+from trilogue.actors.protocol.layout import Layout
+from trilogue.actors.runtime.clocks import wall_us
+from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
+from trilogue.client.calls.one_way import OutgoingCall
+from trilogue.client.commits.amending import CommitConflict
+from trilogue.client.commits.cancelling import Verdict, await_room, cancel_calls
+from trilogue.client.commits.commits import GroupSessionNames
+from trilogue.client.commits.partition_io import PartitionAccess, retry_forever, with_partition_for
+from trilogue.client.commits.signalling import check_workers
+from trilogue.client.parts import ClientParts
+from trilogue.durable.bookkeeping.kept_outcomes import find_kept
+from trilogue.durable.workers.awaiting.sleeping_calls import ActorLook, look_at_actors
+
+T = TypeVar("T")
+
+ACTORS_AT_ONCE_MAX: Final = 256
+"""Calls to this many actors are cancelled or looked up at a time, so that the requests do not delay other work."""
+CANCEL_AGAIN_S: Final = 1.0
+"""The interval between attempts to cancel a call. An attempt fails if the called actor commits at the same moment."""
+CANCEL_AGAIN_S_MAX: Final = 60.0
+"""The interval doubles up to this if an attempt fails for a reason that may last."""
+LOOK_AGAIN_S_MAX: Final = 600.0
+LOOKS_AT_ONCE_MAX: Final = 1_000
+LOOKS_PER_S_MAX: Final = 1_000  # The first looks of a large fan-out are spread, so that they do not block the worker.
+
+
+class _Round(Generic[T]):
+    """The calls to one actor that wait for an answer, and the answers that were not fetched yet."""
+
+    def __init__(self) -> None:
+        self.seqs: dict[object, int] = {}
+        self.answers: dict[object, T | None] = {}
+        self.turn = asyncio.Lock()
+
+
+class _ByActor(Generic[T]):
+    """Lets concurrent calls to one actor share a run of `work`, which takes the group, the session and the seqs."""
+
+    def __init__(self, work: Callable[[str, str, Collection[int]], Awaitable[Mapping[int, T]]]) -> None:
+        self._work = work
+        self._rounds: dict[tuple[str, str], _Round[T]] = {}
+
+    async def answer(self, call: OutgoingCall, seq: int) -> T | None:
+        """Return what `work` reports for this call, if anything."""
+        actor, ticket = (call.group, call.session), object()
+        shared = self._rounds.setdefault(actor, _Round())
+        shared.seqs[ticket] = seq
+        try:
+            async with shared.turn:
+                if ticket not in shared.answers:
+                    await asyncio.sleep(0)  # Let the other calls of a `gather` join.
+                    asked = {one: wanted for one, wanted in shared.seqs.items() if one not in shared.answers}
+                    found = await self._work(*actor, {*asked.values()})
+                    shared.answers |= {one: found.get(wanted) for one, wanted in asked.items() if one in shared.seqs}
+                return shared.answers[ticket]
+        finally:
+            del shared.seqs[ticket]
+            shared.answers.pop(ticket, None)
+            if not shared.seqs:
+                del self._rounds[actor]
+
+
+class _Looks:
+    """Looks at called actors, many at a time."""
+
+    def __init__(self, parts: ClientParts, tasks: Tasks) -> None:
+        self._parts = parts
+        self._tasks = tasks
+        self._wanted: dict[str, asyncio.Future[ActorLook]] = {}
+
+    def at(self, session: str) -> Awaitable[ActorLook]:
+        """Return the actor's cursor, and what its next event waits for."""
+        if not self._wanted:
+            Context().run(self._tasks.spawn, self._look(), "trilogue-looks")
+        if session not in self._wanted:
+            self._wanted[session] = asyncio.get_running_loop().create_future()
+        return asyncio.shield(self._wanted[session])
+
+    async def _look(self) -> None:
+        def once(layout: Layout) -> Awaitable[dict[str, ActorLook]]:
+            return look_at_actors(PartitionAccess(self._parts, 0, layout), sessions, wall_us())
+
+        while sessions := [*islice(self._wanted, LOOKS_AT_ONCE_MAX)]:
+            found = await retry_forever(partial(self._parts.links.across, once))
+            for session in sessions:
+                self._wanted.pop(session).set_result(found.get(session, ActorLook()))
+
+
+class _StoppableCommits:
+    """Reads the commits of the actors whose calls are being stopped. Those of one group and partition share their requests."""
+
+    def __init__(self, tasks: Tasks) -> None:
+        self._tasks = tasks
+        self._wanted: dict[tuple[int, str], dict[asyncio.Future[tuple[int, bytes | None]], str]] = {}
+
+    def newest(self, access: PartitionAccess, names: GroupSessionNames, session: str) -> Awaitable[tuple[int, bytes | None]]:
+        """Return the number and the body of the newest commit. Raises `VersionMismatch` if a worker knows no stops."""
+        if (place := (access.log, names.group)) not in self._wanted:
+            self._wanted[place] = {}
+            Context().run(self._tasks.spawn, self._read(access, names.group), "trilogue-stops")
+        read: asyncio.Future[tuple[int, bytes | None]] = asyncio.get_running_loop().create_future()
+        self._wanted[place][read] = names.commits(session)
+        return read
+
+    async def _read(self, access: PartitionAccess, group: str) -> None:
+        while wanted := self._wanted.pop((access.log, group)):
+            self._wanted[access.log, group] = {}
+            names = sorted({*wanted.values()})
+            try:
+                await check_workers(access, group)
+                found = dict(zip(names, await access.newest(names), strict=True))
+            except Exception as error:  # Each waiter decides what follows.
+                for read in filterfalse(asyncio.Future.done, wanted):
+                    read.set_exception(error)
+            else:
+                for read in filterfalse(asyncio.Future.done, wanted):
+                    read.set_result(found[wanted[read]])
+
+
+class CallOutcomes:
+    """The awaited calls of one worker."""
+
+    def __init__(self, parts: ClientParts, tasks: Tasks) -> None:
+        self._parts = parts
+        self._next_look_s = 0.0
+        self._looks = _Looks(parts, tasks)
+        self._overdue = _ByActor(self._cancel)  # Separate commits would conflict.
+        self._unwanted = _ByActor(self._stop)
+        self._stoppable = _StoppableCommits(tasks)
+        self._expired = _ByActor(self._find_kept)
+        self._requests = asyncio.Semaphore(ACTORS_AT_ONCE_MAX)
+
+    async def outcome_of(self, call: OutgoingCall, seq: int) -> bytes:
+        """Wait for the outcome of the stored call `seq`. Raises `NoResult`."""
+        try:
+            return await self._wait(call, seq)
+        except NoResult:
+            if (outcome := await self._expired.answer(call, seq)) is None:
+                raise
+            return outcome
+
+    async def _wait(self, call: OutgoingCall, seq: int) -> bytes:
+        wait, again_s = self._until_stuck if call.has_default_timeout else self._within, CANCEL_AGAIN_S
+        outcome = await wait(call, seq, call.timeout_s)
+        while outcome is None:
+            verdict = await self._overdue.answer(call, seq)
+            if verdict is Verdict.CANCELLED:
+                return cancelled_outcome(Cancellation.TIMED_OUT)
+            again_s = CANCEL_AGAIN_S if verdict is None else min(2 * again_s, CANCEL_AGAIN_S_MAX)
+            outcome = await self._within(call, seq, None if verdict is Verdict.BEGUN else again_s)
+        return outcome
+
+    async def _until_stuck(self, call: OutgoingCall, seq: int, timeout_s: float | None) -> bytes | None:
+        """Return the outcome, or None if the default timeout ends first (rule 5)."""
+        assert timeout_s is not None
+        interval_s, stuck_at, looked_us = timeout_s / 2, None, wall_us()
+        now_s = asyncio.get_running_loop().time()
+        self._next_look_s = min(max(self._next_look_s, now_s) + 1 / LOOKS_PER_S_MAX, now_s + interval_s)
+        interval_s += int(self._next_look_s - now_s)
+        while (outcome := await self._within(call, seq, interval_s)) is None:
+            before_us, looked_us = looked_us, wall_us()
+            look = await self._looks.at(call.session)
+            cursor, is_queued = look.cursor, look.queued_us > before_us
+            is_stuck = not is_queued and not look.is_behind_work(seq)
+            if is_stuck and cursor == stuck_at:
+                return None
+            stuck_at = cursor if is_stuck else None
+            interval_s = min(2 * interval_s, LOOK_AGAIN_S_MAX) if is_queued and seq == cursor + 1 else timeout_s / 2
+        return outcome
+
+    async def _within(self, call: OutgoingCall, seq: int, timeout_s: float | None) -> bytes | None:
+        with contextlib.suppress(TimeoutError):
+            async with self._limited(call, seq, timeout_s):
+                return await retry_forever(partial(self._parts.caller.untraced_outcome, call.group, call.session, seq, None))
+        return None
+
+    @contextlib.asynccontextmanager
+    async def _limited(self, call: OutgoingCall, seq: int, timeout_s: float | None) -> AsyncIterator[None]:
+        """Raise `TimeoutError` in the block after `timeout_s`. The worker of `trilogue.testing` uses its virtual clock here."""
+        async with asyncio.timeout(timeout_s):
+            yield
+
+    async def _cancel(self, group: str, session: str, seqs: Collection[int]) -> Mapping[int, Verdict]:
+        cancel = partial(cancel_calls, session=session, seqs=seqs, why=Cancellation.TIMED_OUT)
+        try:
+            async with self._requests:
+                return await with_partition_for(self._parts, group, session, cancel)
+        except Unavailable:
+            return {}
+
+    async def stop(self, call: OutgoingCall, seq: int) -> None:
+        """Apply rule 4 to the stored call `seq`."""
+        await self._unwanted.answer(call, seq)
+
+    async def _stop(self, group: str, session: str, seqs: Collection[int]) -> Mapping[int, None]:
+        left = {*seqs}
+
+        async def once(access: PartitionAccess, names: GroupSessionNames) -> None:
+            while left:
+                async with self._requests:
+                    newest = await self._stoppable.newest(access, names, session)
+                    found = await cancel_calls(access, names, session, left, Cancellation.REQUESTED, stops=True, newest=newest)
+                left.difference_update(seq for seq, verdict in found.items() if verdict is not Verdict.NO_ROOM)
+                if left - found.keys():
+                    await access.wake(names, session)  # This pauses a busy worker briefly, so that the next attempt wins.
+                    raise CommitConflict(f"a worker kept changing {session!r} concurrently")
+                if left and not await await_room(access, names, session):
+                    return
+
+        with contextlib.suppress(VersionMismatch):
+            await retry_forever(partial(with_partition_for, self._parts, group, session, once))
+        return {}
+
+    async def _find_kept(self, group: str, session: str, seqs: Collection[int]) -> Mapping[int, bytes]:
+        find = partial(find_kept, session=session, seqs=seqs)
+        async with self._requests:
+            return await retry_forever(partial(with_partition_for, self._parts, group, session, find))

@@ -1,0 +1,69 @@
+"""Finds the sessions whose next event is *queued*: it waits only for its turn on a worker, a permit or a named limit."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from trilogue.actors.protocol.delivery.named_limits import LimitStatus, LimitWait
+from trilogue.actors.protocol.delivery.permits import HOST_PARTITION
+from trilogue.actors.protocol.errors import Forbidden, VersionMismatch
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.globs import matches
+from trilogue.client.commits.commits import HandlerCommit
+from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.connection.queries import needs
+from trilogue.durable.bookkeeping.checkpoints import checkpoint_of
+from trilogue.durable.workers.rules.long_calls import is_due
+
+BLOCKED_WORKER_S: Final = 30
+"""A worker that one call has blocked for this long gives nobody a turn."""
+
+
+class Served(NamedTuple):
+    """The next event of a session, which a worker runs or could begin."""
+
+    is_claimed: bool
+    is_blocked: bool  # Whether a call has blocked one of the partition's workers for `BLOCKED_WORKER_S`.
+
+
+async def read_limits(
+    access: PartitionAccess, group: str, sessions: Sequence[str] = ()
+) -> tuple[list[LimitStatus], dict[str, LimitWait]]:
+    """Return the group's limits that are in use, and the waits of these sessions. Raises `Unavailable`."""
+
+    def read(response: Any) -> tuple[list[LimitStatus], dict[str, LimitWait]]:
+        limits, waits = response
+        return limits, {session: LimitWait(*wait) for session, wait in waits.items()}
+
+    log, request = access.layout.logs[HOST_PARTITION], MessageType.LIMITS
+    try:
+        return await access.links.ask(log, read, request, group, sessions, check=needs(request, "limits"))
+    except (VersionMismatch, Forbidden):
+        return [], {}
+
+
+async def served_among(
+    access: PartitionAccess, group: str, commits: Mapping[str, HandlerCommit], now_us: int
+) -> dict[str, Served]:
+    """Return the sessions of one partition whose next event a worker runs or could begin."""
+    try:
+        workers, blocking = await access.workers_and_blocking_calls(group)
+        [(_, body)] = await access.newest([access.names_of(group).checkpoints])
+    except Forbidden:
+        return {}
+    if not workers:
+        return {}
+    is_blocked = any(one["for_s"] >= BLOCKED_WORKER_S for one in blocking)
+    patterns = checkpoint_of(body, now_us).patterns
+
+    def may_begin(commit: HandlerCommit) -> bool:
+        if commit.parked is not None and commit.claim is None:
+            return 0 < commit.parked.retry_us <= now_us
+        return commit.suspension is None or is_due(commit, now_us)
+
+    return {
+        session: Served(commit.claim is not None and commit.claim.worker in workers, is_blocked)
+        for session, commit in commits.items()
+        if may_begin(commit) and any(matches(session, pattern) for pattern in patterns)
+    }

@@ -1,0 +1,306 @@
+"""Finds out from commits whether an unfinished event is *sleeping*, and so is neither hung nor behind. Rules:
+
+1. A suspended event sleeps until it is due.
+2. An event in a worker's memory sleeps if its journal has open requests, and each is a wait that is not due, or a call to an
+   actor that sleeps. Work outside of steps leaves no trace, so it cannot be seen beside such a request.
+3. If a journal or a commit cannot be read within the bounds, the event does not count as sleeping.
+4. An event makes *progress* when it wakes, when a step returns, and when an awaited call begins, ends or makes progress.
+   Of many awaited actors, only the first are asked, unless all of those sleep.
+5. The time in which an event, or an actor that it awaits, is queued (``queued_calls``) counts as progress.
+6. An event is *working* if a connected worker runs it or could begin it, and it has an open step or awaits nothing. That is
+   not progress, but it keeps calls from timing out behind the event, and behind those that await it (``wait_graph``).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
+from itertools import islice
+from typing import Final, NamedTuple, TypedDict
+
+from trilogue.actors.protocol.errors import Forbidden
+from trilogue.actors.protocol.ids import partition_of
+from trilogue.client.commits import record_io
+from trilogue.client.commits.chunked_log import manifest_of
+from trilogue.client.commits.commits import NO_LOGS, Claim, HandlerCommit, listed_seqs, unpack
+from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commits.signals import LISTED_NAMES_MAX
+from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of
+from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue
+from trilogue.durable.replay.inline_form import journal_of
+from trilogue.durable.replay.journal import CallJournal, Kind
+from trilogue.durable.replay.waits import wait_named_by
+from trilogue.durable.workers.awaiting.queued_calls import Served, read_limits, served_among
+from trilogue.durable.workers.rules.long_calls import is_due
+from trilogue.durable.workers.rules.wait_graph import WaitGraph
+
+DEPTH_CALLS_MAX: Final = 16
+FIRST_CALLS_MAX: Final = 64
+JOURNAL_READ_BYTES_MAX: Final = 4 << 20
+JOURNALS_AT_ONCE_MAX: Final = 16
+GROWING_US: Final = 3_000_000
+GROWING_JOURNAL_BYTES_MAX: Final = 256 << 10
+"""A larger journal is not read within `GROWING_US` of its last entry, because its event is most likely working."""
+LARGE_JOURNAL_QUIET_US: Final = 30_000_000
+"""A journal beyond `JOURNAL_READ_BYTES_MAX` is read only for rule 6, and only after this long without progress."""
+FURTHER_ROUNDS_MAX: Final = 128
+ROUND_ACTORS_MAX: Final = 1_000
+
+
+class WaitStatus(TypedDict):
+    """What a sleeping event waits for. `since_ms` is None unless it is suspended, and `until_ms` if it has no due time."""
+
+    since_ms: int | None
+    until_ms: int | None
+    sleeps: list[str]
+    signals: list[str]
+    actors: list[str]
+
+
+class Sleep(NamedTuple):
+    """An event's `wait`, if it is sleeping. `woken_us` is when it, or an actor that it awaits, last woke."""
+
+    wait: WaitStatus | None = None
+    woken_us: int = 0
+    progress_us: int = 0  # The latest `Claim.progress_us` of any of them.
+    queued_us: int = 0  # When any of them was last queued.
+
+    def stalled_s(self, claim: Claim, now_us: int) -> float:
+        """Return for how long the event with this claim has made no progress (rule 4)."""
+        return (now_us - max(claim.since_us, claim.progress_us, self.woken_us, self.progress_us, self.queued_us)) / 1e6
+
+
+class ActorLook(NamedTuple):
+    """What decides whether the calls that wait for an actor time out."""
+
+    cursor: int = 0
+    queued_us: int = 0
+    working_before: int | None = None  # If the actor leads to work (rule 6), the first seq that waits behind that work.
+
+    def is_behind_work(self, seq: int) -> bool:
+        """Return whether this call waits for its turn behind an event that leads to work."""
+        return self.working_before is not None and seq >= self.working_before
+
+
+class _Actor(NamedTuple):
+    group: str
+    session: str
+
+
+class OpenRequests(NamedTuple):
+    """The requests of a journal that have no outcome."""
+
+    is_working: bool  # Whether any is a step, or a wait that is due.
+    waits: Mapping[bytes, int]  # {subject: due time, or 0}
+    calls: Sequence[tuple[str, int]]  # (session, seq). The seq is 0 if the commit does not have it yet.
+    woken_us: int
+
+
+_NO_REQUESTS: Final = OpenRequests(False, {}, (), 0)
+
+
+async def sleeps_of(access: PartitionAccess, group: str, commits: Mapping[str, HandlerCommit], now_us: int) -> dict[str, Sleep]:
+    """Return the `Sleep` of each session with one of these commits. Raises `Unavailable`."""
+    found = await _Search(access, now_us).sleeps({_Actor(group, session): one for session, one in commits.items()}, 0)
+    return {actor.session: sleep for actor, sleep in found.items()}
+
+
+async def look_at_actors(access: PartitionAccess, sessions: Collection[str], now_us: int) -> dict[str, ActorLook]:
+    """Return a look at each of these awaited actors, if its class is known. Raises `Unavailable`."""
+    return await _Search(access, now_us, reads_large_journals=True).looks(sessions)
+
+
+class _Search:
+    """Follows awaited calls one level at a time, so that the commits of each level are read together."""
+
+    def __init__(self, access: PartitionAccess, now_us: int, *, reads_large_journals: bool = False) -> None:
+        self._access = access
+        self._now_us = now_us
+        self._catalogue: Catalogue | None = None
+        self._awaiting_turns: set[str] = set()
+        self._served: dict[str, Served] = {}
+        self._graph = WaitGraph()
+        self._reads_large_journals = reads_large_journals
+        self._large_journals: dict[_Actor, OpenRequests] = {}  # A cycle leads to the same actor many times.
+        self._large_read = asyncio.Lock()
+        self._reads = asyncio.Semaphore(JOURNALS_AT_ONCE_MAX)
+
+    async def looks(self, sessions: Collection[str]) -> dict[str, ActorLook]:
+        """Look at these actors. For those that seem stuck, follow the calls beyond the bounds of rules 3 and 4 too."""
+        commits = await self._commits_of(sessions)
+        sleeps = await self.sleeps(commits, 1)
+        for _ in range(FURTHER_ROUNDS_MAX):
+            if not (further := {*islice(self._graph.unexplored(sessions), ROUND_ACTORS_MAX)}):
+                break
+            for unknown in further.difference(await self.children(further, 0)):
+                self._graph.add(unknown, (), is_working=False)
+        working, found = self._graph.working_among(sessions), dict[str, ActorLook]()
+        for actor, commit in commits.items():
+            has_begun_call = commit.claim is not None and not commit.steps_timer
+            before = commit.cursor + 1 + has_begun_call if actor.session in working else None
+            found[actor.session] = ActorLook(commit.cursor, sleeps[actor].queued_us, before)
+        return found
+
+    async def sleeps(self, commits: Mapping[_Actor, HandlerCommit], depth: int) -> dict[_Actor, Sleep]:
+        """Apply the rules to these commits, which are `depth` calls away from the first ones."""
+        begun = {actor: one for actor, one in commits.items() if one.steps and (one.parked is None or one.claim is not None)}
+        found = dict.fromkeys(commits, Sleep())
+        found |= {actor: _of_suspended(one, self._now_us) for actor, one in begun.items() if one.suspension is not None}
+        in_memory = [actor for actor, one in begun.items() if one.suspension is None]
+        opened = await asyncio.gather(*(self._open_requests(actor, commits[actor]) for actor in in_memory))
+        children = await self.children({session for one in opened for session, _ in one.calls[:FIRST_CALLS_MAX]}, depth)
+        undecided = (
+            one
+            for one in opened
+            if not one.is_working and all(child.wait for child in _awaited(one.calls[:FIRST_CALLS_MAX], children).values())
+        )
+        children |= await self.children({name for one in undecided for name, _ in one.calls} - children.keys(), depth)
+        found |= {actor: _of_running(one, commits[actor], children) for actor, one in zip(in_memory, opened, strict=True)}
+        queued_us = await self._last_limited([actor.session for actor, one in commits.items() if one.claim is not None])
+        for actor, requests in zip(in_memory, opened, strict=True):
+            is_running = self._served.get(actor.session) == Served(is_claimed=True, is_blocked=False)
+            is_held = is_running and not (requests.is_working or requests.waits)
+            if is_held and requests.calls and not _awaited(requests.calls, children):  # It needs its permit again.
+                self._awaiting_turns.add(actor.session)
+        for actor, sleep in found.items():
+            at_us = self._now_us if actor.session in self._awaiting_turns else queued_us.get(actor.session, 0)
+            found[actor] = sleep._replace(queued_us=max(sleep.queued_us, at_us))
+        requests_of = dict(zip(in_memory, opened, strict=True))
+        for actor in commits:
+            self._note_work(actor.session, requests_of.get(actor, _NO_REQUESTS), children)
+        return found
+
+    def _note_work(self, session: str, requests: OpenRequests, children: Mapping[str, tuple[int, Sleep]]) -> None:
+        """Apply rule 6. A step is committed only with the next outcome, so a running one may be missing from `requests`."""
+        served = self._served.get(session)
+        awaited = [*_awaited(requests.calls, children)] if served is not None else []
+        is_working = requests.is_working or not (awaited or requests.waits)
+        self._graph.add(session, awaited, is_working=served is not None and is_working)
+
+    async def _last_limited(self, sessions: Sequence[str]) -> dict[str, int]:
+        """Return when each of these sessions last waited for a named limit, if that is known."""
+        found: dict[str, int] = {}
+        for at in range(0, len(sessions), PAGE_SESSIONS):
+            _, waits = await read_limits(self._access, "", sessions[at : at + PAGE_SESSIONS])
+            found |= {session: self._now_us - 1000 * wait.ago_ms for session, wait in waits.items()}
+        return found
+
+    async def children(self, sessions: Collection[str], depth: int) -> dict[str, tuple[int, Sleep]]:
+        """Return the cursor and the `Sleep` of each of these awaited actors."""
+        commits = await self._commits_of(sessions) if sessions and depth < DEPTH_CALLS_MAX else {}
+        sleeps = await self.sleeps(commits, depth + 1) if commits else {}
+        return {actor.session: (one.cursor, sleeps[actor]) for actor, one in commits.items()}
+
+    async def _open_requests(self, actor: _Actor, commit: HandlerCommit) -> OpenRequests:
+        logs = commit.logs or NO_LOGS
+        size_bytes = manifest_of(logs.journal).cost_bytes
+        quiet_us = self._now_us - (commit.claim.progress_us if commit.claim else 0)
+        if size_bytes > GROWING_JOURNAL_BYTES_MAX and quiet_us < GROWING_US:
+            return _NO_REQUESTS
+        if logs.entries or not logs.journal:
+            return open_requests(commit, logs.entries, self._now_us)
+        if size_bytes <= JOURNAL_READ_BYTES_MAX:
+            return open_requests(commit, await self._entries(actor, commit), self._now_us)
+        if not self._reads_large_journals or quiet_us < LARGE_JOURNAL_QUIET_US:
+            return _NO_REQUESTS
+        async with self._large_read:
+            if actor not in self._large_journals:
+                entries = await self._entries(actor, commit)
+                decode = partial(open_requests, commit, entries, self._now_us)
+                is_slow = len(entries) > record_io.INDEXED_IN_LOOP_RECORDS_MAX
+                self._large_journals[actor] = await asyncio.to_thread(decode) if is_slow else decode()
+        return self._large_journals[actor]
+
+    async def _entries(self, actor: _Actor, commit: HandlerCommit) -> Sequence[bytes]:
+        access = self._access_to(actor.session)
+        async with self._reads:
+            try:
+                return await record_io.journal_of(access, access.names_of(actor.group), actor.session, commit) or ()
+            except Forbidden:
+                self._served.pop(actor.session, None)  # The journal may hide a deadlock.
+                return ()
+
+    async def _commits_of(self, sessions: Collection[str]) -> dict[_Actor, HandlerCommit]:
+        found: dict[_Actor, HandlerCommit] = {}
+        with contextlib.suppress(Forbidden):
+            if (catalogue := self._catalogue) is None:
+                [(number, body)] = await self._access_to(CATALOGUE).newest([CATALOGUE])
+                catalogue = self._catalogue = Catalogue(number, unpack(body) if body else {})
+            places: dict[tuple[str, int], list[str]] = {}
+            for session in sessions:
+                if (class_name := session.partition("/")[0]) in catalogue.entries:
+                    place = catalogue.group_of(class_name), partition_of(session, self._access.layout.partitions)
+                    places.setdefault(place, []).append(session)
+            for (group, _), some in places.items():
+                access = self._access_to(some[0])
+                commits = dict.fromkeys(some, HandlerCommit(0))
+                for at in range(0, len(some), PAGE_SESSIONS):
+                    commits |= await commits_of(access, access.names_of(group), some[at : at + PAGE_SESSIONS])
+                served = await served_among(access, group, commits, self._now_us)
+                self._served |= served
+                self._awaiting_turns |= {name for name, one in served.items() if not (one.is_claimed or one.is_blocked)}
+                found |= {_Actor(group, session): commit for session, commit in commits.items()}
+        return found
+
+    def _access_to(self, session: str) -> PartitionAccess:
+        layout = self._access.layout
+        return PartitionAccess(self._access.parts, partition_of(session, layout.partitions), layout)
+
+
+def _of_suspended(commit: HandlerCommit, now_us: int) -> Sleep:
+    """Apply rule 1. A signal has no time, so it counts as new."""
+    assert commit.suspension is not None
+    since_us, due_us, _, sleeps, receives = commit.suspension
+    if is_due(commit, now_us):
+        return Sleep(woken_us=min(due_us or now_us, now_us))
+    until_ms = due_us // 1000 or None
+    return Sleep(WaitStatus(since_ms=since_us // 1000, until_ms=until_ms, sleeps=[*sleeps], signals=[*receives], actors=[]))
+
+
+def open_requests(commit: HandlerCommit, entries: Sequence[bytes], now_us: int) -> OpenRequests:
+    """Return the open requests of the commit's event. `entries` are those of its journal's log, if that could be read."""
+    journal = CallJournal() if (commit.logs or NO_LOGS).journal and not entries else journal_of(commit.steps, entries)
+    is_working, waits, calls = False, dict[bytes, int](), list[tuple[str, int]]()
+    omitted, seqs = listed_seqs(commit.call_seqs)
+    for subject in dict.fromkeys(one.subject for one in journal.entries if one.kind in (Kind.REQUESTED, Kind.CALLED)):
+        if subject in journal.failures or journal.get(Kind.RETURNED, subject) or journal.get(Kind.WOKEN, subject):
+            continue
+        if isinstance(subject, int):
+            stored = journal.get(Kind.STORED, subject)
+            seq = stored.value if stored else seqs[subject - omitted] if 0 <= subject - omitted < len(seqs) else 0
+            calls.append((journal.calls[subject].session, seq if isinstance(seq, int) else 0))
+        elif isinstance(subject, bytes) and (wait := journal.get(Kind.WAITING, subject)) and not 0 < wait.value <= now_us:
+            waits[subject] = wait.value
+        else:
+            is_working = True
+    woken_us = max((one.value[0] for one in journal.entries if one.kind == Kind.WOKEN), default=0)
+    return OpenRequests(is_working, waits, calls, woken_us)
+
+
+def _awaited(calls: Sequence[tuple[str, int]], children: Mapping[str, tuple[int, Sleep]]) -> dict[str, Sleep]:
+    awaited: dict[str, Sleep] = {}
+    for session, seq in calls:
+        cursor, sleep = children.get(session, (0, Sleep()))
+        if not 0 < seq <= cursor:  # The journal gets an outcome some time after the call has ended.
+            awaited[session] = sleep
+    return awaited
+
+
+def _of_running(requests: OpenRequests, commit: HandlerCommit, children: Mapping[str, tuple[int, Sleep]]) -> Sleep:
+    """Apply rules 2 and 4."""
+    awaited = _awaited(requests.calls, children)
+    progress_us = max([commit.claim.progress_us if commit.claim else 0, *(one.progress_us for one in awaited.values())])
+    woken_us = max([requests.woken_us, *(one.woken_us for one in awaited.values())])
+    if requests.is_working or not (awaited or requests.waits) or any(one.wait is None for one in awaited.values()):
+        return Sleep(None, woken_us, progress_us, max((one.queued_us for one in awaited.values()), default=0))
+    named = [*dict.fromkeys(map(wait_named_by, requests.waits))]
+    wait = WaitStatus(
+        since_ms=None,
+        until_ms=min(filter(None, requests.waits.values()), default=0) // 1000 or None,
+        sleeps=[name for is_sleep, name in named if is_sleep][:LISTED_NAMES_MAX],
+        signals=[name for is_sleep, name in named if not is_sleep][:LISTED_NAMES_MAX],
+        actors=[*awaited][:LISTED_NAMES_MAX],
+    )
+    return Sleep(wait, woken_us, progress_us)

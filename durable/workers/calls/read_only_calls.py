@@ -1,0 +1,156 @@
+"""Serves the read-only calls that a partition's SessionActor relays to its worker."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import decimal
+import secrets
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.runtime.tasks import Tasks, Timer
+from trilogue.client.calls import tracer
+from trilogue.client.calls.call_messages import kind_and_method
+from trilogue.client.calls.outcomes import describe_error
+from trilogue.client.calls.parties import UNKNOWN, Party
+from trilogue.client.calls.transfers import BUSY, LOST, RUN, STEP, TOKEN_BYTES, unpack_step
+from trilogue.client.commits.chunked_log import is_manifest
+from trilogue.client.commits.commit_codec import commit_of
+from trilogue.client.commits.commits import GroupSessionNames
+from trilogue.client.commits.partition_io import PartitionAccess, retry_forever
+from trilogue.client.values.collections.references import State
+from trilogue.client.values.value_format import VALUE_BYTES_MAX, over_limit_text
+from trilogue.durable.handlers.group import Group, Handler
+from trilogue.durable.handlers.resources import Resources
+from trilogue.durable.workers.calls.call_tasks import CALL_TASK
+from trilogue.durable.workers.calls.call_variables import isolate
+from trilogue.durable.workers.limits.permits import Permits
+from trilogue.durable.workers.limits.places import AwaitedPool
+from trilogue.durable.workers.rules.imports import awaits_decision
+from trilogue.durable.workers.rules.scheduling.scheduler import pool_with_reserves
+from trilogue.durable.workers.values.held_values import TICK_S, HeldValues
+from trilogue.durable.workers.values.state_loader import StateLoader
+
+
+class ReadOnlyServer:
+    """Runs one partition's read-only calls.
+
+    `cached_state(session, number)` returns the `state` field of the session's commit `number` or a later one, if in memory.
+    """
+
+    def __init__(
+        self,
+        group: Group,
+        names: GroupSessionNames,
+        access: PartitionAccess,
+        tasks: Tasks,
+        cached_state: Callable[[str, int], bytes | None],
+        permits: Permits,
+        resources: Resources,
+        states: StateLoader,
+    ) -> None:
+        self._states = states
+        self._group = group
+        self._names = names
+        self._access = access
+        self._tasks = tasks
+        self._cached_state = cached_state
+        self._permits = permits
+        self._resources = resources
+        self._slots = AwaitedPool(pool_with_reserves(access.limits.calls_at_once_max))
+        self._waiting: dict[tuple[Connection, int], asyncio.Task[None]] = {}  # The calls that have not begun, by ticket.
+        self._beginning = asyncio.Lock()
+        self._yields_at_s = 0.0
+        self._held = HeldValues()
+        self._ticker = Timer(self._tick)
+        access.links.link(access.log).on_withdrawn = self._withdrawn
+
+    def asked(self, connection: Connection, ticket: int, session: str, number: int, call: bytes | list[Any]) -> None:
+        """Start a read-only call that arrived in an ASKED message. The SessionActor limits how many such calls are pending."""
+        items: list[Any] = [call, *UNKNOWN] if isinstance(call, bytes) else call
+        body, *caller = items
+        party = Party._make(caller)
+        step = unpack_step(body) if body[:1] == STEP else None
+        if step is not None:
+            self._ticker.after(TICK_S)
+            if step.action != RUN:
+                connection.send([MessageType.ANSWER, ticket, self._held.respond(session, step, party.is_restricted)])
+                return
+            if (body := self._held.begin_call(session, step.token)) is None:
+                connection.send([MessageType.ANSWER, ticket, LOST])
+                return
+        answering = self._answer(connection, ticket, session, number, body, party)
+        task = self._waiting[connection, ticket] = self._tasks.spawn(answering, f"{CALL_TASK}{session}")
+        if step is not None:
+            task.add_done_callback(lambda _: self._held.end_call(session, step.token))
+
+    def _tick(self) -> None:
+        self._held.tick()
+        if self._held.values:
+            self._ticker.after(TICK_S)
+
+    def _withdrawn(self, connection: Connection, ticket: int) -> None:
+        if (task := self._waiting.pop((connection, ticket), None)) is not None:
+            task.cancel()
+
+    async def _take_turn(self) -> None:
+        """Let the event loop read its sockets between slow calls. A withdrawal then arrives before its call has begun."""
+        clock = asyncio.get_running_loop().time
+        async with self._beginning:
+            if clock() >= self._yields_at_s:
+                await asyncio.sleep(0)
+                self._yields_at_s = clock() + self._access.limits.worker_turn_ms / 1000
+
+    async def _answer(self, connection: Connection, ticket: int, session: str, number: int, body: bytes, caller: Party) -> None:
+        isolate(decimal.getcontext())
+        handler = self._group.handler_of(session)
+        permit = None if handler is None else self._permits.for_body(handler, body)
+        method = f"{session.partition('/')[0]} {kind_and_method(body)!r}"
+        path = method, caller.sender
+        async with permit or contextlib.nullcontext(), self._slots.holding(path):
+            await self._take_turn()
+            del self._waiting[connection, ticket]
+            if self._held.values and self._held.is_crowded_by(method, caller.is_restricted):
+                connection.send([MessageType.ANSWER, ticket, BUSY])
+            elif not connection.closed:
+                work = self._outcome(handler, session, number, body, caller)
+                if (spans := tracer.spans) is not None and handler is not None:
+                    work = spans.until(spans.begin_answer(handler, self._group.name, session, body), work)
+                if len(outcome := await work) > self._access.limits.commit_bytes_max:
+                    outcome = self._held.hold(session, secrets.token_bytes(TOKEN_BYTES), method, outcome, caller.is_restricted)
+                    self._ticker.after(TICK_S)
+                connection.send([MessageType.ANSWER, ticket, outcome])
+
+    async def _outcome(self, handler: Handler | None, session: str, number: int, body: bytes, caller: Party) -> bytes:
+        if handler is None or handler.runner is None:
+            return _refusal(f"the worker of {self._group.name} has no actor class for {session!r}: deploy the code that has it")
+        if (state := await self._state(handler, session, number) if number else b"") is None:
+            return _refusal(f"{session!r} has no state until its imported calls have run: see `trilogue handlers status`")
+        outcome = await handler.runner.read(session, state, body, self._resources, caller)
+        if len(outcome) > VALUE_BYTES_MAX:
+            return describe_error(MessageTooLarge(over_limit_text("the result", len(outcome)))).to_outcome()
+        return outcome
+
+    async def _state(self, handler: Handler, session: str, number: int) -> State | None:
+        """Return the state of commit `number` or a later one, or None if the actor's imported calls await a decision."""
+        packed = self._cached_state(session, number)
+        while True:
+            if not packed:
+                [(_, commit)] = await retry_forever(partial(self._access.newest, [self._names.commits(session)]))
+                if commit is not None and awaits_decision(commit_of(commit)):
+                    return None
+                packed = b"" if commit is None else commit_of(commit).state
+            if not is_manifest(packed):
+                return packed
+            if (stored := await self._states.load(self._access, self._names, session, handler.state, packed)) is not None:
+                return stored.state
+            packed = None
+
+
+def _refusal(text: str) -> bytes:
+    return describe_error(UsageError(text)).to_outcome()

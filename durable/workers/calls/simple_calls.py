@@ -1,0 +1,71 @@
+"""Runs a *simple* call: a lone awaited call of a method that is not async and takes no `ctx`.
+
+Such a method can only change the state and return a value, so it needs none of what a `HandlerCall` prepares. If it fails, or
+its commit is large, a `HandlerCall` concludes it. The rules of ``handler_call`` and ``method_runner`` apply unchanged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from trilogue.actors.protocol.errors import MessageTooLarge
+from trilogue.actors.protocol.ids import has_epochs
+from trilogue.actors.protocol.invariants import InvariantBroken
+from trilogue.client.calls import tracer
+from trilogue.client.calls.call_messages import CALL, unpack_call
+from trilogue.client.values.collections.references import State
+from trilogue.durable.replay.call_values import ValueWrite
+from trilogue.durable.states import StateCodec
+from trilogue.durable.workers.calls.call_tasks import CallHost
+from trilogue.durable.workers.calls.call_variables import isolate_arithmetic
+from trilogue.durable.workers.calls.handler_call import HandlerCall
+from trilogue.durable.workers.rules.effects import RESULT_DEFAULTS, CallHandlerEffect, CallResult
+
+_new = tuple.__new__
+
+
+def run_if_simple(effect: CallHandlerEffect, host: CallHost) -> CallResult | None:
+    """Return the call's result, or None without running anything if it is not simple. It needs its own context variables."""
+    handled, commit, runs = effect.handled, effect.commit, effect.runs
+    runner = handled.handler.runner
+    if runner is None or len(runs) != 1 or commit.timers or tracer.spans is not None:
+        return None
+    if commit.steps or commit.claim or commit.parked or commit.signals or handled.tries:  # It may have begun before.
+        return None
+    seq, sender_id, _, bodies, _, headers = runs[0]
+    if len(bodies) > 1 or headers or has_epochs(sender_id) or seq != commit.cursor + 1:  # The caller may be restricted.
+        return None
+    call = unpack_call(bodies[0])
+    if call is None or call.kind != CALL or (method := runner.simple_methods.get(call.method)) is None:
+        return None
+    values: Sequence[ValueWrite] = ()
+    codec, is_loaded = StateCodec(handled.handler.state, host.warn, effect.splits), False
+    try:
+        isolate_arithmetic()
+        actor = codec.load(commit.state if effect.state is None else effect.state)
+        is_loaded = True
+        outcome = runner.run_simple(actor, method, call)
+        results = {seq: outcome}
+        state, _ = codec.save(actor, is_last=True)
+        if type(state) is not bytes or 2 * (len(state) + len(outcome)) > host.limits.commit_bytes_max:
+            values = _fit(host.new_call(effect), state, results)
+    except InvariantBroken:
+        raise
+    except BaseException as error:
+        failed = host.new_call(effect)
+        failed.is_answered = is_loaded
+        return failed.result_of_failure(error)
+    result = _new(CallResult, (seq, state, commit.timers, commit.steps, "", (), results, *RESULT_DEFAULTS))
+    return result._replace(values=values) if values else result
+
+
+def _fit(call: HandlerCall, state: State, results: dict[int, bytes]) -> Sequence[ValueWrite]:
+    """Make the results fit into a commit with this state, and return the values that they then refer to."""
+    call.results = results
+    call.sends_bytes = sum(map(len, results.values()))
+    with suppress(MessageTooLarge):
+        call.check_size(state, call.sends_bytes)
+        return ()
+    call.make_room(state)
+    return call.large_values().take_writes(results, ())

@@ -1,0 +1,1045 @@
+"""The state machine of a worker for one group and partition: decides which handlers to call and what to write.
+
+Pure: events are method calls, and outputs accumulate in `effects`. Several dispatchers may believe that they own a share,
+and each of them may stop at any point. Work is then duplicated, but takes effect once. Each session is in one of the
+``phases``. Rules:
+
+*Sessions*
+1. A call takes effect when its result is stored as commit k + 1, where k is the commit that it started from.
+2. If writing a commit gets any response other than "newly stored", the cached commit is dropped and the newest is loaded. Even
+   "duplicate" is no proof of success. Once commit k + 1 is trimmed, any write of that number is reported as a duplicate.
+3. A commit's sends are written once the commit is stored. The next commit is written once the sends are stored. A worker that
+   loads a commit resends its messages with the same n, so none is stored twice.
+4. A commit's *cursor* is the last handled seq, and handling continues after it. The *feed* of new runs may repeat or skip
+   messages. Skipped messages are read from a store.
+5. An unfinished event that has stored steps runs first. A due timer runs after the messages that were stored before its due
+   time, and before all others. Timers with equal due times run in the order in which they were set.
+6. A failed event is retried according to its handler's policy. The first few short delays are kept only in memory. Later delays
+   are committed with an alarm. After the last attempt, one commit skips the event, and also sends a dead letter or answers the
+   caller. If there is no dead-letter session and no caller, the session is parked instead. A session is also parked if its next
+   message was trimmed. Messages that were deleted with their session are skipped.
+7. A session without a commit starts at its first untrimmed message, or at the first message after the group's starting frame.
+   If this worker is the first to see the session's message 1, no commit can exist yet, so none is loaded.
+8. Only commits below the newest one are trimmed. They are trimmed from time to time, and at once when a handler clears its
+   `dict` state. A commit keeps its predecessor's results, unless the predecessor has archived them.
+
+*Timers* are stored in the commit. An *alarm*, or wake-up, makes the partition's worker check the session at a given time.
+
+9. A commit with timers sends an alarm for the earliest timer, unless an alarm is already set for that time or earlier.
+10. When an alarm fires, the commit is reloaded. If timers remain, the session sets a new alarm before it becomes idle.
+
+Rules 11 to 16, about the partition's alarms and checkpoints, are in ``partition_progress``. ``scheduling`` decides when a
+session with new messages begins. Rules 17 to 21 are in ``claims``.
+
+*Actors*
+22. A message that a commit lists as cancelled never takes effect. If the only change in a newer commit is that it cancels
+    later messages, a call continues or commits on top of it. No event begins on a ``contested`` commit without a claim.
+23. A commit has the seq of each call that the unfinished event awaits, or else the numbers under which it sends that call.
+24. A failing timer is skipped once a later message cancels its schedule.
+25. After a commit that forgets the session, nothing runs until the session's past is deleted.
+26. An actor that begins with imported calls is paused before they run (``imports``).
+
+Rules 27 to 29, about states in change logs, are in ``state_keeper``.
+Rules 30 to 33, about journals and timers in record logs, are in ``log_keeper``.
+Rules 34 to 37, about sleeps, signals and stops, are in ``long_calls``.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from trilogue.actors.protocol.delivery.contests import Begun
+from trilogue.actors.protocol.delivery.shares import ALL_SHARES, share_of
+from trilogue.actors.protocol.format.handler_sessions import LogKind
+from trilogue.actors.protocol.format.headers import Content
+from trilogue.actors.protocol.format.records import REPLACED, RUN, RUN_FIELDS, Run, headers_of
+from trilogue.actors.protocol.format.wire_messages import Code
+from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, sender_id_of, sender_of
+from trilogue.actors.protocol.invariants import violated
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, RunOutcome
+from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
+from trilogue.client.commits.chunked_log import MANIFEST
+from trilogue.client.commits.commit_codec import commit_of, pack_commit, pack_common
+from trilogue.client.commits.commits import AT_ONCE, SIGNALLED, SPAN_US, Claim, GroupSessionNames, HandlerCommit, Parked, pack
+from trilogue.client.commits.record_logs import LogsWrite, unread_log, without_records
+from trilogue.client.commits.signals import Timeouts, remaining
+from trilogue.client.commits.state_log import INLINE_BYTES_MAX, StoredState
+from trilogue.client.commits.timers import first_due_us
+from trilogue.durable.call_machine import CallMachine
+from trilogue.durable.workers.rules.claims import DEATHS_MAX, deaths_of, guarded, watch_claim
+from trilogue.durable.workers.rules.echoes import count_echo
+from trilogue.durable.workers.rules.effects import (
+    CallHandlerEffect,
+    CallResult,
+    CancelCallEffect,
+    CheckCommitEffect,
+    Claiming,
+    CommitWaiter,
+    DelayEffect,
+    DeletePastEffect,
+    Effect,
+    HandledSession,
+    LoadCommitEffect,
+    LoadLogEffect,
+    PendingRun,
+    ReadFramesEffect,
+    ReadMessagesEffect,
+    RebaseEffect,
+    ResumeCallEffect,
+    SearchMessagesEffect,
+    SendEffect,
+    SignalCallEffect,
+    TrimLogsEffect,
+    TrimSessionEffect,
+    WarnEffect,
+    WriteCheckpointEffect,
+    WriteChunksEffect,
+    WriteCommitEffect,
+    WriteValuesEffect,
+    named_run,
+)
+from trilogue.durable.workers.rules.failures import Failures
+from trilogue.durable.workers.rules.imports import displaced_writes, pause_before
+from trilogue.durable.workers.rules.log_keeper import parked_without_log, with_cached_timers
+from trilogue.durable.workers.rules.long_calls import (
+    first_stopped,
+    has_progressed,
+    is_due,
+    is_late,
+    kept_message,
+    overtakes_stop,
+    precede,
+)
+from trilogue.durable.workers.rules.next_commits import (
+    commit_after,
+    has_run_cancelled,
+    passing_deleted,
+    plain_commit_after,
+    starting_after,
+    with_callers,
+)
+from trilogue.durable.workers.rules.partition_progress import NEVER, PartitionProgress
+from trilogue.durable.workers.rules.pending_events import (
+    messages_of,
+    next_events,
+    next_message,
+    runs_after,
+    runs_up_to,
+)
+from trilogue.durable.workers.rules.phases import COMMITTING, IDLE, READY, RUNNING, Phase
+from trilogue.durable.workers.rules.scheduling.backlog import Arrival
+from trilogue.durable.workers.rules.scheduling.parties import PartyLoad
+from trilogue.durable.workers.rules.scheduling.scheduler import Alarm, CallScheduler
+from trilogue.durable.workers.rules.state_cache import StateCache
+from trilogue.durable.workers.rules.state_keeper import StateKeeper
+from trilogue.durable.workers.rules.validation import validate_sessions
+
+if TYPE_CHECKING:
+    from trilogue.durable.handlers.group import Handler
+
+RUN_OVERHEAD_BYTES: Final = 400
+MESSAGE_OVERHEAD_BYTES: Final = 48
+CLEARED: Final = pack({})
+TURNS_AT_ONCE_MAX: Final = 64
+# Trim old commits when their total size is about this large, even if there are fewer than `commits_kept_max`.
+SUPERSEDED_BYTES_MAX: Final = 512 * 1024
+_NO_COMMIT: Final = HandlerCommit(0)
+_NO_TIMEOUTS: Final[Timeouts] = {}
+_ON_DEMAND: Final = Claiming.ON_DEMAND  # A global is faster to read than an enum's attribute.
+_new = tuple.__new__  # Twice as fast as a `NamedTuple`'s constructor, but it needs all fields.
+
+
+class Dispatcher:
+    """Schedules handlers.
+
+    Set `now_us` before each input, and execute `effects` after it. Call `progress.tick` after the effects, and also at
+    the time `progress.due_us`.
+    """
+
+    def __init__(
+        self,
+        names: GroupSessionNames,
+        patterns: Sequence[str],
+        handler_of: Callable[[str], Handler | None],
+        limits: Limits,
+        worker: str,
+        token: bytes,
+        cache: StateCache | None = None,
+        may_log: Callable[[], bool] = lambda: False,
+        may_log_records: Callable[[], bool] = lambda: False,
+        contested: Mapping[str, int] = {},
+        may_be_large: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """`handler_of` returns None for a session that has no handler. `worker` and `token` identify this worker's claims.
+
+        A worker's dispatchers share one `cache`. `may_log` returns whether states may have change logs (rule 29), and
+        `may_log_records` whether record logs may begin (rule 33). `may_be_large` is as in `CallHandlerEffect`.
+        """
+        self._is_careful = False
+        self._may_log_records = may_log_records
+        self._worker = worker
+        self._token = token
+        self.now_us = 0
+        self.effects: list[Effect] = []
+        self.shares = 0  # Those of the partition that this worker owns.
+        self.busy: dict[str, HandledSession] = {}
+        self._contested = contested  # `Contested.numbers`
+        self._idle: OrderedDict[str, HandledSession] = OrderedDict()  # In LRU order.
+        self._idle_bytes = 0
+        self._names = names
+        self._handler_of = handler_of
+        self._limits = limits
+        self._unseen_after = NEVER  # No worker has seen the frames after this one (rule 7).
+        self.scheduler = CallScheduler(limits)
+        self.backlog = self.scheduler.backlog
+        self.states = StateKeeper(names, limits, cache or StateCache(), may_log, may_be_large)
+        self._failures = Failures(names.group, limits)
+        self.progress = PartitionProgress(self, names, patterns, limits)
+
+    def validate(self) -> None:
+        """Raise `InvariantBroken` if the state is inconsistent. This visits every session, so only tests call it."""
+        validate_sessions(self, self._idle, self._idle_bytes)
+
+    # ------------------------------------------------------------------ the partition
+
+    def set_shares(self, shares: int) -> None:
+        """Gain or lose shares. In a lost share, running calls still commit, but no new call starts."""
+        if shares == self.shares:
+            return
+        if shares & ~self.shares:
+            self._unseen_after = NEVER
+        self.shares = shares
+        self._idle = OrderedDict((session, one) for session, one in self._idle.items() if self.owns(session))
+        self._idle_bytes = sum(one.commit_bytes for one in self._idle.values())
+        self.progress.restart()
+
+    def owns(self, session: str) -> bool:
+        """Return whether this worker owns the session's share."""
+        return self.shares == ALL_SHARES or bool(self.shares >> share_of(session) & 1)
+
+    def owns_since(self, frame: int) -> None:
+        """Declare that handlers may run.
+
+        `frame` is the partition's last frame at the time when this worker last gained a share (rule 7).
+        """
+        self._unseen_after = max(frame, self.progress.frame or 0)
+
+    def set_careful(self, is_careful: bool) -> None:
+        """Set whether calls claim their sessions first, because an earlier worker has died on this backlog (rule 20)."""
+        self._is_careful = is_careful
+
+    def cached_state(self, session: str, number: int) -> bytes | None:
+        """Return the `state` field of the session's commit `number` or a later one, or None if no such commit is in memory."""
+        handled = self.busy.get(session) or self._idle.get(session)
+        return handled.commit.state if handled is not None and handled.commit is not None and handled.number >= number else None
+
+    def consume_feed(self, above: int, upto: int, runs: Iterable[Sequence[Any]] | None, has_pages: bool = False) -> None:
+        """Process the message runs of frames `above` + 1 to `upto`. If `runs` is None, they must be read from a store.
+
+        `has_pages` is true if the feed's response had any content, which makes a checkpoint due.
+        """
+        self.progress.has_changed |= has_pages
+        if above != self.progress.frame:
+            return
+        self.progress.frame = upto
+        is_unseen = above >= self._unseen_after
+        if upto > self._unseen_after:
+            self._unseen_after = upto
+        if runs is None or not self._receive(runs, _new(Arrival, (above, False, is_unseen))):
+            self.progress.missed(above, upto)
+
+    def frames_read(self, effect: ReadFramesEffect, upto: int, runs: Sequence[Sequence[Any]]) -> None:
+        """Process the runs that `effect` has read. Their bodies are not used, because the messages may have been trimmed."""
+        if self.progress.caught_up(effect, upto, len(runs)):
+            self._receive(runs, Arrival(effect.above, is_old=True, is_unseen=False))
+
+    def _receive(self, runs: Iterable[Sequence[Any]], arrival: Arrival) -> bool:
+        """Give each run to its session, or queue it until the session's turn. Return False if the backlog has refused any."""
+        busy, scheduler, progress = self.busy, self.scheduler, self.progress
+        touched: dict[HandledSession, None] = {}
+        is_whole, working_max, is_old = True, progress.working_max, arrival.is_old
+        for item in runs:
+            run, headers = (_new(Run, item), ()) if len(item) == RUN_FIELDS else (named_run(item), headers_of(item))
+            progress.has_changed = True
+            if (handled := busy.get(run.session)) is None:
+                if (handler := self._handler_for(run.session)) is None:
+                    if run.session.startswith(self._names.all_alarms):
+                        progress.take_alarms(run)
+                    continue
+                party = scheduler.parties.of_message(run.sender_id, run.bodies[0], handler, is_old)
+                if party.source.backlog or not scheduler.has_turn(party, working := progress.working) or working > working_max:
+                    may_refuse = progress.may_read_ahead and not is_old
+                    is_whole &= self.backlog.add(party, run, headers, arrival, may_refuse=may_refuse)
+                    continue
+                scheduler.begin(handled := self._wake(run.session, handler), party)
+            touched[handled] = None
+            self._give(handled, run, headers, arrival)
+        for handled in touched:
+            self._begin(handled)
+        return is_whole
+
+    def _give(self, handled: HandledSession, run: Run, headers: Sequence[bytes], arrival: Arrival) -> None:
+        if handled.begins_after is None or run.first_seq <= handled.begins_after:
+            handled.begins_after = run.first_seq - 1
+            handled.begins_above = arrival.above
+            if run.first_seq == 1 and arrival.is_unseen and handled.commit is None and handled.phase is READY:
+                handled.commit, handled.is_new = _NO_COMMIT, True
+        if (last_seq := run.first_seq + len(run.bodies) - 1) > handled.head:
+            handled.head = last_seq
+        if not arrival.is_old:
+            self._keep(handled, run, headers)
+
+    def begin_queued(self) -> None:
+        """See `Sessions`."""
+        backlog = self.backlog
+        for _ in range(TURNS_AT_ONCE_MAX):
+            if (party := self.progress.next_party) is None:
+                return
+            self.progress.has_changed = True
+            if (session := backlog.pop(party)) in backlog.queued:
+                handler = self._handler_for(session)
+                assert handler is not None
+                self.scheduler.begin(handled := self._wake(session, handler), party)
+                self._begin(handled)
+
+    def defers(self, alarm: Alarm) -> bool:
+        """See `Sessions`."""
+        if not self.scheduler.waiting or alarm.due_us <= SIGNALLED or alarm.session in self.busy:
+            return False
+        return (handler := self._handler_for(alarm.session)) is not None and self.scheduler.defers(handler.pattern, alarm)
+
+    def fire_alarm(self, due_us: int, session: str, begins_after: int | None = None) -> None:
+        """See `Sessions`."""
+        # An operator's wake-up pauses a busy session briefly. Otherwise the worker's commits would always beat the operator's.
+        if due_us == AT_ONCE and session in self.busy:
+            self.busy[session].delay_ms = self._limits.operator_ms
+        if session in self.busy and (machine := self.busy[session].machine) is not None and due_us != NEVER:
+            machine.commit_doubted()
+        if (handler := self.busy[session].handler if session in self.busy else self._handler_for(session)) is not None:
+            handled = self.busy.get(session) or self._wake(session, handler)
+            handled.is_stale, handled.fired_us = True, max(handled.fired_us, due_us)
+            if begins_after is not None and (handled.begins_after is None or begins_after < handled.begins_after):
+                handled.begins_after, handled.begins_above = begins_after, None
+            self._advance(handled)
+
+    # ------------------------------------------------------------------ sessions in memory
+
+    def _handler_for(self, session: str) -> Handler | None:
+        """Return the session's handler, or None if it has none, or another worker owns it."""
+        if (handled := self._idle.get(session)) is not None:
+            return handled.handler
+        return None if session.startswith(HIDDEN) or not self.owns(session) else self._handler_of(session)
+
+    def _wake(self, session: str, handler: Handler) -> HandledSession:
+        """Mark the session busy, and give it its queued runs."""
+        handled = self._idle.pop(session, None)
+        if handled is not None:
+            self._idle_bytes -= handled.commit_bytes
+        else:
+            handled = HandledSession(session, self._names.commits(session), self._names.sender(session), handler)
+        handled.enter(READY)
+        self.busy[session] = handled
+        if session in self.backlog.queued:
+            for queued in self.backlog.take(session):
+                self._give(handled, *queued)
+        return handled
+
+    def _make_idle(self, handled: HandledSession) -> None:
+        handled.enter(IDLE)
+        del self.busy[handled.session]
+        if handled in self.scheduler.waiting:
+            self.scheduler.end_wait(handled)
+        handled.begun_seq = 0
+        handled.begun_timer = handled.begins_above = None
+        handled.stored = handled.next_stored = None
+        self.scheduler.end_turn(handled)
+        handled.party = None
+        self.progress.has_changed = True
+        if not handled.is_new and self.owns(handled.session):
+            handled.waiting = []
+            handled.waiting_bytes = 0
+            handled.fired_us = 0
+            handled.tries = 0
+            if handled.commit is not None and handled.commit.logs is not None:
+                handled.commit = without_records(handled.commit)
+            self._idle[handled.session] = handled
+            self._idle_bytes += handled.commit_bytes
+            while len(self._idle) > self._limits.idle_sessions_max or self._idle_bytes > self._limits.idle_bytes_max:
+                _, evicted = self._idle.popitem(last=False)
+                self._idle_bytes -= evicted.commit_bytes
+
+    def _keep(self, handled: HandledSession, run: Run, headers: Sequence[bytes]) -> None:
+        """Buffer the message run if it directly follows the buffered runs and the session's share of memory is not used up."""
+        waiting, bodies = handled.waiting, run.bodies
+        if waiting:
+            follows = run.first_seq == waiting[-1].first_seq + len(waiting[-1].bodies)
+            if not follows or handled.waiting_bytes * len(self.busy) > self._limits.busy_bytes_max:
+                return
+        bodies_bytes = len(bodies[0]) if len(bodies) == 1 else sum(map(len, bodies))
+        size = RUN_OVERHEAD_BYTES + MESSAGE_OVERHEAD_BYTES * len(bodies) + bodies_bytes
+        # An edited message never counts as sent by a handler, because someone else may have written its new body.
+        sender_id = run.sender_id if run.kind != REPLACED else sender_id_of(sender_of(run.sender_id), SHARED_ID)
+        if headers:
+            size += sum(map(len, headers))
+        waiting.append(_new(PendingRun, (run.first_seq, sender_id, run.stored_at_us, bodies, size, headers)))
+        handled.waiting_bytes += size
+
+    # ------------------------------------------------------------------ what a session does next
+
+    def _advance(self, handled: HandledSession) -> None:
+        """Advance the session until it is blocked, waits for its call or is idle. Do nothing if it is blocked already."""
+        while (phase := handled.phase) is READY or phase is RUNNING:
+            commit = handled.commit
+            if handled.delay_ms and _may_pause(handled):
+                self.scheduler.end_turn(handled)
+                self.scheduler.begin_wait(handled)
+                self._block(handled, Phase.DELAYED, DelayEffect(handled, handled.delay_ms))
+            elif handled.unsent:
+                self._send(handled)
+            elif handled.results:
+                self._take_result(handled, handled.results.pop(0))
+            elif phase is RUNNING:
+                self._watch_call(handled)
+                return
+            elif (is_own := self.shares == ALL_SHARES or self.owns(handled.session)) and (commit is None or handled.is_stale):
+                self._block(handled, Phase.LOADING, LoadCommitEffect(handled, handled.is_stale))
+                handled.is_stale = False
+            elif commit is None or not is_own or not self._begin_next(handled, commit):
+                self._make_idle(handled)
+                return
+
+    def _begin(self, handled: HandledSession) -> None:
+        """Like `_advance`, after new messages. A session that was idle after a plain commit can only have to handle them."""
+        commit, runs = handled.commit, handled.waiting
+        is_plain = commit is handled.plain_commit and handled.phase is READY and not self._is_careful
+        if not (is_plain and commit and runs and runs[0].first_seq - 1 == commit.cursor >= handled.claims.singly_upto):
+            self._advance(handled)
+            return
+        state, machine = commit.state, CallMachine()
+        splits, may_log = self.states.splits(state), self._may_log_records()
+        handled.has_had_call = True
+        handled.enter(RUNNING)
+        handled.machine, handled.called_us = machine, self.now_us
+        call = handled, commit, "", runs[:], machine, _ON_DEMAND, 0, state, splits, (), may_log, self.states.may_be_large
+        self.effects.append(_new(CallHandlerEffect, call))
+
+    def _block(self, handled: HandledSession, phase: Phase, effect: Effect) -> None:
+        handled.enter(phase)
+        self.effects.append(effect)
+
+    def _read_after(self, handled: HandledSession, seq: int) -> None:
+        upto = min(handled.head, seq + self._limits.page_messages_max)
+        self._block(handled, Phase.READING, ReadMessagesEffect(handled, seq, upto))
+
+    def _begin_next(self, handled: HandledSession, commit: HandlerCommit) -> bool:
+        """Start the session's next event (rules 4, 6, 10, 18, 25 and 34). Return False if there is nothing to do."""
+        parked, claim = commit.parked, commit.claim
+        if commit.is_forgotten:
+            self._block(handled, Phase.DELETING, DeletePastEffect(handled, commit.cursor, handled.number))
+            return True
+        if commit.logs is not None and commit.logs.spent:
+            self._block(handled, Phase.TRIMMING_LOGS, TrimLogsEffect(handled))
+            return True
+        if parked is not None and not 0 < parked.retry_us <= self.now_us:
+            if parked.retry_us and not commit.alarm_us:
+                self._commit(handled, commit._replace(claim=None))
+            elif parked.timer and not parked.is_paused and handled.handler.runner is not None:
+                self._search_cancellation(handled, commit, parked)
+            return handled.is_blocked
+        is_claimed = claim is not None and claim.token != self._token
+        if is_claimed and handled.number not in (handled.claims.dead, handled.claims.expired):
+            self._block(handled, Phase.CHECKING, CheckCommitEffect(handled, claim))
+            return True
+        if commit.suspension is not None and not is_due(commit, self.now_us):
+            if handled.handler.runner is not None:
+                self.progress.suspended.add(handled.session)
+            if commit.suspension.due_us and not commit.alarm_us:
+                self._commit(handled, commit)
+            return handled.is_blocked or handled.delay_ms > 0
+        if commit.logs is not None and (unread := unread_log(commit)):
+            handled.commit = with_cached_timers(self.states.cache, handled.session, commit)
+            if handled.commit is commit:
+                kind, _ = unread
+                self._load_log(handled, commit, kind)
+            return True
+        runs = runs_after(handled, commit.cursor) if handled.head > commit.cursor else []
+        if not runs and handled.head > commit.cursor:
+            self._read_after(handled, commit.cursor)
+            return True
+        timer = ""
+        if commit.timers or commit.steps or commit.steps_timer or commit.parked is not None:  # Most sessions have none.
+            timer, runs = next_events(handled, commit, runs, self.now_us)
+        if timer or runs:
+            self._call(handled, commit, timer, () if timer else runs)
+        elif commit.timers and not commit.alarm_us:
+            self._commit(handled, commit)
+        else:
+            return handled.delay_ms > 0
+        return True
+
+    def _call(self, handled: HandledSession, commit: HandlerCommit, timer: str, runs: Sequence[PendingRun]) -> None:
+        if handled.is_new and handled.handler.runner is not None and (pause := pause_before(runs, commit.cursor, self.now_us)):
+            self._commit(handled, commit._replace(parked=pause))
+            return
+        if commit.cancelled and runs:
+            if (seq := min(commit.cancelled)) == commit.cursor + 1:
+                self._pass_cancelled(handled, commit)
+                return
+            runs = runs_up_to(runs, seq - 1)
+        if commit.signals and runs and (stopped := first_stopped(handled, commit)) is not None:
+            if stopped == commit.cursor + 1:
+                self._commit(handled, *self._failures.after_stop(handled, commit, ()))
+                return
+            runs = runs_up_to(runs, stopped - 1)
+        state = self.states.state_of(handled, commit.state) if commit.state.startswith(MANIFEST) else commit.state
+        if state is None:
+            self._load_log(handled, commit, LogKind.STATE)
+            return
+        journal = () if commit.logs is None else commit.logs.entries
+        splits, may_log = self.states.splits(state), self._may_log_records()
+        machine = CallMachine()
+        call = handled, commit, timer, runs, machine, _ON_DEMAND, 0, state, splits, journal, may_log, self.states.may_be_large
+        effect = _new(CallHandlerEffect, call)
+        if commit.claim is not None or self._is_careful or commit.cursor < handled.claims.singly_upto:
+            effect = guarded(effect, self._is_careful)
+            if effect.deaths >= DEATHS_MAX:
+                self._commit(handled, *self._failures.after_deaths(effect, self.now_us))
+                return
+        if handled.has_had_call:
+            self.scheduler.end_turn(handled)
+        handled.has_had_call = True
+        handled.enter(RUNNING)
+        handled.machine, handled.called_us = machine, self.now_us
+        if commit.signals:
+            machine.event_began(0 if timer else commit.cursor + 1)
+            machine.signals_stored(commit.signals)
+        if commit.call_seqs:
+            self._note_call_seqs(handled, commit)
+        self.effects.append(effect)
+
+    def _note_call_seqs(self, handled: HandledSession, commit: HandlerCommit) -> None:
+        if handled.machine is not None:
+            handled.machine.call_seqs = commit.call_seqs
+            if commit.call_seqs:
+                self.call_awaits(handled)
+
+    def loaded(self, handled: HandledSession, number: int, body: bytes | None, head: int) -> None:
+        """Handle a loaded commit.
+
+        `body` is None if the commit is absent or trimmed. `head` is the session's last seq, or 0 if the load did not request
+        it.
+        """
+        handled.unblock(Phase.LOADING)
+        before = handled.commit
+        handled.plain_commit = None
+        handled.number = number
+        handled.commit_bytes = len(body or b"")
+        commit = _NO_COMMIT if body is None else commit_of(body).renamed(self._names)
+        # A commit that only cancels or signals calls of a session that has handled nothing does not say where it begins.
+        handled.is_new = body is None or (not commit.cursor and commit.only_amends(_NO_COMMIT) and not commit.alarm_us)
+        if not handled.is_new:
+            has_fired = 0 < commit.alarm_us <= max(handled.fired_us, self.now_us)
+            handled.commit = commit._replace(alarm_us=0) if has_fired else commit
+            handled.unsent = commit.writes(self._names, handled.session)
+            handled.head = max(handled.head, head, commit.cursor + bool(commit.steps and not commit.steps_timer))
+            if commit.parked is not None and commit.parked.retry_us:
+                handled.head = max(handled.head, commit.parked.seq)
+        elif handled.begins_after is None:  # The wake-up is for a session that was removed.
+            handled.commit, handled.head = commit, 0
+        else:
+            handled.commit = starting_after(handled.begins_after if self.progress.begin else 0, commit)
+            handled.head = max(handled.head, head)
+            # The commit was trimmed. The buffered messages may have been trimmed too, so read them again from a store.
+            if number:
+                handled.waiting, handled.waiting_bytes = [], 0
+        if not commit.state:
+            self.states.cache.drop(handled.session)
+            self.states.cache.put_timers(handled.session, None)
+        if before is None or before.cursor != handled.commit.cursor:
+            handled.tries = 0
+        handled.delay_ms = 0
+        self._advance(handled)
+
+    def read(self, effect: ReadMessagesEffect, runs: Sequence[Sequence[Any]], deleted_upto: int = 0) -> None:
+        """Handle the result of a `ReadMessagesEffect`: the first untrimmed messages of the requested seq range.
+
+        If messages are missing, `deleted_upto` is the seq up to which the session was deleted.
+        """
+        handled, commit = effect.handled, effect.handled.commit
+        assert commit is not None
+        handled.unblock(Phase.READING)
+        handled.waiting, handled.waiting_bytes = [], 0
+        for item in runs:
+            self._keep(handled, named_run(item), headers_of(item))
+        last_gone = named_run(runs[0]).first_seq - 1 if runs else effect.upto
+        if not runs and effect.upto < handled.head:
+            self._read_after(handled, effect.upto)
+        elif handled.is_new:
+            handled.commit = starting_after(last_gone, commit)
+            if handled.handler.runner is not None and not handled.number and last_gone > max(commit.cursor, deleted_upto):
+                text = f"the calls to {handled.session!r} up to seq {last_gone} were trimmed before they ran"
+                self.effects.append(WarnEffect("trimmed calls", f"{text}: keep them longer, or add workers"))
+        elif last_gone > commit.cursor and (kept := kept_message(commit)) is not None:
+            handled.waiting, handled.waiting_bytes = [], 0
+            run = Run(RUN, handled.session, kept.sender_id, 0, commit.cursor + 1, kept.stored_at_us, [], [kept.body])
+            self._keep(handled, run, [kept.headers] if kept.headers else ())
+        elif (last_deleted := min(last_gone, deleted_upto)) > commit.cursor:
+            handled.tries = 0
+            self._commit(handled, passing_deleted(commit, last_deleted))
+        elif last_gone > commit.cursor:
+            reason = f"messages {commit.cursor + 1} to {last_gone} were trimmed before they were handled"
+            self._commit(handled, commit._replace(parked=Parked(reason, self.now_us, last_gone), claim=None))
+        self._advance(handled)
+
+    def delay_ended(self, handled: HandledSession) -> None:
+        """Resume the session after its delay."""
+        handled.unblock(Phase.DELAYED)
+        handled.delay_ms = 0
+        self._advance(handled)
+
+    # ------------------------------------------------------------------ cancelling and forgetting
+
+    def begin_message(self, handled: HandledSession, seq: int) -> bool:
+        """Note that a running call begins its next message, or return False if the call must end before it (rule 22)."""
+        before, handled.begun_seq = handled.begun_seq, max(seq, handled.begun_seq)
+        if self._contested and self._is_contested(handled, seq):
+            handled.begun_seq = before
+            return False
+        return True
+
+    def begin_call(self, effect: CallHandlerEffect, *, has_claimed: bool = False) -> bool:
+        """Note that a call begins its first event, or return False if it must claim the session first (rule 22)."""
+        handled, seq = effect.handled, 0
+        before = handled.begun_seq, handled.begun_timer
+        if effect.timer:
+            handled.begun_timer = Begun(0, effect.timer, effect.commit.timer_due_us(effect.timer))
+        elif (seq := effect.commit.cursor + 1) > handled.begun_seq:
+            handled.begun_seq = seq
+        if self._contested and not has_claimed and self._is_contested(handled, seq):
+            handled.begun_seq, handled.begun_timer = before
+            return False
+        return True
+
+    def _is_contested(self, handled: HandledSession, seq: int) -> bool:
+        commit = handled.commit
+        return commit is None or seq in commit.cancelled or handled.number <= self._contested.get(handled.session, -1)
+
+    def begun_in(self, session: str) -> Begun:
+        """Return the last message and the last timer that have begun in a busy session. Any thread may ask."""
+        if (handled := self.busy.get(session)) is None:
+            return Begun()
+        return (handled.begun_timer or Begun())._replace(seq=handled.begun_seq)
+
+    def _supersede(
+        self, handled: HandledSession, lost: HandlerCommit | None = None, waiter: CommitWaiter | None = None
+    ) -> None:
+        """Drop the cached commit, because another writer may have stored a newer one. `lost` has failed because of that."""
+        has_work = handled.machine is not None or handled.results or lost is not None
+        if has_work and handled.commit is not None and handled.handler.runner is not None:
+            self._block(handled, Phase.REBASING, RebaseEffect(handled, handled.commit, lost, waiter))
+        elif waiter is not None:
+            self.effects.append(ResumeCallEffect(waiter, False))
+        handled.commit = None
+
+    def rebase(self, effect: RebaseEffect, number: int, body: bytes | None) -> None:
+        """Let the call continue or commit on the loaded commit if that only amends the former (rules 22 and 35)."""
+        handled, superseded, lost, waiter = effect
+        handled.unblock(Phase.REBASING)
+        newest = _NO_COMMIT if body is None else commit_of(body).renamed(self._names)
+        progress = superseded if lost is None else lost
+        added = newest.signals[len(superseded.signals) :]
+        is_too_late = any(map(progress.has_begun, newest.cancelled))
+        if lost is not None:
+            is_too_late |= precede(added, handled.timed_out) or overtakes_stop(added, lost.cursor, lost.parked)
+        if newest.only_amends(superseded) and not is_too_late:
+            handled.number = number
+            handled.commit = superseded._replace(cancelled=newest.cancelled, signals=newest.signals)
+            if added and handled.machine is not None:
+                handled.machine.signals_stored(added)
+                self.effects.append(SignalCallEffect(handled))
+            if lost is not None:
+                signals = [*lost.signals, *remaining(added, lost.cursor, {})]
+                self._write(handled, lost._replace(cancelled=newest.cancelled, signals=signals), waiter)
+        elif waiter is not None:
+            self.effects.append(ResumeCallEffect(waiter, False))
+        self._advance(handled)
+
+    def _pass_cancelled(self, handled: HandledSession, commit: HandlerCommit) -> None:
+        """End the next message, a cancelled call. Only a call that was cancelled on request can have an `on_error` method."""
+        why = commit.cancelled[commit.cursor + 1]
+        outcome, runner = cancelled_outcome(why), handled.handler.runner
+        sends: Sequence[tuple[str, Content]] = ()
+        if why == Cancellation.REQUESTED and runner is not None:
+            sends = runner.error_replies(next_message(handled, commit.cursor), outcome)
+        self._commit(handled, commit.passing_cancelled(outcome, handled.number + 1), sends)
+
+    def _search_cancellation(self, handled: HandledSession, commit: HandlerCommit, parked: Parked) -> None:
+        """Read the next waiting messages that were not yet searched for one that cancels the failing timer (rule 24)."""
+        if handled.searched_for_us != parked.since_us:
+            handled.searched_for_us, handled.searched_upto = parked.since_us, commit.cursor
+        if handled.searched_upto < handled.head:
+            upto = min(handled.head, handled.searched_upto + self._limits.page_messages_max)
+            self._block(handled, Phase.SEARCHING, SearchMessagesEffect(handled, handled.searched_upto, upto))
+
+    def searched(self, effect: SearchMessagesEffect, runs: Sequence[Sequence[Any]]) -> None:
+        """Skip the failing timer if one of the messages that `effect` has read cancels it (rule 24)."""
+        handled = effect.handled
+        handled.unblock(Phase.SEARCHING)
+        commit, runner, messages = handled.commit, handled.handler.runner, messages_of(runs)
+        assert commit is not None
+        assert commit.parked is not None
+        assert runner is not None
+        handled.searched_upto = messages[-1].seq if messages else effect.upto
+        if any(runner.cancels(message, commit.parked.timer) for message in messages):
+            handled.searched_for_us = 0  # The schedule's next occurrence may fail at the same time.
+            self._commit(handled, commit.skipped()._replace(sends=()))
+        self._advance(handled)
+
+    def past_deleted(self, handled: HandledSession) -> None:
+        """Resume a session whose handler has forgotten it (rule 25)."""
+        handled.unblock(Phase.DELETING)
+        assert handled.commit is not None
+        self._commit(handled, handled.commit._replace(is_forgotten=False))
+        self._advance(handled)
+
+    # ------------------------------------------------------------------ claims
+
+    def still_running(self, handled: HandledSession) -> None:
+        """Note that the session's call is slow. In a lost share, call this regularly.
+
+        No alarms fire there, so this method checks for a newer commit, and renews the call's claim.
+        """
+        if handled.machine is None:
+            return
+        self.scheduler.begin_wait(handled)
+        if not self.owns(handled.session):
+            handled.machine.commit_doubted(must_renew=True)
+            self._advance(handled)
+
+    def doubt_commits(self) -> None:
+        """Check the commits of all running calls, so that none that was superseded begins work after a wait (rule 21)."""
+        for handled in [*self.busy.values()]:
+            if handled.machine is not None:
+                handled.machine.commit_doubted()
+                self._advance(handled)
+
+    def checked(self, effect: CheckCommitEffect, number: int, is_alive: bool) -> None:
+        """Handle a `CheckCommitEffect` result: the newest commit's `number`, and whether the claiming worker is alive."""
+        handled = effect.handled
+        handled.unblock(Phase.CHECKING)
+        if number > handled.number:
+            self._supersede(handled)
+        elif effect.claim is not None:
+            watch_claim(handled, is_alive, self.now_us, self._limits)
+            if handled.delay_ms:  # Thousands of claims must not be polled ten times a second each.
+                handled.delay_ms = max(handled.delay_ms, min(len(self.scheduler.waiting), self._limits.feed_silent_ms))
+        self._advance(handled)
+
+    def _watch_call(self, handled: HandledSession) -> None:
+        """Cancel a running call, check its commit or renew its claim, as needed (rules 18 and 21).
+
+        This method is used only while the call has no result that waits to be committed.
+        """
+        commit, machine = handled.commit, handled.machine
+        assert machine is not None
+        if commit is None or (commit.parked is not None and commit.needs_operator):
+            self.effects.append(CancelCallEffect(handled))
+        elif machine.must_renew and self._holds(commit):
+            self._write(handled, commit._replace(sends=()))
+        elif machine.must_check:
+            self._block(handled, Phase.CHECKING, CheckCommitEffect(handled, None))
+        if machine.must_check:
+            machine.commit_watched()
+
+    def _holds(self, commit: HandlerCommit) -> bool:
+        return commit.claim is not None and commit.claim.token == self._token
+
+    # ------------------------------------------------------------------ calls and their results
+
+    def call_detached(self, effect: CallHandlerEffect) -> PartyLoad:
+        """Note that the call runs in a task, where it may wait for a long time, and return its party."""
+        return self.scheduler.detach(effect)
+
+    def call_awaits(self, handled: HandledSession) -> None:
+        """Note that the session's call awaits an actor. It gives up its turn, because that actor may need one."""
+        if handled.machine is not None:
+            self.scheduler.begin_wait(handled, awaits_actors=True)
+            self.scheduler.end_turn(handled)
+
+    def call_permitted(self, handled: HandledSession, at_us: int) -> None:
+        """Note when the session's call got its permit. A claim reports how long the call has run, not how long it waited."""
+        handled.called_us = at_us
+
+    def call_yielded(self, handled: HandledSession, has_yielded: bool) -> None:
+        """Note whether a call with several messages has let the event loop run before it ended."""
+        handled.yields = has_yielded
+
+    def call_reported(self, handled: HandledSession, result: CallResult | None) -> None:
+        """Handle the result of a call that has finished or must commit a step.
+
+        `result` is None if the call was cancelled or never started.
+        """
+        if handled.machine is None:
+            violated("only a handler that was called has a result")
+        if result is None or result.waiter is None:
+            handled.machine = None
+            if handled.phase is RUNNING:
+                handled.enter(READY)
+            if handled in self.scheduler.waiting:
+                self.scheduler.end_wait(handled)
+            if handled.is_active:
+                self.scheduler.starting.add(handled)
+        if result is not None:
+            if handled.phase is READY and not handled.delay_ms and self._commit_if_plain(handled, result):
+                return
+            handled.results.append(result)
+        self._advance(handled)
+
+    def _commit_if_plain(self, handled: HandledSession, result: CallResult) -> bool:
+        """Write the commit of a call that has only changed a small state and returned. Return False for any other call."""
+        last = handled.commit
+        if last is None or handled.stored is not None or (plain := plain_commit_after(last, result, handled)) is None:
+            return False
+        handled.tries, handled.timed_out = 0, _NO_TIMEOUTS
+        handled.plain_commit = plain
+        handled.enter(COMMITTING)
+        self.effects.append(_new(WriteCommitEffect, (handled, handled.number + 1, pack_common(plain), plain, None)))
+        return True
+
+    def _take_result(self, handled: HandledSession, result: CallResult) -> None:
+        last = handled.commit
+        cursor, sends, waiter = result.cursor, result.sends, result.waiter
+        if last is not None and last.cancelled and has_run_cancelled(last, result):
+            last = handled.commit = None
+        handled.timed_out = _NO_TIMEOUTS if result.waits is None else result.waits.timed_out
+        if last is not None and last.signals and is_late(last.signals, result):
+            last = handled.commit = None
+        if last is None or (last.parked is not None and last.needs_operator):
+            if waiter is not None:
+                self.effects.append(ResumeCallEffect(waiter, False))
+            return
+        if not last.cursor <= cursor <= handled.head:
+            violated("a call's cursor lies between the last cursor and the head")
+        if cursor > last.cursor or (result.failure is None and waiter is None):
+            handled.tries = 0
+        if result.values:
+            handled.results.insert(0, result._replace(values=()))
+            self._block(handled, Phase.WRITING_VALUES, WriteValuesEffect(handled, result.values))
+            return
+        state = result.state
+        if type(state) is not bytes or len(state) > INLINE_BYTES_MAX or handled.stored is not None:
+            state = b"" if result.forgets else state
+            stored = result.stored or self.states.prepare(handled, last.state, state, must_log=result.logs_state)
+            if isinstance(stored, WriteChunksEffect):
+                handled.results.insert(0, result)
+                self._block(handled, Phase.WRITING_CHUNKS, stored)
+                return
+            handled.next_stored, state = stored, stored.packed
+        commit = commit_after(last, result, state, handled.number + 1)
+        if result.failure is not None:
+            if following := self._failures.after_failure(handled, last, commit, result, self.now_us):
+                self._commit(handled, *following)
+        elif waiter is None:
+            may_echo = (sends or result.steps_timer) and commit.suspension is None
+            if may_echo and (warning := count_echo(handled, last, commit, sends, self.now_us)):
+                self.effects.append(warning)
+            self._commit(handled, commit, sends)
+        elif result.is_claim and cursor == last.cursor and self._holds(last) and not (sends or result.journal or result.waits):
+            # Concurrent steps share one claim. All earlier sends are stored by now, so their seqs are known.
+            self._note_call_seqs(handled, last)
+            self.effects.append(ResumeCallEffect(waiter, True))
+        else:
+            deaths = deaths_of(handled, last) if result.is_claim else result.deaths
+            progress_us = self.now_us if has_progressed(last, result) else last.claim.progress_us if last.claim else 0
+            is_seized = handled.claims.expired == handled.number
+            claim = Claim(self._worker, self._token, handled.called_us, deaths, is_seized, progress_us)
+            parked = last.parked if cursor == last.cursor else None
+            self._commit(handled, commit._replace(parked=parked, claim=claim), sends, waiter)
+
+    # ------------------------------------------------------------------ chunked logs
+
+    def _load_log(self, handled: HandledSession, commit: HandlerCommit, kind: LogKind) -> None:
+        self.scheduler.end_turn(handled)
+        self._block(handled, Phase.LOADING_LOG, LoadLogEffect(handled, commit, kind))
+
+    def log_loaded(self, effect: LoadLogEffect, loaded: StoredState | HandlerCommit | None) -> None:
+        """Handle the state, or the commit with one more record log read, which is unchanged if chunks are missing.
+
+        `loaded` is None if the commit is outdated.
+        """
+        handled = effect.handled
+        handled.unblock(Phase.LOADING_LOG)
+        if isinstance(loaded, StoredState):
+            handled.stored = loaded
+        elif loaded is effect.commit:
+            self._commit(handled, parked_without_log(loaded, self.now_us))
+        else:
+            handled.commit = loaded
+            if loaded is not None:
+                self.states.cache.put_timers(handled.session, loaded.logs)
+        self._advance(handled)
+
+    def chunks_written(self, effect: WriteChunksEffect, seqs: Mapping[LogKind, Sequence[int]] | None) -> None:
+        """Handle the seqs of the stored chunks, which are None if the commit is outdated."""
+        handled, _, write, waiter = effect
+        handled.unblock(Phase.WRITING_CHUNKS)
+        if seqs is None:
+            self._supersede(handled, write.commit if isinstance(write, LogsWrite) else None, waiter)
+        elif isinstance(write, LogsWrite):
+            self._write_commit(handled, write.stored(seqs), waiter)
+        else:
+            handled.results[0] = handled.results[0]._replace(stored=write.stored(seqs))
+        self._advance(handled)
+
+    def values_written(self, handled: HandledSession) -> None:
+        """Resume a session whose next commit may now refer to its large values (``call_values``, rule 3)."""
+        handled.unblock(Phase.WRITING_VALUES)
+        self._advance(handled)
+
+    def logs_trimmed(self, handled: HandledSession) -> None:
+        """Resume a session whose spent chunks are trimmed (rule 32)."""
+        handled.unblock(Phase.TRIMMING_LOGS)
+        assert handled.commit is not None
+        assert handled.commit.logs is not None
+        handled.commit = handled.commit._replace(logs=handled.commit.logs._replace(spent={}))
+        self._advance(handled)
+
+    # ------------------------------------------------------------------ commits and sends
+
+    def _commit(
+        self,
+        handled: HandledSession,
+        commit: HandlerCommit,
+        sends: Sequence[tuple[str, Content]] = (),
+        waiter: CommitWaiter | None = None,
+    ) -> None:
+        """Write the next commit with `sends`. If needed, also schedule a timer wake-up or list the session as parked."""
+        parked, due_us = commit.parked, None
+        if parked is not None:
+            if handled.commit is None or handled.commit.parked is None or not parked.retry_us:
+                sends = [*sends, (self._names.parked, handled.session.encode())]
+            due_us = parked.retry_us or None
+        elif commit.suspension is not None:
+            due_us = commit.suspension.due_us or None
+        elif commit.timers:
+            due_us = first_due_us(commit.timers)
+        elif commit.alarm_us:
+            commit = commit._replace(alarm_us=0)
+        if due_us is not None and not 0 < commit.alarm_us <= due_us:
+            sends = [*sends, (self._names.alarms(due_us // SPAN_US), pack((due_us, handled.session)))]
+            commit = commit._replace(alarm_us=due_us)
+        if commit.archive and handled.commit is not None:
+            commit = with_callers(commit, handled.commit, handled.waiting, handled.number + 1)
+        if sends or commit.sends:
+            commit = commit.sending(sends, handled.number + 1, self._limits.commit_targets_max)
+        self._write(handled, commit, waiter)
+
+    def _write(self, handled: HandledSession, commit: HandlerCommit, waiter: CommitWaiter | None = None) -> None:
+        if commit.logs is not None or type(commit.timers) is not dict:
+            write = LogsWrite(commit, self._limits)
+            if write.has_chunks:
+                self._block(handled, Phase.WRITING_CHUNKS, WriteChunksEffect(handled, handled.number, write, waiter))
+                return
+            commit = write.stored({})
+        self._write_commit(handled, commit, waiter)
+
+    def _write_commit(self, handled: HandledSession, commit: HandlerCommit, waiter: CommitWaiter | None) -> None:
+        handled.plain_commit = None
+        handled.enter(COMMITTING)
+        self.effects.append(_new(WriteCommitEffect, (handled, handled.number + 1, pack_commit(commit), commit, waiter)))
+
+    def _send(self, handled: HandledSession) -> None:
+        handled.enter(Phase.SENDING)
+        sends = handled.unsent
+        handled.sends_in_flight = len(sends)
+        handled.unsent = ()
+        handled.refused = False
+        contents = handled.commit.contents_of(sends) if handled.commit is not None and handled.commit.headers else None
+        for k, send in enumerate(sends):
+            target, identity, first_n, bodies = send
+            bodies = contents[k] if contents else bodies
+            sender_id = sender_id_of(handled.sender, f"{identity:0{OUTBOX_ID_HEX_DIGITS}x}")
+            self.effects.append(SendEffect(target, sender_id, first_n, bodies, handled, send))
+
+    def write_diverted(self, write: WriteCommitEffect | SendEffect) -> None:
+        """Repeat a write whose log was ended by a division."""
+        self.effects.append(write)
+
+    def _settle(self, session: str, number: int, body: bytes, outcome: RunOutcome | None) -> bool:
+        """Return whether a commit or a checkpoint is newly stored (rule 2). If so, trim its predecessors when that is due."""
+        is_stored = outcome is not None and not outcome.code and not outcome.duplicate
+        # Trim about once per `SUPERSEDED_BYTES_MAX` of commits. `n & -n` is the largest power of two that divides n.
+        is_large = (number & -number) * len(body) >= SUPERSEDED_BYTES_MAX
+        if is_stored and (is_large or number % self._limits.commits_kept_max == 0):
+            self.effects.append(TrimSessionEffect(session, number))
+        return is_stored
+
+    def checkpoint_written(self, write: WriteCheckpointEffect, outcome: RunOutcome | None) -> None:
+        """Handle the outcome of writing a checkpoint, which is None if it is unknown."""
+        self.progress.checkpoint_written(write, self._settle(write.session, write.number, write.body, outcome))
+
+    def commit_written(self, write: WriteCommitEffect, outcome: RunOutcome | None) -> None:
+        """Handle the outcome of writing a commit, which is None if it is unknown."""
+        handled, number, body, commit, waiter = write
+        handled.unblock(COMMITTING)
+        if self._settle(handled.name, number, body, outcome):
+            if commit.state == CLEARED and handled.commit is not None and handled.commit.state not in (CLEARED, b""):
+                self.effects.append(TrimSessionEffect(handled.name, number))
+            if handled.next_stored is not None and handled.commit is not None:
+                self.effects += self.states.committed(handled, handled.commit.state, commit.state)
+            if commit.logs is not None:
+                self.states.cache.put_timers(handled.session, commit.logs)
+            handled.number = number
+            handled.commit = commit
+            handled.timed_out = _NO_TIMEOUTS
+            handled.unsent = commit.writes(self._names, handled.session)
+            handled.commit_bytes, handled.is_new = len(body), False
+            if waiter is not None:
+                self.effects.append(ResumeCallEffect(waiter, True))
+            is_done = commit is handled.plain_commit and handled.head == commit.cursor
+            if is_done and not (handled.unsent or handled.delay_ms or handled.is_stale):
+                self._make_idle(handled)
+                return
+        else:
+            self._supersede(handled, commit, waiter)
+        self._advance(handled)
+
+    def sent(self, write: SendEffect, outcome: RunOutcome | None) -> None:
+        """Handle a send's outcome, which is None if it is unknown.
+
+        A send is refused if the SessionActor was replaced, or if the target session was closed or restored from a backup.
+        """
+        if outcome is None:
+            self.effects.append(write)
+            return
+        handled = write.handled
+        if (commit := handled.commit) is None:
+            violated("a send was written before its commit")
+        if outcome.code == Code.CONFLICTING_RETRY and (instead := displaced_writes(write, commit)):
+            handled.sends_in_flight += len(instead)
+            self.effects += instead
+        elif outcome.code != Code.OK:
+            handled.unsent, handled.refused = [*(send for send in handled.unsent if send is not write.send), write.send], True
+        elif commit.call_seqs:
+            target, identity, _, _ = write.send
+            handled.first_seqs[target, identity] = outcome.number
+        handled.sends_in_flight -= 1
+        if handled.sends_in_flight > 0:
+            return
+        handled.unblock(Phase.SENDING)
+        if handled.first_seqs:
+            handled.commit = commit.with_seqs(handled.first_seqs)
+            handled.first_seqs = {}
+        if handled.refused and (following := self._failures.after_refusal(write, outcome, self.now_us)):
+            self._commit(handled, *following)
+        self._advance(handled)
+
+
+def _may_pause(handled: HandledSession) -> bool:
+    """Return whether the session's delay can begin. A running call pauses before its next commit."""
+    if handled.unsent:
+        return handled.refused
+    return handled.results[0].waiter is not None if handled.results else handled.refused or handled.phase is not RUNNING

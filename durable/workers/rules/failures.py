@@ -1,0 +1,162 @@
+"""Decides what follows a failed event or a refused send: a retry, a dead letter or parking (``dispatcher``, rule 6). Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Final, NamedTuple
+from zlib import crc32
+
+from trilogue.actors.protocol.format.handler_sessions import Results
+from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, Content, unpack_headers
+from trilogue.actors.protocol.format.wire_messages import Code
+from trilogue.actors.protocol.ids import sender_of
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
+from trilogue.actors.protocol.timing.backoff import retry_after_s
+from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
+from trilogue.client.commits.commits import (
+    HandlerCommit,
+    Parked,
+    pack,
+)
+from trilogue.durable.retries import DEFAULT_RETRY, DeadLetter
+from trilogue.durable.workers.rules.effects import (
+    CallHandlerEffect,
+    CallResult,
+    HandledSession,
+    SendEffect,
+)
+from trilogue.durable.workers.rules.pending_events import failed_event, next_message, policy_of
+
+UNDO_ATTEMPTS_MIN: Final = 10
+MEMORY_DELAY_S_MAX: Final = 3  # A longer retry delay is committed instead of kept in memory.
+
+
+class NextCommit(NamedTuple):
+    """A commit that the dispatcher must write, and the messages that it sends."""
+
+    commit: HandlerCommit
+    sends: Sequence[tuple[str, Content]] = ()
+
+
+class Failures:
+    """Counts the attempts of one group's sessions, and sets their delays."""
+
+    def __init__(self, group: str, limits: Limits) -> None:
+        self._group = group
+        self._limits = limits
+
+    def after_failure(
+        self, handled: HandledSession, last: HandlerCommit, commit: HandlerCommit, result: CallResult, now_us: int
+    ) -> NextCommit | None:
+        """Retry, park or dead-letter the failed event (rule 6). `commit` has the results of the call's earlier events.
+
+        Return None if the retry needs no commit.
+        """
+        failure, before = result.failure, last.parked if commit.cursor == last.cursor else None
+        assert failure is not None
+        if result.is_stopped:
+            return self.after_stop(handled, commit, result.sends)
+        policy = policy_of(handled, commit, failure)
+        if result.is_outdated and policy.attempts is not None:  # A deploy needs more time than the policy may allow.
+            policy = replace(DEFAULT_RETRY, dead_letter=policy.dead_letter)
+        if result.is_undoing and policy.attempts is not None:  # A compensation must survive a brief outage.
+            policy = replace(policy, attempts=max(policy.attempts, UNDO_ATTEMPTS_MIN))
+        if before is not None:
+            handled.tries, handled.failed_us = before.attempts, before.since_us
+        elif not handled.tries:
+            handled.failed_us = failure.since_us
+        handled.tries += 1
+        failure = failure._replace(since_us=handled.failed_us, attempts=handled.tries)
+        if any(most is not None and handled.tries >= most for most in (policy.attempts, result.attempts_max)):
+            return self._give_up(handled, commit, failure, result.sends, result.error)
+        delay_s = policy.delay_s(handled.tries, crc32(f"{handled.name}{now_us}".encode()) / 2**32)
+        if before is not None or handled.tries >= self._limits.call_tries_max or delay_s > MEMORY_DELAY_S_MAX:
+            failure = failure._replace(retry_us=now_us + round(1e6 * delay_s))
+            return NextCommit(commit._replace(parked=failure), result.sends)
+        handled.delay_ms = round(1000 * delay_s)
+        if commit.cursor > last.cursor or last.claim is not None or commit.steps != last.steps or result.journal:
+            return NextCommit(commit, result.sends)
+        return None
+
+    def after_stop(self, handled: HandledSession, commit: HandlerCommit, sends: Sequence[tuple[str, Content]]) -> NextCommit:
+        """End the stopped call that follows `commit`, and answer its caller or its `on_error` method (rule 36)."""
+        seq, outcome, runner = commit.cursor + 1, cancelled_outcome(Cancellation.STOPPED), handled.handler.runner
+        replies = [] if runner is None else runner.error_replies(next_message(handled, commit.cursor), outcome)
+        handled.tries = 0
+        ended = commit._replace(parked=Parked("", 0, seq)).skipped()._replace(alarm_us=commit.alarm_us, sends=())
+        return NextCommit(_answered(handled, ended, {seq: outcome}), [*sends, *replies])
+
+    def after_deaths(self, effect: CallHandlerEffect, now_us: int) -> NextCommit:
+        """Give up on an event that keeps killing its workers (rule 19)."""
+        handled = effect.handled
+        commit = effect.commit
+        timer = effect.timer
+        reason = f"{effect.deaths} workers have died while they handled this event: it may exhaust memory, or crash a library"
+        failure = Parked(reason, now_us, commit.cursor + (not timer), timer, attempts=effect.deaths)
+        return self._give_up(handled, commit._replace(claim=None), failure, ())
+
+    def _give_up(
+        self,
+        handled: HandledSession,
+        commit: HandlerCommit,
+        failure: Parked,
+        sends: Sequence[tuple[str, Content]],
+        error: BaseException | None = None,
+    ) -> NextCommit:
+        """Answer the event's caller, and dead-letter the event. If neither is possible, park the session."""
+        target = policy_of(handled, commit, failure).dead_letter
+        commit = commit._replace(parked=failure)
+        handled.tries = 0
+        runner, has_target = handled.handler.runner, target not in (None, handled.session)
+        answer = None
+        if runner is not None:
+            answer = runner.answer_failure(handled.session, failed_event(handled, commit, failure), failure, error)
+        if answer is None and not has_target:
+            return NextCommit(commit, sends)
+        seq, sender_id, body, packed = event = failed_event(handled, commit, failure)
+        headers = unpack_headers(packed)
+        commit = commit.skipped()._replace(alarm_us=commit.alarm_us, sends=())
+        if answer is not None:
+            commit = _answered(handled, commit, answer.results)
+            sends = [*sends, *answer.sends]
+        if target is not None and has_target:
+            group = self._group
+            session = handled.session
+            sender = sender_of(sender_id) if runner is None else runner.sender_of(event)
+            letter = partial(DeadLetter, group, session, seq, failure.timer, sender, failure.attempts, failure.reason)
+            room_bytes = self._limits.commit_bytes_max - commit.size_without_logs() - len(pack(sends))
+            for one in (letter(body, headers), letter(None, headers), letter(None)):
+                if len(encoded := one.to_bytes()) <= room_bytes:
+                    break
+            sends = [*sends, (target, encoded)]
+        return NextCommit(commit, sends)
+
+    def after_refusal(self, last_send: SendEffect, outcome: RunOutcome, now_us: int) -> NextCommit | None:
+        """Retry a commit's refused sends after a delay, or park the session. `last_send` was the last to get its `outcome`."""
+        handled, commit = last_send.handled, last_send.handled.commit
+        assert commit is not None
+        handled.tries += 1
+        if handled.tries < self._limits.call_tries_max:
+            handled.delay_ms = round(1000 * retry_after_s(handled.tries - 1))
+            return None
+        refused = handled.unsent
+        handled.unsent = ()
+        handled.refused = False
+        if commit.needs_operator:
+            return None
+        target, *_ = refused[0]
+        reason = f"session {target!r} refuses the handler's messages: is it closed, or was a backup restored?"
+        if outcome.code == Code.TOO_OLD:
+            reason = f"session {last_send.session!r} refuses the handler's messages: {HEADERS_NEED_UPGRADE}"
+        parked = Parked(reason, now_us, commit.cursor, refused=refused)
+        return NextCommit(commit._replace(parked=parked, next_n={}, claim=None))
+
+
+def _answered(handled: HandledSession, commit: HandlerCommit, answers: Results) -> HandlerCommit:
+    """Return the session's next commit with these results beside its own."""
+    assert handled.commit is not None
+    results = {done: outcome for done, outcome in commit.results.items() if done > handled.commit.cursor}
+    return commit.with_results(handled.commit, {**results, **answers}, handled.number + 1)

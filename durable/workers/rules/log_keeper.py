@@ -1,0 +1,36 @@
+"""The dispatcher's part in record logs (``commits.record_logs``). Pure. This continues the dispatcher's rules:
+
+*Journals and timers*
+30. A commit's record logs are read before its next event is chosen. If that commit proves outdated, the newest is loaded. If
+    chunks of the newest are missing, the session is parked.
+31. A commit's new chunks are stored before it is written. If that fails, the commit counts as refused (rule 2).
+32. A session stays busy until its spent chunks are trimmed. So the next worker trims them if this one crashes.
+33. A call begins a record log only if all of the group's workers and SessionActors know that form. It continues any log.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from trilogue.client.commits.commits import HandlerCommit, Parked
+from trilogue.client.commits.record_logs import MISSING_JOURNAL, MISSING_TIMERS, with_index
+from trilogue.client.commits.timers import UnreadTimers
+from trilogue.durable.workers.rules.state_cache import StateCache
+
+RECORD_LOGS_SINCE: Final = 10
+"""The first wire version whose workers know record logs."""
+
+
+def with_cached_timers(cache: StateCache, session: str, commit: HandlerCommit) -> HandlerCommit:
+    """Return the commit with the timers of its log, if they are cached."""
+    index = cache.get_timers(session, commit.logs.timers) if commit.logs and commit.logs.logged_timers is None else None
+    return commit if index is None else with_index(commit, index)
+
+
+def parked_without_log(commit: HandlerCommit, now_us: int) -> HandlerCommit:
+    """Return the commit that parks a session, because its `unread_log` lacks chunks (rule 30)."""
+    if isinstance(commit.timers, UnreadTimers):
+        parked = Parked(MISSING_TIMERS, now_us, commit.cursor)
+    else:
+        parked = Parked(MISSING_JOURNAL, now_us, commit.cursor + (not commit.steps_timer), commit.steps_timer, attempts=1)
+    return commit._replace(parked=parked, claim=None)

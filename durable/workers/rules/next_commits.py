@@ -1,0 +1,116 @@
+"""Builds a session's next commit from its last one and from what a handler call reports. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from trilogue.actors.protocol.ids import is_handler_id, sender_of
+from trilogue.client.commits.commit_codec import COMMON_FIELDS, RARE_DEFAULTS
+from trilogue.client.commits.commits import (
+    NO_LOGS,
+    HandlerCommit,
+    Parked,
+    listed_seqs,
+)
+from trilogue.client.commits.signals import remaining
+from trilogue.client.commits.state_log import INLINE_BYTES_MAX
+from trilogue.client.commits.trails import with_timer
+from trilogue.durable.workers.rules.effects import (
+    RESULT_DEFAULTS,
+    CallResult,
+    HandledSession,
+    PendingRun,
+)
+from trilogue.durable.workers.rules.long_calls import with_signals
+
+_RESULT_FIELDS: Final = 7  # Those without a default.
+_new = tuple.__new__  # Much faster than a `NamedTuple`'s constructor, but it needs all fields.
+
+
+def commit_after(last: HandlerCommit, result: CallResult, state: bytes, number: int) -> HandlerCommit:
+    """Build commit `number` from the one before it, a call's result and its stored `state`. It has no sends yet."""
+    cursor, timers, steps, steps_timer = result.cursor, result.timers, result.steps, result.steps_timer
+    trail = last.trail if last.state else (last.cursor,)
+    if steps_timer and timers is not last.timers:  # The timer's event has finished.
+        trail = with_timer(trail, cursor, steps_timer, last.timer_due_us(steps_timer))
+    if result.forgets:
+        last = last._replace(results={})
+    results, archive = last.next_results(result.results, number) if result.results or last.archive else ({}, ())
+    sends = ()
+    parked = claim = None
+    first = cursor, state, timers, last.alarm_us, steps, steps_timer, sends, last.identity, last.next_n, parked, claim
+    commit = _new(HandlerCommit, (*first, results, archive, trail, *RARE_DEFAULTS))
+    if last.cancelled or last.logs is not None or result.journal:
+        logs = (last.logs or NO_LOGS)._replace(new_entries=result.journal) if result.journal else last.logs
+        commit = commit._replace(cancelled=last.cancelled, logs=logs)
+    if steps:
+        omitted, seqs = listed_seqs(last.call_seqs)
+        call_seqs = [-result.seqs_logged, *seqs[result.seqs_logged - omitted :]] if result.seqs_logged else last.call_seqs
+        if call_seqs or result.awaited_positions:
+            commit = commit._replace(call_seqs=call_seqs).awaiting(result.sends, result.awaited_positions, number)
+    if result.waits is not None or last.signals or last.taken:
+        commit = with_signals(commit, last, result.waits)
+    if result.forgets:
+        commit = commit._replace(state=b"", timers={}, trail=None, is_forgotten=True)
+    return commit
+
+
+def plain_commit_after(last: HandlerCommit, result: CallResult, handled: HandledSession) -> HandlerCommit | None:
+    """Return the finished next commit if a client's call has only changed a small state and returned, or else None.
+
+    Most calls do, and comparing whole ranges of fields is much faster than testing each.
+    """
+    if result[_RESULT_FIELDS:] != RESULT_DEFAULTS:
+        return None
+    if last is not handled.plain_commit and (last[COMMON_FIELDS:] != RARE_DEFAULTS or last.parked is not None):
+        return None
+    cursor, state, timers, steps, steps_timer, sends, new_results = result[:_RESULT_FIELDS]
+    if type(timers) is not dict or timers or steps or steps_timer or sends or not new_results:
+        return None
+    if type(state) is not bytes or len(state) > INLINE_BYTES_MAX or not last.cursor < cursor <= handled.head:
+        return None
+    if len(handled.waiting) != 1 or handled.waiting[0].sender_id[0] == "@":  # See `with_callers`.
+        return None
+    results, archive = last.next_results(new_results, handled.number + 1)
+    trail = last.trail if last.state else (last.cursor,)
+    first = cursor, state, timers, 0, steps, "", (), last.identity, last.next_n, None, None, results, archive, trail
+    return _new(HandlerCommit, first + RARE_DEFAULTS)
+
+
+def with_callers(commit: HandlerCommit, last: HandlerCommit, runs: Sequence[PendingRun], number: int) -> HandlerCommit:
+    """Return commit `number`, which has an `archive`, with its `awaited_by`. `runs` include the calls that it ends."""
+    new = {}
+    for run in runs:
+        if run.first_seq > commit.cursor:
+            break
+        if run.sender_id[0] == "@" and is_handler_id(run.sender_id):
+            seqs = range(max(run.first_seq, last.cursor + 1), min(run.first_seq + len(run.bodies), commit.cursor + 1))
+            new.update(dict.fromkeys(filter(commit.results.__contains__, seqs), sender_of(run.sender_id)))
+    if not new and not last.awaited_by:
+        return commit
+    identity, n, callers = last.awaited_by or (number, 0, {})
+    callers = {seq: caller for seq, caller in callers.items() if seq in commit.results} | new
+    *_, is_due = commit.archive
+    is_next = bool(is_due and callers) and [*commit.archive] != [*last.archive]
+    return commit._replace(awaited_by=(identity, n + is_next, callers))
+
+
+def starting_after(seq: int, stored: HandlerCommit) -> HandlerCommit:
+    """Return the commit from which a new session starts. `stored` is the commit that may cancel or signal some of its calls."""
+    cancelled = {other: why for other, why in stored.cancelled.items() if other > seq}
+    return HandlerCommit(seq, cancelled=cancelled, signals=remaining(stored.signals, seq, {}))
+
+
+def passing_deleted(commit: HandlerCommit, upto: int) -> HandlerCommit:
+    """Return the commit that skips the deleted messages up to seq `upto`. An unfinished timer keeps its steps and attempts."""
+    passed = commit._replace(parked=Parked("", 0, upto)).skipped()._replace(alarm_us=commit.alarm_us)
+    if commit.parked is not None and commit.parked.timer:
+        passed = passed._replace(parked=commit.parked._replace(seq=upto))
+    return passed._replace(steps=commit.steps, call_seqs=commit.call_seqs) if commit.steps_timer else passed
+
+
+def has_run_cancelled(last: HandlerCommit, result: CallResult) -> bool:
+    """Return whether the call has begun a message that was cancelled while the call was running."""
+    is_in_message = not result.steps_timer and (result.waiter is not None or result.failure is not None or bool(result.steps))
+    return min(last.cancelled) <= result.cursor + is_in_message

@@ -123,6 +123,7 @@ class CallMachine:
     seq = 0  # Of the current event, or 0 for a timer. It is kept only for calls that can get signals.
     call_seqs: Sequence[Any] = ()  # The commit's `call_seqs`, when the call began or last claimed its session.
     must_check = False  # True if the call's commit may be outdated.
+    doubts = 0  # How often that was the case.
     must_renew = False  # True if its claim must be renewed.
     is_passing_stop = False  # True while it stores the stops of the calls that it has awaited.
     waits: _Waits | None = None
@@ -163,6 +164,7 @@ class CallMachine:
     def commit_doubted(self, *, must_renew: bool = False) -> None:
         """Note that another writer may have stored a commit, and whether other workers may find the claim too old."""
         self.must_check = True
+        self.doubts += 1
         self.must_renew |= must_renew
 
     def commit_watched(self) -> None:

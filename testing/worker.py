@@ -7,11 +7,11 @@ import contextlib
 import heapq
 import math
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.actors.protocol.delivery.named_limits import LimitSettings
@@ -23,6 +23,7 @@ from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commit_codec import commit_of
@@ -36,8 +37,10 @@ from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.limit import GrantedUse, waiting_thread
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.tracebacks import stack_of
+from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.workers.awaiting.call_outcomes import CallOutcomes
 from trilogue.durable.workers.calls.call_tasks import SuspensionPolicy
+from trilogue.durable.workers.calls.step_work import StepWork
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
 from trilogue.durable.workers.rules.effects import (
     CallHandlerEffect,
@@ -126,19 +129,22 @@ class _ProbedOutcomes(CallOutcomes):
         super().__init__(parts, tasks)
         self._seen = seen
 
-    @contextlib.asynccontextmanager
-    async def _limited(self, call: OutgoingCall, seq: int, timeout_s: float | None) -> AsyncIterator[None]:
+    async def _within(
+        self, call: OutgoingCall, seq: int, timeout_s: float | None, *, is_announced: bool = False
+    ) -> bytes | None:
         seen = self._seen
-        async with asyncio.timeout(None) as limit:
-            due_us = math.inf if timeout_s is None else wall_us() + math.ceil(1e6 * timeout_s)
-            seen.waits[limit] = AwaitedResult(call, seq, due_us)
-            if isinstance(due_us, int):
-                seen.on_retry(due_us)
-            try:
-                yield
-            finally:
-                seen.waits.pop(limit, None)
-                seen.effects += 1
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(None) as limit:
+                due_us = math.inf if timeout_s is None else wall_us() + math.ceil(1e6 * timeout_s)
+                seen.waits[limit] = AwaitedResult(call, seq, due_us)
+                if isinstance(due_us, int):
+                    seen.on_retry(due_us)
+                try:
+                    return await super()._within(call, seq, None, is_announced=is_announced)
+                finally:
+                    seen.waits.pop(limit, None)
+                    seen.effects += 1
+        return None
 
 
 class _VirtualDispatcher(Dispatcher):
@@ -155,6 +161,16 @@ class _VirtualDispatcher(Dispatcher):
         super()._keep(handled, run, headers)
 
 
+class _ProbedSteps(StepWork):
+    """Counts the waits for threads as jobs."""
+
+    async def _in_thread(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Any:
+        return await _job(super()._in_thread(handled, step, function))
+
+    async def _join(self, leftovers: set[Future[None]], timeout_s: float) -> bool:
+        return await _job(super()._join(leftovers, timeout_s))
+
+
 class ProbedPartition(_PartitionWorker):
     """The work of a `ProbedWorker` on one partition."""
 
@@ -162,6 +178,7 @@ class ProbedPartition(_PartitionWorker):
     _worker: ProbedWorker
     _dispatcher: _VirtualDispatcher
     _dispatcher_class = _VirtualDispatcher
+    _steps_class = _ProbedSteps
     suspensions = SuspensionPolicy(linger_s_per_entry=0, brief_wait_us=0)
 
     def __init__(self, worker: ProbedWorker, access: PartitionAccess) -> None:
@@ -376,20 +393,20 @@ class ProbedPartition(_PartitionWorker):
         if self._has_ended:
             raise Crashed
 
-    async def work(self, session: str, step: str, function: Callable[[], Any]) -> Any:
-        self._pass("before_step", session, step)
-        result = await self._loop.in_turn(f"step {session} {step}", super().work(session, step, function))
-        self._pass("after_step", session, step)
+    async def work(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Any:
+        self._pass("before_step", handled.session, step.name)
+        result = await self._loop.in_turn(f"step {handled.session} {step.name}", super().work(handled, step, function))
+        self._pass("after_step", handled.session, step.name)
         return result
 
     # ------------------------------------------------------------------ waits other than asyncio's sleeps
 
-    async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
-        return await self._loop.in_turn(f"call {call.session} {seq}", self._counted_wait(handled, call, seq))
+    async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int, listening: Listening | None) -> bytes:
+        return await self._loop.in_turn(f"call {call.session} {seq}", self._counted_wait(handled, call, seq, listening))
 
-    async def _counted_wait(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
+    async def _counted_wait(self, handled: HandledSession, call: OutgoingCall, seq: int, listening: Listening | None) -> bytes:
         with _counted(self._waits, handled), _counted(self._callees, (handled.session, call.session)):
-            return await super().outcome_of(handled, call, seq)
+            return await super().outcome_of(handled, call, seq, listening)
 
     async def _until_woken(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:
         seen = self._seen
@@ -418,29 +435,26 @@ class ProbedPartition(_PartitionWorker):
                 seen.effects += 1
 
     async def read_value(self, handled: HandledSession, wanted: ValueRead) -> bytes | None:
-        return await self._job(super().read_value(handled, wanted))
+        return await _job(super().read_value(handled, wanted))
 
     async def stop_call(self, call: OutgoingCall, seq: int) -> None:
-        await self._job(super().stop_call(call, seq))
-
-    async def _in_thread(self, function: Callable[[], Any], handled: HandledSession | None) -> Any:
-        return await self._job(super()._in_thread(function, handled))
-
-    async def _join(self, leftovers: set[Future[None]], timeout_s: float) -> bool:
-        return await self._job(super()._join(leftovers, timeout_s))
+        await _job(super().stop_call(call, seq))
 
     async def is_newest(self, handled: HandledSession) -> bool:
-        return await self._job(super().is_newest(handled))
+        return await _job(super().is_newest(handled))
 
     async def history(self, session: str, after: int, upto: int) -> list[Message]:
-        return await self._job(super().history(session, after, upto))
+        return await _job(super().history(session, after, upto))
 
-    async def _job(self, work: Awaitable[T]) -> T:
-        self._loop.jobs += 1
-        try:
-            return await work
-        finally:
-            self._loop.jobs -= 1
+
+async def _job(work: Awaitable[T]) -> T:
+    """Await work that ends without the test's help."""
+    loop = cast(WorkerLoop, asyncio.get_running_loop())
+    loop.jobs += 1
+    try:
+        return await work
+    finally:
+        loop.jobs -= 1
 
 
 def _commit_key(write: WriteCommitEffect) -> tuple[str, str]:

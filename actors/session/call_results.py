@@ -30,6 +30,8 @@ from trilogue.actors.protocol.format.handler_sessions import (
 from trilogue.actors.protocol.format.records import Run, run_of, unpack_runs
 from trilogue.actors.protocol.format.wire_messages import AWAIT_AGAIN_SINCE, RETURNED, HistoryRange, MessageType
 from trilogue.actors.protocol.ids import check_session
+from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
+from trilogue.actors.protocol.sequencing.restricted_calls import is_awaited_call
 from trilogue.actors.replication.replicated_log import StoresBehind
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.open_partition import OpenPartition
@@ -57,6 +59,18 @@ class CallResults:
             acks = [(session, *rest) for session, *rest in acks if may_read(session)]
         if lookups := self.waiters.acked(connection, acks):
             self._look_up(connection, lookups)
+
+    def written(self, write: PendingWrite, acks: Sequence[Sequence[Any]]) -> None:
+        """Like `acked`, for the awaited calls in a WRITE. Its one-way calls have no result for which its writer waits."""
+        classes = self.waiters.listeners[write.asker]
+        calls: list[Sequence[Any]] = []
+        for ack in acks:
+            session, sender_id, first_n, _, first_seq, duplicate = ack
+            if first_seq and session.partition("/")[0] in classes:
+                awaited = (k for k, body in enumerate(write.messages_in(ack)) if is_awaited_call(body))
+                calls += ((session, sender_id, first_n + k, 1, first_seq + k, duplicate) for k in awaited)
+        if calls:
+            self.acked(write.asker, calls)
 
     def committed(self, runs: list[Run]) -> None:
         """Send the results in these newly committed runs."""

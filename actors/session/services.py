@@ -17,6 +17,7 @@ from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
 from trilogue.actors.protocol.format.records import STORED_AT_US, Run, message_count
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout
+from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     AckedEffect,
     Effect,
@@ -155,6 +156,8 @@ class PartitionServices:
                 self._submissions.acked(effect)
                 if effect.source in self._results.waiters.listeners:
                     self._results.acked(effect.source, effect.acks)
+                elif type(effect.source) is PendingWrite and effect.source.asker in self._results.waiters.listeners:
+                    self._results.written(effect.source, effect.acks)
             elif isinstance(effect, ReadableEffect):
                 self._readable(effect.runs)
             elif isinstance(effect, RefusedEffect):

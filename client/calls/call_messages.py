@@ -91,6 +91,11 @@ def unpack_call(body: bytes) -> CallMessage | None:
     return _new(CallMessage, items) if CALL <= kind <= UNSCHEDULE else None
 
 
+def start_of_call(kind: int, method: str) -> bytes:
+    """Return the bytes with which `pack_call` begins every call of this kind and method."""
+    return pack_call(kind, method, {}).removesuffix(_pack({}) + _pack(False) + _pack(None))
+
+
 def kind_and_method(body: bytes) -> bytes:
     """Return a short key that is equal for calls of the same kind and method, without decoding the body."""
     return body[1 : 3 + (body[2] & 31)] if len(body) > 2 else b""  # The low bits of a short text's first byte are its length.

@@ -10,6 +10,7 @@
 6. After very many calls with keys have timed out together, the next such timeouts are postponed. Otherwise the repeats could
    occupy the event loop until they time out again, and leave it no time to send the calls and read their results.
 7. Large arguments and results travel in pieces (``large_calls``, and ``transfers`` for read-only calls).
+8. A worker writes its calls itself, and declares their classes as in rule 2 (``early_results``).
 """
 
 from __future__ import annotations
@@ -25,13 +26,14 @@ from trilogue.actors.net.pending_requests import SCAN_GAP_S_EACH
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import CallTimeout, ConflictingKey, Forbidden, NoResult, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.headers import Content, HeadedBody
-from trilogue.actors.protocol.format.wire_messages import AWAIT_AGAIN_SINCE, SINCE, MessageType
+from trilogue.actors.protocol.format.wire_messages import AWAIT_AGAIN_SINCE, SINCE, WRITTEN_CALLS_SINCE, MessageType
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.sequencing.restricted_calls import CALLERS_SINCE, marked
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import unpack_call
+from trilogue.client.calls.early_results import EarlyResults, Listening
 from trilogue.client.calls.events import EventSource
 from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.large_calls import DetachedBody, LargeCalls, StoredValues, whole_body
@@ -152,6 +154,7 @@ class Caller:
         self._outdated: set[PartitionLink] = set()  # Links that were opened to a SessionActor that is too old for calls.
         # The calls for the next AWAIT. A SessionActor needs one lookup for all calls to an actor that arrive together.
         self._unannounced: dict[PartitionLink, list[Any]] = {}
+        self._early: EarlyResults | None = None  # Only a worker's client has these.
         self._timer = Timer(self._sweep)
         self._sweep_at_s = math.inf
         self._reminded_s = 0.0
@@ -177,10 +180,6 @@ class Caller:
             body = await self._original(conflict, group, session, body, timeout_s, method)
             outcome = await self._run(group, session, body, key, timeout_s, sender, True, method)
         return outcome
-
-    def begin(self, group: str, session: str, body: bytes, timeout_s: float | None) -> Awaitable[bytes]:
-        """Like `call`, without a key or a span. The call is enqueued at once, which saves a coroutine."""
-        return self._wait(self._enqueue(group, session, body, None, timeout_s, None, True))
 
     async def store(
         self,
@@ -224,6 +223,28 @@ class Caller:
         self._request(link, wait)
         outcome: bytes = await self._wait(wait, resolves)
         return outcome
+
+    def listen(self, group: str, session: str) -> Listening | None:
+        """Ask for the result of a call that is about to be written (rule 8). Return None if AWAIT must ask for it."""
+        if self._links.routes.layout is None or self._outbox.rights() is not None:
+            return None
+        connection = self._links.link_of(session).connection
+        if connection is None or connection.version < WRITTEN_CALLS_SINCE:
+            return None
+        self._early = self._early or EarlyResults()
+        self._declare(group, session)
+        return Listening(connection, self._early.generation)
+
+    def early_outcome(self, session: str, seq: int, listening: Listening) -> bytes | None:
+        """Return the outcome of a written call, b"" if it will still arrive, or None if AWAIT must ask for it."""
+        assert self._early is not None
+        outcome = self._early.take(session, seq)
+        return outcome if listening == (self._links.link_of(session).connection, self._early.generation) else None
+
+    def announced_outcome(self, group: str, session: str, seq: int, timeout_s: float | None) -> Awaitable[bytes]:
+        """Wait for an outcome that `early_outcome` has just found to be on its way. Also raises `NoResult`."""
+        self.expect(wait := _Wait(self, group, session, timeout_s, True), seq)
+        return self._wait(wait, resolves=False)
 
     async def check_method(self, session: str, seq: int, method: str, timeout_s: float | None) -> None:
         """Raise `NoResult` if message `seq` is a call to another method. A message that is gone cannot be checked."""
@@ -321,6 +342,8 @@ class Caller:
 
     def opened(self, link: PartitionLink) -> None:
         """Declare the called classes and the awaited calls on a new connection (rules 2 and 3)."""
+        if self._early is not None:  # After a restore, the seqs of these results may be used again.
+            self._early.clear()
         self._send(link, [MessageType.LISTEN, self._groups])
         link.has_dropped_waits = True
         self._remind([link], -math.inf)
@@ -338,7 +361,9 @@ class Caller:
             if self.originals.kept:
                 is_taken = any(not wait.done() for wait in self._expected.get((session, seq), ()))
                 self.originals.returned(session, seq, None if is_taken else outcome)
-            for wait in self._expected.pop((session, seq), ()):
+            if not (waits := self._expected.pop((session, seq), ())) and self._early is not None:
+                self._early.add(session, seq, outcome)
+            for wait in waits:
                 if wait.future.done():
                     continue
                 if outcome is not None:
@@ -429,10 +454,7 @@ class Caller:
         if waits:
             if rights is not None:
                 self._check_readable(session)
-            if self._groups.get(name := session.partition("/")[0]) != group:
-                self._groups[name] = group
-                for link in self._links.notify(self):
-                    self._send(link, [MessageType.LISTEN, {name: group}])
+            self._declare(group, session)
             if self._outdated:
                 self._check_version(session)
         if sender is None and self._sender is None:
@@ -472,6 +494,15 @@ class Caller:
         else:
             self._join_acked(original, wait)
         return wait
+
+    def _declare(self, group: str, session: str) -> None:
+        """Apply rule 2 to the class of this actor."""
+        if self._groups.get(name := session.partition("/")[0]) != group:
+            if self._early is not None and name in self._groups:  # A call that is on its way may now count for that group.
+                self._early.clear()
+            self._groups[name] = group
+            for link in self._links.notify(self):
+                self._send(link, [MessageType.LISTEN, {name: group}])
 
     def _join_acked(self, original: OriginalCall, wait: _Wait) -> None:
         """Respond to a repeat, or let it wait for its original's result."""

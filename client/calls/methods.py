@@ -10,7 +10,6 @@ from trilogue.actors.protocol.errors import InvalidRange
 from trilogue.actors.protocol.ids import check_key
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Ack
-from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage, check_name, pack_call
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.events import CallEvents, SyncCallEvents
@@ -186,8 +185,6 @@ class ActorMethod(Generic[P, R]):
             self._caller().check_unrestricted(self._method)
         if self._method.is_read_only:
             outcome = await self._caller().query(self._group, self._session, body, self._timeout_s)
-        elif self._key is None and tracer.spans is None:
-            outcome = await self._caller().begin(self._group, self._session, body, self._timeout_s)
         else:
             outcome = await self._caller().call(
                 self._group, self._session, body, self._key, self._timeout_s, None, self._method

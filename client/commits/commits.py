@@ -222,8 +222,10 @@ class HandlerCommit(NamedTuple):
                 headers.append((*numbers, column))
         return self._replace(sends=sends, headers=headers)
 
-    def awaiting(self, sends: Sequence[tuple[str, Content]], positions: Collection[int], number: int) -> HandlerCommit:
-        """Return a copy that awaits the calls at these `positions` of `sends`, which it will send as commit `number`."""
+    def awaiting(
+        self, call_seqs: Sequence[Any], sends: Sequence[tuple[str, Content]], positions: Collection[int], number: int
+    ) -> HandlerCommit:
+        """Return a copy that awaits `call_seqs`, and the calls at these `positions` of the `sends` of commit `number`."""
         identity, before = self._numbering(number)
         next_n = dict(before)
         calls = []
@@ -232,7 +234,7 @@ class HandlerCommit(NamedTuple):
             next_n[target] = n + 1
             if position in positions:
                 calls.append((target, identity, n))
-        return self._replace(call_seqs=[*self.call_seqs, *calls])
+        return self._replace(call_seqs=[*call_seqs, *calls])
 
     def with_seqs(self, first_seqs: Mapping[tuple[str, int], int]) -> HandlerCommit:
         """Return a copy that has the seqs of the awaited calls in the stored sends.
@@ -425,6 +427,11 @@ class GroupSessionNames:
     def sender(self, session: str) -> str:
         """Return the sender name under which the handler of `session` sends."""
         return f"@{self.group}/{plain_name(session)}"
+
+    def commits_and_sender(self, session: str) -> tuple[str, str]:
+        """Return both `commits` and `sender`, for which the session's name is examined once."""
+        name = plain_name(session)
+        return self._here(self.all_commits + name), f"@{self.group}/{name}"
 
     def has(self, session: str) -> bool:
         """Return whether the session is in this partition."""

@@ -206,8 +206,7 @@ class Writes:
             waiting.popleft()
             runs[sender] = run
             callbacks.append(notify)
-            room -= RECORD_OVERHEAD_BYTES + MESSAGE_OVERHEAD_BYTES * len(bodies)
-            room -= len(bodies[0]) if len(bodies) == 1 else sum(map(len, bodies))
+            room -= RECORD_OVERHEAD_BYTES + MESSAGE_OVERHEAD_BYTES * len(bodies) + sum(map(len, bodies))
         return [*runs.values()], callbacks
 
 

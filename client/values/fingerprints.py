@@ -17,7 +17,7 @@ import gc
 import sys
 from array import array
 from collections import deque
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Hashable, Iterable
 from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import count, islice
@@ -85,20 +85,19 @@ class Fingerprints:
         return object, self._serials.get(address)
 
 
-def parts_of(function: Any) -> Iterator[Any]:
-    """Yield everything that determines what a call of `function` does."""
+def parts_of(function: Any) -> list[Any]:
+    """Return everything that determines what a call of `function` does."""
     if isinstance(function, partial):
-        yield from parts_of(function.func)
-        yield from (len(function.args), *function.args)
-        for name in sorted(function.keywords):
-            yield from (name, function.keywords[name])
-    elif isinstance(function, MethodType):
-        yield from (*parts_of(function.__func__), function.__self__)
-    elif isinstance(function, FunctionType):
-        yield from (function.__code__, id(function.__globals__), *(function.__defaults__ or ()))
-        yield from (*(function.__kwdefaults__ or {}).values(), *(function.__closure__ or ()))
-    else:
-        yield function
+        parts = [*parts_of(function.func), len(function.args), *function.args]
+        for name in sorted(function.keywords) if function.keywords else ():
+            parts += name, function.keywords[name]
+        return parts
+    if isinstance(function, FunctionType):
+        defaults = *(function.__defaults__ or ()), *(function.__kwdefaults__.values() if function.__kwdefaults__ else ())
+        return [function.__code__, id(function.__globals__), *defaults, *(function.__closure__ or ())]
+    if isinstance(function, MethodType):
+        return [*parts_of(function.__func__), function.__self__]
+    return [function]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

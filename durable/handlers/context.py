@@ -148,10 +148,10 @@ class Context:
         Messages to the same session are stored in the order of the `send` calls. `headers` works as in `Client.post`. The
         event's own headers are not passed on.
         """
+        self._check_committable("send")
         self._send(session, body, headers)
 
     def _send(self, session: str, body: bytes, headers: Headers | None, *, is_call: bool = False) -> object:
-        self._check_committable("send")
         content = as_bytes(body) if headers is None else with_headers(body, headers)
         session = check_writable(session)
         if (spans := tracer.spans) is not None:

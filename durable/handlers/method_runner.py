@@ -39,6 +39,7 @@ from trilogue.client.calls.call_messages import (
     CallMessage,
     ReplyTarget,
     pack_call,
+    start_of_call,
     unpack_call,
     unpack_comparison,
 )
@@ -148,8 +149,14 @@ class ActorRunner:
             if method.name not in self.async_methods:
                 raise UsageError(f"{method.label} returned an awaitable: write it as `async def`")
 
+    @cached_property
+    def _async_starts(self) -> tuple[bytes, ...]:
+        return (*(start_of_call(kind, name) for name in self.async_methods for kind in (CALL, SEND)),)
+
     def may_wait(self, body: bytes) -> bool:
         """Return whether the event with this body calls an async method."""
+        if body.startswith(self._async_starts):  # This spares the arguments a second decoding.
+            return True
         call = unpack_call(body)
         return call is not None and call.kind <= SEND and call.method in self.async_methods
 

@@ -125,7 +125,7 @@ class TimerTable:
     @property
     def commit_bytes(self) -> int:
         """How much of a commit's room the timers take."""
-        return 0 if self._needs_log else self.size_bytes
+        return 0 if not self.is_used or self._needs_log else self.size_bytes
 
     def restricted_limits(self, commit_room_bytes: int) -> tuple[int, int]:
         """Return the count and the size up to which restricted callers may add timers: half of what there is room for."""

@@ -19,6 +19,7 @@ from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.records import ERASED, Run, part_of
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.messages import Message
+from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import HandlerCommit
@@ -33,6 +34,7 @@ from trilogue.durable.handlers.limit import GrantedUse, limit_host
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.management.replayed_answers import ReplayedAnswers
 from trilogue.durable.replay import loop_hooks
+from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming, HandledSession, PendingRun
 from trilogue.durable.workers.values.value_transfers import ValueRead, first_read_of
@@ -216,9 +218,9 @@ class Replay:
     async def is_newest(self, handled: HandledSession) -> bool:
         return True
 
-    async def work(self, session: str, step: str, function: Callable[[], Any]) -> Any:
+    async def work(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Any:
         self._needs_steps = True
-        self._refuse(f"needs the result of step {step!r} (`ctx.once`), which is not stored any more, or never ran")
+        self._refuse(f"needs the result of step {step.name!r} (`ctx.once`), which is not stored any more, or never ran")
 
     async def keep(self, handled: HandledSession, result: CallResult) -> bool:
         if result.is_claim:  # A replay claims its session only to send a call that it awaits.
@@ -226,7 +228,10 @@ class Replay:
             self._refuse("awaits a call whose outcome is not stored any more, or that was never made")
         return True
 
-    async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
+    def listen_for(self, call: OutgoingCall) -> Listening | None:
+        return None
+
+    async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int, listening: Listening | None) -> bytes:
         violated("a replay has sent a call")
 
     async def read_value(self, handled: HandledSession, wanted: ValueRead) -> bytes | None:

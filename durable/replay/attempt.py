@@ -12,14 +12,14 @@
 6. A request is committed with the next outcome. Only after a pause of `UNRECORDED_PAUSE_S_MAX` is it committed before its work.
 7. If a step fails after the stop, and its error ends the handler, it is retried even if a `finally` block has acted on that.
 8. If the journal is full, the event fails with that error and without a retry, whatever the handler makes of it.
+9. Work begins only once a commit or a check has shown that no other worker has taken over. A fresh ack counts (``last_ack``).
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from contextvars import Context
 from typing import Any, Final, Protocol
 
@@ -31,9 +31,11 @@ from trilogue.durable.replay.caught import OpenFailure, OpenFailures
 from trilogue.durable.replay.failures import restore
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.inputs import Input, are_same
-from trilogue.durable.replay.journal import FAILURES, CallJournal, CallTooLong, JournalEntry, Kind, RequestOrigin, Subject
+from trilogue.durable.replay.journal import FAILURES, REQUESTED, CallTooLong, JournalEntry, Kind, RequestOrigin, Subject
+from trilogue.durable.replay.last_ack import LastAck
 from trilogue.durable.replay.recorder import Recorder
 from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder
+from trilogue.durable.replay.shared_work import SharedWork
 from trilogue.durable.replay.stalls import PATIENCE_S, Stalls
 from trilogue.durable.replay.step_runs import StepRun
 
@@ -66,6 +68,24 @@ class AttemptHost(Protocol):
         """Commit the journal. End the call if the commit fails."""
 
 
+class _OpenRequest:
+    """Ends a request with its `with` block."""
+
+    __slots__ = ("_attempt", "inputs", "request", "was_inside")
+
+    def __init__(self, attempt: Attempt, request: BranchRequest, inputs: list[Input] | None) -> None:
+        self.request = request
+        self.inputs = inputs
+        self.was_inside = request.branch.is_inside
+        self._attempt = attempt
+
+    def __enter__(self) -> BranchRequest:
+        return self.request
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._attempt._end_request(self, error)
+
+
 class Attempt:
     """Follows the requests and the branches of one attempt, and records them."""
 
@@ -74,7 +94,9 @@ class Attempt:
         self.may_lag = may_lag
         self.threads: set[StepRun] = set()  # The cancelled steps whose threads or Ray work may still run.
         self.before_work: Callable[[Branch], Awaitable[None]] | None = None  # Set once the handler has got its stop.
+        self.machine = host.machine
         self.recorder = recorder
+        self.journal = recorder.journal  # What this and earlier attempts have recorded.
         self.branches = branches
         self.order = ReplayOrder(self.journal, branches, self._timer_fires)
         self.stalls = Stalls(self.journal, branches, self.order)
@@ -86,29 +108,20 @@ class Attempt:
         self._by_subject: dict[Subject, list[OpenFailure]] = {}
         self._timeouts: dict[Branch, tuple[BranchTimer, OpenFailure]] = {}  # Each branch's last.
         self._slept: list[JournalEntry] = []  # The sleeps that have ended since the last request.
-        self._replayed = Counter[Subject]()  # How many of each subject's recorded failures this attempt has got.
+        self._replayed: dict[Subject, int] = {}  # How many of each subject's recorded failures this attempt has got.
         self._open_requests = 0
         self._active_s = branches.root.resumed_s  # When a request last ended.
         self._last_caught: tuple[BaseException, JournalEntry] | None = None  # rule 7
         self._mistake: UsageError | None = None
         self._committed = 0  # A number of entries.
         self._checks = 0  # How often the commit has proved to be the newest.
-        self._checking = asyncio.Lock()
-        self._committing = asyncio.Lock()
+        self._last_ack = LastAck()
+        self._checking = SharedWork()
+        self._committing = SharedWork()
         self._saving: asyncio.TimerHandle | None = None
         self._saving_s = 0.0  # When that timer is due.
         self._saves: set[asyncio.Task[None]] = set()
         branches.listener = self
-
-    @property
-    def machine(self) -> CallMachine:
-        """The state of the running call."""
-        return self.host.machine
-
-    @property
-    def journal(self) -> CallJournal:
-        """What this and earlier attempts have recorded."""
-        return self.recorder.journal
 
     def check(self) -> None:
         """Raise `Superseded` if the attempt has ended. Raise its mistake again, because the handler may have caught it."""
@@ -169,48 +182,49 @@ class Attempt:
 
     # ------------------------------------------------------------------ requests
 
-    @contextlib.contextmanager
-    def request(self, name: str | None = None, inputs: list[Input] | None = None) -> Iterator[BranchRequest]:
-        """Follow a request of the running branch. A step has a `name` and `inputs`."""
+    def request(self, name: str | None = None, inputs: list[Input] | None = None) -> _OpenRequest:
+        """Follow a request of the running branch during a `with` block. A step has a `name` and `inputs`."""
         self.check()
         branch = self.branches.current()
-        self._record_caught(branch, name, inputs)
+        if caught := self.failures.acted_on_by(branch):
+            self._record_caught(caught, name, inputs)
         if branch.last_error is not None:
             release_frames(branch.last_error)
         while self._slept:
             self.recorder.add(self._slept.pop())
         request = BranchRequest(branch, self.branches.now_s(), follows_stop=self.machine.phase is CallPhase.STOPPING)
-        was_inside, branch.is_inside = branch.is_inside, True
+        opened = _OpenRequest(self, request, inputs)
+        branch.is_inside = True
         self._open_requests += 1
         self.order.stir()
-        try:
-            yield request
-        except BaseException as error:
+        return opened
+
+    def _end_request(self, opened: _OpenRequest, error: BaseException | None) -> None:
+        request, branch = opened.request, opened.request.branch
+        if error is not None:
             branch.last_error = None if self.is_closed else error
             is_cancelled = isinstance(error, asyncio.CancelledError) and branch.task is not None and branch.task.cancelling()
             if is_cancelled and not self.is_closed:
-                self._cancelled(request, inputs)
-            raise
-        finally:
-            branch.is_inside = was_inside
-            branch.resumed_s = self._active_s = self.branches.now_s()
-            self._open_requests -= 1
-            self.order.drop(request.entry)
-            self._record_timers()
+                self._cancelled(request, opened.inputs)
+        branch.is_inside = opened.was_inside
+        branch.resumed_s = self._active_s = self.branches.now_s()
+        self._open_requests -= 1
+        self.order.drop(request.entry)
+        self._record_timers()
 
     def identify(self, request: BranchRequest, subject: Subject) -> None:
         """Note the request's subject."""
         request.subject = subject
         request.is_retry = self.journal.get(Kind.RETRIED, subject) is not None
         request.branch.requests(subject)
-        self.order.drop(self.journal.get(Kind.REQUESTED, subject))
+        self.order.drop(self.journal.get(REQUESTED, subject))
 
     async def replay_failure(self, request: BranchRequest, label: str) -> None:
         """Raise the next recorded failure of the request's subject, if there is one (rules 1 and 4)."""
         assert request.subject is not None
         failures = self.journal.failures.get(request.subject, ())
-        while (position := self._replayed[request.subject]) < len(failures):
-            self._replayed[request.subject] += 1
+        while failures and (position := self._replayed.get(request.subject, 0)) < len(failures):
+            self._replayed[request.subject] = position + 1
             await self.deliver(request, failure := failures[position])
             if failure.kind == Kind.CANCELLED:
                 await self._await_cancellation(request, failure.value, label)
@@ -246,18 +260,18 @@ class Attempt:
         assert request.subject is not None
         if request.is_inserted:
             self.order.resume_timeouts(request.branch)
-        if self.journal.get(Kind.REQUESTED, request.subject) is None:
+        if self.journal.get(REQUESTED, request.subject) is None:
             self.record_request(request, self.order.place_for(request))
-        self.may_lag &= not self.branches.is_sequential
+        self.may_lag = self.may_lag and not self.branches.is_sequential
         self._record_timers()
 
     def record_request(self, request: BranchRequest, place: int) -> None:
         """Add the request to the journal, unless it is recorded (rule 6)."""
         assert request.subject is not None
-        if self.journal.get(Kind.REQUESTED, request.subject) is None:
+        if self.journal.get(REQUESTED, request.subject) is None:
             origin = RequestOrigin(request.branch.id, max(0, round(1000 * (request.began_s - request.branch.resumed_s))))
             has_paused = not request.is_nested and request.began_s - self._active_s >= UNRECORDED_PAUSE_S_MAX
-            self.recorder.add(JournalEntry(Kind.REQUESTED, request.subject, place, origin), is_decisive=has_paused)
+            self.recorder.add(JournalEntry(REQUESTED, request.subject, place, origin), is_decisive=has_paused)
 
     def arrive(self, request: BranchRequest, kind: Kind, value: Any) -> JournalEntry:
         """Give a new outcome its place, and record it unless it is a failure or a wait's."""
@@ -321,8 +335,7 @@ class Attempt:
                 timeout.inputs = inputs
                 self._by_subject[subject].append(timeout)
 
-    def _record_caught(self, branch: Branch, name: str | None, inputs: list[Input] | None) -> None:
-        caught = self.failures.acted_on_by(branch)
+    def _record_caught(self, caught: list[OpenFailure], name: str | None, inputs: list[Input] | None) -> None:
         if all(one.subject == name and one.inputs and inputs and are_same(one.inputs, inputs) for one in caught):
             return
         for failure in caught:
@@ -336,31 +349,51 @@ class Attempt:
                 self._last_caught = failure.error, failure.entry
             failure.error = failure.traceback = failure.task = None
             if failure.entry.kind in FAILURES:
-                self._replayed[failure.subject] += 1
+                self._replayed[failure.subject] = self._replayed.get(failure.subject, 0) + 1
 
     # ------------------------------------------------------------------ commits
 
     async def prepare_work(self) -> None:
-        """Commit what the work may depend on, and make sure that no other worker has taken over."""
-        checks = self._checks
-        await self.commit()
-        async with self._checking:  # Concurrent steps share one check.
-            if checks == self._checks and not self.machine.is_over:
+        """Commit what the work may depend on, and make sure that no other worker has taken over (rule 9)."""
+        checks, machine, has_ack = self._checks, self.machine, False
+        if self._committed < self.recorder.decisive:
+            await self.commit()
+        elif checks:
+            has_ack = self._last_ack.is_fresh(self.branches.now_s(), self.host.now_us(), machine.doubts)
+        while not has_ack and checks == self._checks and not machine.is_over:
+            if self._checking.is_running:  # Concurrent steps share one check.
+                await self._checking.join()
+                continue
+            self._checking.begin()
+            try:
                 await self.host.check_newest()
                 self._checks += 1
+            finally:
+                self._checking.end()
         self.check()
 
     async def commit(self) -> None:
         """Wait until all outcomes so far are committed, or the call is over. Concurrent requests share commits."""
-        wanted = self.recorder.decisive
-        if self._committed >= wanted:
-            return
-        async with self._committing:
-            if self._committed < wanted and not self.machine.is_over:
-                count = len(self.journal.entries)
+        wanted, machine = self.recorder.decisive, self.machine
+        while self._committed < wanted and not machine.is_over:
+            if self._committing.is_running:
+                await self._committing.join()
+                continue
+            self._committing.begin()
+            try:
+                count, begun_us, doubts = len(self.journal.entries), self.host.now_us(), machine.doubts
                 await self.host.keep()
+                self._last_ack.stored(begun_us, doubts)
                 self._committed = count
                 self._checks += 1
+            finally:
+                self._committing.end()
+
+    def step_returned(self) -> None:
+        """Note that a branch gets the new result of its step, whose commit may spare the next step its check."""
+        if (loop := self.branches.loop) is not None:
+            self._last_ack.step_returned(loop.time())
+            loop.call_soon(self._last_ack.expire)
 
     def commit_soon(self, within_s: float = UNSAVED_S_MAX) -> None:
         """Commit the outcomes so far, unless the attempt ends first (rule 3)."""

@@ -17,9 +17,8 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from itertools import filterfalse
 from typing import Any, Final, NamedTuple, Protocol
@@ -28,6 +27,7 @@ from trilogue.actors.protocol.errors import CallTimeout, MessageTooLarge, NoResu
 from trilogue.actors.protocol.format.headers import Content, HeadedBody
 from trilogue.client.calls.call_messages import CALL, pack_call, unpack_call
 from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
+from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.large_values import LARGE_ARGUMENTS, ValueRef, ref_of_outcome
 from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.calls.outcomes import ERROR, LARGE
@@ -39,16 +39,17 @@ from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.journal import JOURNAL_BYTES_MAX, CallRecord, CallTooLong, JournalEntry, Kind
 from trilogue.durable.replay.matching import CallMatcher, RecordTaken, SendMatcher, call_record, digest_of
 from trilogue.durable.replay.replay_order import QUIET_ITERATIONS, BranchRequest
+from trilogue.durable.replay.shared_work import SharedWork
 from trilogue.durable.replay.stopping import Stop
 from trilogue.durable.replay.unstarted_calls import UnstartedCalls
 
 CHAIN_CALLS_MAX: Final = 64
-WOKEN_BRANCHES_MAX: Final = 48  # In one iteration of the event loop.
 ORPHANED_CALLS_MAX: Final = 32  # A failure that leaves more calls running gives a warning.
 CANCELLING_ITERATIONS: Final = 4 * QUIET_ITERATIONS  # A cancellation needs some for each level of tasks.
 INLINE_OUTCOMES_BYTES_MAX: Final = 64 * 1024  # While the journal must stay in the commit, it omits outcomes beyond this size.
 CALL_SEQ_BYTES: Final = 24  # An entry of a commit's `call_seqs`, without its session.
 SEND_BYTES: Final = 32  # An entry of a commit's `sends` or `headers`, without its session and its content.
+_TIMED_OUT: Final = cancelled_outcome(Cancellation.TIMED_OUT)
 
 
 class AwaitingHost(Protocol):
@@ -63,10 +64,13 @@ class AwaitingHost(Protocol):
         """Add these sends to the call's next commit."""
 
     async def send_calls(self) -> None:
-        """Commit the early sends. If there are none, wait until all earlier ones are stored, and `call_seqs` has them."""
+        """Commit the early sends, if there are any. Wait until all awaited calls are stored, and `call_seqs` has them."""
 
-    async def outcome_of(self, call: OutgoingCall, seq: int) -> bytes:
-        """Wait for the outcome of a stored call."""
+    def listen_for(self, call: OutgoingCall) -> Listening | None:
+        """Ask for the result of a call that is about to leave."""
+
+    def outcome_of(self, call: OutgoingCall, seq: int, listening: Listening | None) -> Awaitable[bytes]:
+        """Wait for the outcome of a stored call. `listening` is what `listen_for` has returned, if this attempt sent it."""
 
     def read_outcome(self, call: OutgoingCall, ref: ValueRef) -> Awaitable[bytes | None]:
         """Return the large outcome of a call, or None if it is not stored."""
@@ -131,43 +135,52 @@ class AwaitedCalls:
         self._failed: dict[int, None] = {}  # The calls whose failures have reached this attempt.
         self._names: set[tuple[str, str, str]] = set()
         self._leaving: deque[_Leaving] = deque()
-        self._joined: deque[asyncio.Future[None]] | None = None  # While a branch writes commits, those that wait for it.
+        self._sending = SharedWork()
+        self._listenings: dict[int, Listening | None] = {}  # By index, from when a call leaves until its outcome is awaited.
         self._stoppable: dict[BranchRequest, OutgoingCall] = {}
         self._unwanted: dict[int, OutgoingCall] = {}  # Those that are about to be stopped, by their indexes.
 
     async def result(self, call: OutgoingCall, value_of: Callable[[bytes], Any]) -> Any:
         """Send the call, unless an earlier attempt has. Return `value_of` its outcome, which raises a failure."""
-        attempt, label = self._attempt, f"the call of {call.method} to {call.session!r}"
+        attempt = self._attempt
         self._unstarted.started(call)
-        with attempt.request() as request, self._named(call), self._stopped_with_caller(request, call):
-            index = await self._index_of(call, request)
-            await attempt.replay_failure(request, label)
-            outcome = await self._outcome(call, request, index)
+        with attempt.request() as request:
+            self._reserve_name(call)
+            self._note_stoppable(request, call)
             try:
-                if outcome == cancelled_outcome(Cancellation.TIMED_OUT):
-                    why = "does that actor wait for this one, is it parked or asleep, or does it have no worker?"
-                    raise CallTimeout(f"{label} did not begin in time, and will never run: {why} See options(timeout_s=…).")
-                return value_of(outcome)
-            except Exception as error:
-                if outcome.startswith(ERROR) and self._journal.get(Kind.CAUGHT, index) is None:
-                    attempt.failed(OpenFailure(JournalEntry(Kind.CAUGHT, index), index, None, error), request.branch)
+                index = await self._index_of(call, request)
+                if index in self._journal.failures:
+                    await attempt.replay_failure(request, _label_of(call))
+                return self._value(call, request, index, await self._outcome(call, request, index), value_of)
+            except BaseException as error:
+                self._names.discard((call.session, call.method, call.name))
+                if isinstance(error, asyncio.CancelledError):
+                    self._unstarted.withdraw_kept(request.branch.lineage())
+                    self._pass_on_stop(request)
                 raise
+            finally:
+                self._stoppable.pop(request, None)
 
-    @contextlib.contextmanager
-    def _stopped_with_caller(self, request: BranchRequest, call: OutgoingCall) -> Iterator[None]:
+    def _value(
+        self, call: OutgoingCall, request: BranchRequest, index: int, outcome: bytes, value_of: Callable[[bytes], Any]
+    ) -> Any:
+        try:
+            if outcome == _TIMED_OUT:
+                text = f"{_label_of(call)} did not begin in time, and will never run"
+                why = "does that actor wait for this one, is it parked or asleep, or does it have no worker?"
+                raise CallTimeout(f"{text}: {why} See options(timeout_s=…).")
+            return value_of(outcome)
+        except Exception as error:
+            if outcome.startswith(ERROR) and self._journal.get(Kind.CAUGHT, index) is None:
+                self._attempt.failed(OpenFailure(JournalEntry(Kind.CAUGHT, index), index, None, error), request.branch)
+            raise
+
+    def _note_stoppable(self, request: BranchRequest, call: OutgoingCall) -> None:
         if self._attempt.machine.phase is not CallPhase.STOPPING:
             self._stoppable[request] = call
         elif (stop := self._stop()) is not None and request.branch in (stop.bystanders or ()):
             self._stoppable[request] = call
             stop.stop_bystanders = self._stop_bystanders
-        try:
-            yield
-        except asyncio.CancelledError:
-            self._unstarted.withdraw_kept(request.branch.lineage())
-            self._pass_on_stop(request)
-            raise
-        finally:
-            self._stoppable.pop(request, None)
 
     def pass_on_stop(self) -> None:
         """Stop the calls that branches still await, because the stopped handler has ended (rule 6)."""
@@ -264,7 +277,7 @@ class AwaitedCalls:
         if outcome is None:
             if not (seq := await self._seq_of(index)):
                 raise NoResult(f"{call.session!r} has refused the call of {call.method}, and an operator has skipped it")
-            outcome = await self._host.outcome_of(call, seq)
+            outcome = await self._host.outcome_of(call, seq, self._listenings.pop(index, None))
             attempt.check()
         whole = await self._read_outcome(call, index, outcome) if outcome[:2] == LARGE else outcome
         if entry is None:
@@ -318,20 +331,14 @@ class AwaitedCalls:
 
     # ------------------------------------------------------------------ records
 
-    @contextlib.contextmanager
-    def _named(self, call: OutgoingCall) -> Iterator[None]:
-        """Reserve the call's name, unless the call fails."""
+    def _reserve_name(self, call: OutgoingCall) -> None:
+        """Keep other calls from using the call's name, if it has one. A failure frees that again."""
         if (key := (call.session, call.method, call.name)) in self._names:
             self._dropped[id(call.send)] = call.send
             text = f"the name {call.name!r} was already used for a call of {call.method} to {call.session!r}"
             raise self._attempt.mistake(f"{text}: give each call its own name")
         if call.name:
             self._names.add(key)
-        try:
-            yield
-        except BaseException:
-            self._names.discard(key)
-            raise
 
     async def _index_of(self, call: OutgoingCall, request: BranchRequest) -> int:
         wait = self._waits[id(call.send)] = _Wait(call, request)
@@ -414,12 +421,12 @@ class AwaitedCalls:
             session, _ = send
             stays = position > last.get(session, -1) or id(send) in self._waits
             (staying if stays or (id(send) not in waits and self._unstarted.is_withdrawn(send)) else due).append(send)
-        one_way = [(self._record_of(send), send) for send in due if id(send) not in waits]
-        unsent = iter(self._one_way.unsent(one_way, is_last=False))
-        leaving = [*filter(None, (send if id(send) in waits else next(unsent) for send in due))]
+        if one_way := [(self._record_of(send), send) for send in due if id(send) not in waits]:
+            unsent = iter(self._one_way.unsent(one_way, is_last=False))
+            due = [*filter(None, (send if id(send) in waits else next(unsent) for send in due))]
         self._host.sends = staying
         is_first = not self._leaving
-        self._leaving.extend(_Leaving(send, waits.get(id(send))) for send in leaving)
+        self._leaving.extend(_Leaving(send, waits.get(id(send))) for send in due)
         try:
             self._journal.check_room(0, len(waits))
         except MessageTooLarge as error:
@@ -431,11 +438,10 @@ class AwaitedCalls:
         """Write a commit, and more while sends wait for their turns. If another branch does that, wait until it stops."""
         attempt = self._attempt
         attempt.check()
-        if self._joined is not None:
-            self._joined.append(woken := asyncio.get_running_loop().create_future())
-            await woken
+        if self._sending.is_running:
+            await self._sending.join()
             return
-        self._joined = joined = deque[asyncio.Future[None]]()
+        self._sending.begin()
         try:
             while True:
                 await self._host.send_calls()
@@ -445,8 +451,7 @@ class AwaitedCalls:
                 if not self._journal.calls or self._known_seq(len(self._journal.calls) - 1) is not None:
                     self._take_turn(is_commit_empty=True)
         finally:
-            self._joined = None
-            _wake(joined)
+            self._sending.end()
 
     def _take_turn(self, *, is_commit_empty: bool) -> None:
         """Add as many of the leaving sends to the next commit as fit. Detach or refuse one that fits into no commit."""
@@ -492,6 +497,7 @@ class AwaitedCalls:
             attempt.recorder.add(JournalEntry(Kind.LEFT, "", 0, record))
         else:
             attempt.recorder.add(JournalEntry(Kind.CALLED, index, 0, record))
+            self._listenings[index] = self._host.listen_for(wait.call)
             attempt.identify(wait.request, index)
             attempt.begin(wait.request)
 
@@ -509,12 +515,8 @@ class AwaitedCalls:
         return HeadedBody(body, content.headers) if isinstance(content, HeadedBody) else body
 
 
-def _wake(waiting: deque[asyncio.Future[None]]) -> None:
-    if waiting and not (loop := waiting[0].get_loop()).is_closed():
-        for _ in range(min(len(waiting), WOKEN_BRANCHES_MAX)):
-            if not (woken := waiting.popleft()).done():
-                woken.set_result(None)
-        loop.call_soon(_wake, waiting)
+def _label_of(call: OutgoingCall) -> str:
+    return f"the call of {call.method} to {call.session!r}"
 
 
 def _as_seq(entry: Any) -> int:

@@ -165,6 +165,7 @@ class Branches:
         self.listener: Listener | None = None
         self.senders: dict[int, bytes] = {}  # The branch of each send, by the send's `id`.
         self.ticks = 0
+        self.loop = None if task is None else task.get_loop()
         self._by_id = {b"": self.root}
 
     @property
@@ -174,7 +175,7 @@ class Branches:
 
     def now_s(self) -> float:
         """Return the time of the event loop."""
-        return 0 if self.root.task is None else self.root.task.get_loop().time()
+        return 0 if self.loop is None else self.loop.time()
 
     def current(self) -> Branch:
         """Return the running branch. A task that no branch has created becomes a child of the handler's."""
@@ -223,5 +224,6 @@ class Branches:
             branch.parent.resumed_s = max(branch.parent.resumed_s, branch.resumed_s)
         if self.listener is not None:
             self.listener.branch_ended(branch)
-        release_frames(branch.last_error)
-        branch.last_error = None
+        if branch.last_error is not None:
+            release_frames(branch.last_error)
+            branch.last_error = None

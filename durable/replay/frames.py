@@ -12,10 +12,11 @@ from types import FrameType
 
 def release_frames(*objects: object) -> None:
     """Clear the finished frames of the exceptions among `objects`, and of their causes. The tracebacks can still be printed."""
-    waiting, seen = [*objects], set[int]()
+    waiting: list[BaseException | None] = [one for one in objects if isinstance(one, BaseException)]
+    seen: set[int] = set()
     while waiting:
         error = waiting.pop()
-        if isinstance(error, BaseException) and id(error) not in seen:
+        if error is not None and id(error) not in seen:
             seen.add(id(error))
             waiting += error.__cause__, error.__context__, *(error.exceptions if isinstance(error, BaseExceptionGroup) else ())
             entry = error.__traceback__

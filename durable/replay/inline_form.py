@@ -16,11 +16,15 @@ from itertools import count, groupby
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
+import msgpack
+
 from trilogue.client.commits.commits import pack, unpack
-from trilogue.durable.replay.journal import CallJournal, CallRecord, JournalEntry, Kind, StepResult, entry_of
+from trilogue.durable.replay.journal import RETURNED, CallJournal, CallRecord, JournalEntry, Kind, StepResult, entry_of
 
 NOTES: Final = ""
 CALLS: Final = "\0awaited calls"
+_CALL_KINDS: Final = Kind.CALLED, Kind.RETURNED, Kind.RETRIED  # The entries that change a call's item in `CALLS`.
+_pack_array_header = msgpack.Packer(buf_size=16).pack_array_header
 
 
 class _Notes(NamedTuple):
@@ -38,33 +42,55 @@ class _Call(NamedTuple):
     is_open: bool
 
 
-def as_steps(journal: CallJournal) -> dict[str, bytes]:
-    """Return the `steps` of a commit that holds the journal."""
-    steps, marks, entries = {}, {}, []
-    for entry in journal.entries:
-        has_returned = entry.kind == Kind.RETURNED
-        entries.append((entry.kind, entry.subject, entry.place, None if has_returned else entry.value))
-        if has_returned and isinstance(entry.subject, str):
-            steps[entry.subject], mark = entry.value
+class InlineForm:
+    """Builds the `steps` of the commits that hold one journal. It packs each entry only once."""
+
+    def __init__(self, journal: CallJournal) -> None:
+        self._journal = journal
+        self._results: dict[str, bytes] = {}
+        self._marks: dict[str, Any] = {}
+        self._entries: list[bytes] = []
+        self._calls: list[bytes] = []
+
+    def steps(self, packed: Sequence[bytes | None]) -> dict[str, bytes]:
+        """Return the `steps` of the whole journal. `packed` has the stored form of each entry, where that is known."""
+        journal = self._journal
+        for at in range(len(self._entries), len(packed)):
+            self._add(journal.entries[at], packed[at])
+        steps = self._results.copy()
+        if journal.calls or journal.left:
+            left = Counter((send.session, send.method) for send in journal.left).items() if journal.left else ()
+            steps[CALLS] = _array_of([_array_of(self._calls), pack([(*kind, sends) for kind, sends in left])])
+        failures = _failures_of(journal) if journal.failures else {}
+        crc = crc32(b"".join(steps.values()))
+        steps[NOTES] = _array_of([pack(self._marks), pack(failures), pack(crc), _array_of(self._entries)])
+        return steps
+
+    def _add(self, entry: JournalEntry, packed: bytes | None) -> None:
+        kind, subject = entry.kind, entry.subject
+        self._entries.append(pack((kind, subject, entry.place, None)) if kind == RETURNED else packed or entry.packed())
+        if kind == RETURNED and isinstance(subject, str):
+            self._results[subject], mark = entry.value
             if mark is not None:
-                marks[entry.subject] = mark
-    if journal.calls or journal.left:
-        left = Counter((send.session, send.method) for send in journal.left)
-        steps[CALLS] = pack(([*_calls_in(journal)], [(*kind, sends) for kind, sends in left.items()]))
-    failures = {
+                self._marks[subject] = mark
+        elif kind in _CALL_KINDS and isinstance(subject, int):
+            call, returned = self._journal.calls[subject], self._journal.get(RETURNED, subject)
+            outcome = None if returned is None else returned.value
+            fields = call.session, call.method, call.digest, outcome, not self._journal.is_void(subject)
+            self._calls[subject : subject + 1] = [pack(fields)]
+
+
+def _array_of(items: list[bytes]) -> bytes:
+    """Return the msgpack array of these packed items."""
+    return b"".join([_pack_array_header(len(items)), *items])
+
+
+def _failures_of(journal: CallJournal) -> dict[str, Any]:
+    return {
         name: [(len([*same]), failure) for failure, same in groupby(entry.value for entry in failed)]
         for name, failed in journal.failures.items()
         if isinstance(name, str)
     }
-    steps[NOTES] = pack(_Notes(marks, failures, _crc_of(steps), entries))
-    return steps
-
-
-def _calls_in(journal: CallJournal) -> Iterator[_Call]:
-    for index, call in enumerate(journal.calls):
-        returned = journal.get(Kind.RETURNED, index)
-        outcome = None if returned is None else returned.value
-        yield _Call(call.session, call.method, call.digest, outcome, not journal.is_void(index))
 
 
 def _crc_of(steps: Mapping[str, bytes]) -> int:

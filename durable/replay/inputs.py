@@ -7,22 +7,27 @@ After many steps, only the length and the ends of a long container are read, so 
 
 from __future__ import annotations
 
+import sys
 from functools import partial
 from types import CodeType
 from typing import Any, Final, NamedTuple
 
-from trilogue.client.values.fingerprints import Fingerprint, Fingerprints, parts_of
+from trilogue.client.values.fingerprints import KEPT_BYTES_MAX, Fingerprint, Fingerprints, parts_of
 from trilogue.client.values.value_format import PRIMITIVES
 
 WHOLE_READINGS_STEPS_MAX: Final = 100
 _IMMUTABLE: Final = PRIMITIVES | {CodeType}
 
 
-class Input(NamedTuple):
-    """A step's argument or captured variable. An object keeps its `version` while only steps change it."""
+class _Observed(NamedTuple):
+    """An object keeps its `version` while only steps change it."""
 
     fingerprint: Fingerprint
     version: object
+
+
+Input = _Observed | str | bytes | float | CodeType | None
+"""A step's argument or captured variable. A small value that cannot change stands for itself."""
 
 
 class Inputs:
@@ -30,32 +35,40 @@ class Inputs:
 
     def __init__(self) -> None:
         self._fingerprints = Fingerprints()
-        self._latest: dict[int, Input] = {}  # By address. An equal object at the address of a freed one counts as that one.
+        self._latest: dict[int, _Observed] = {}  # By address. An equal object at the address of a freed one counts as that one.
         self._steps = 0
 
     def observe(self, work: partial[Any]) -> list[Input]:
         """Return the inputs of a step that is requested now."""
-        found = []
         self._steps += 1
-        for value in parts_of(work):
-            fingerprint = self._fingerprints.of(value, is_whole=self._steps <= WHOLE_READINGS_STEPS_MAX)
-            last = self._latest.get(id(value))
-            found.append(Input(fingerprint, last.version if last and last.fingerprint.matches(fingerprint) else object()))
-            if type(value) not in _IMMUTABLE:
-                self._latest[id(value)] = found[-1]
-        return found
+        return [
+            value if type(value) in _IMMUTABLE and sys.getsizeof(value) <= KEPT_BYTES_MAX else self._observed(value)
+            for value in parts_of(work)
+        ]
+
+    def _observed(self, value: Any) -> _Observed:
+        fingerprint = self._fingerprints.of(value, is_whole=self._steps <= WHOLE_READINGS_STEPS_MAX)
+        last = self._latest.get(id(value))
+        observed = _Observed(fingerprint, last.version if last and last.fingerprint.matches(fingerprint) else object())
+        if type(value) not in _IMMUTABLE:
+            self._latest[id(value)] = observed
+        return observed
 
     def accept_changes(self, work: partial[Any]) -> None:
         """Record the changes that a step has just made to its own inputs."""
-        for value in parts_of(work):
+        for value in parts_of(work) if self._latest else ():
             if type(value) not in _IMMUTABLE and (last := self._latest.get(id(value))) is not None:
                 fingerprint = self._fingerprints.of(value, is_whole=self._steps <= WHOLE_READINGS_STEPS_MAX)
-                self._latest[id(value)] = Input(fingerprint, last.version)
+                self._latest[id(value)] = _Observed(fingerprint, last.version)
 
 
 def are_same(first: list[Input], second: list[Input]) -> bool:
     """Whether two steps have the same function and equal arguments."""
     return len(first) == len(second) and all(
         one.version is other.version or one.fingerprint.matches(other.fingerprint)
-        for one, other in zip(first, second, strict=True)
+        for one, other in zip(map(_as_observed, first), map(_as_observed, second), strict=True)
     )
+
+
+def _as_observed(one: Input) -> _Observed:
+    return one if isinstance(one, _Observed) else _Observed(Fingerprints().of(one, is_whole=False), object())

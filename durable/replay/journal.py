@@ -17,8 +17,6 @@ from enum import IntEnum
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-import msgpack
-
 from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.client.commits.chunked_log import packed_in_parts
 from trilogue.client.commits.commits import pack, unpack
@@ -63,6 +61,10 @@ class Kind(IntEnum):
 
 
 FAILURES: Final = (Kind.FAILED, Kind.TIMED_OUT, Kind.CANCELLED)
+# Every request reads these many times, and a global is several times faster to read than an enum's attribute.
+REQUESTED: Final = Kind.REQUESTED
+RETURNED: Final = Kind.RETURNED
+_REPEATABLE: Final = frozenset({*FAILURES, Kind.CALLED, Kind.LEFT, Kind.REVOKED})  # A subject may have several of these.
 
 
 class RequestOrigin(NamedTuple):
@@ -113,7 +115,7 @@ class JournalEntry:
         """Return the stored form."""
         if type(self.value) is StepResult and len(self.value.packed) > LARGE_RESULT_BYTES:
             return b"".join(self.result_parts())
-        packed: bytes = msgpack.packb((self.kind, self.subject, self.place, self.value), buf_size=256)
+        packed: bytes = pack((self.kind, self.subject, self.place, self.value))
         return packed
 
     def result_parts(self) -> list[bytes | memoryview]:
@@ -159,21 +161,23 @@ class CallJournal:
         """Append an entry."""
         self.entries.append(entry)
         self.size_bytes += size_bytes
-        self._last_place = max(self._last_place, entry.place)
-        if entry.kind in FAILURES:
+        if entry.place > self._last_place:
+            self._last_place = entry.place
+        if (kind := entry.kind) not in _REPEATABLE:
+            self._single[kind, entry.subject] = entry
+            self.requests += kind == REQUESTED
+            self.works += kind == REQUESTED or (kind == RETURNED and isinstance(entry.subject, str))
+            self.timers += kind == Kind.SET
+        elif kind in FAILURES:
             self.failures.setdefault(entry.subject, []).append(entry)
-        elif entry.kind in (Kind.CALLED, Kind.LEFT):
-            records = self.calls if entry.kind == Kind.CALLED else self.left
-            records.append(CallRecord(*entry.value[: len(CallRecord._fields)]))
-        elif entry.kind == Kind.REVOKED:
+        elif kind == Kind.REVOKED:
             if failures := [one for one in self.failures.pop(entry.subject, ()) if one.place != entry.value]:
                 self.failures[entry.subject] = failures
             self._revoked.add((entry.subject, entry.value))
         else:
-            self._single[entry.kind, entry.subject] = entry
-            self.requests += entry.kind == Kind.REQUESTED
-            self.works += entry.kind == Kind.REQUESTED or (entry.kind == Kind.RETURNED and isinstance(entry.subject, str))
-            self.timers += entry.kind == Kind.SET
+            records = self.calls if kind == Kind.CALLED else self.left
+            is_decoded = type(entry.value) is CallRecord
+            records.append(entry.value if is_decoded else CallRecord(*entry.value[: len(CallRecord._fields)]))
 
     def check_room(self, size_bytes: int, requests: int = 0) -> None:
         """Raise `CallTooLong` unless the journal can take this many more bytes and requests."""

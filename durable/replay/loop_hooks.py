@@ -27,6 +27,7 @@ from trilogue.durable.replay.branches import SLEEPS_IN_A_ROW_MAX, Branch, Branch
 from trilogue.durable.replay.step_runs import current_run
 from trilogue.durable.replay.unstarted_calls import UnstartedCalls
 
+_NOTHING: Final[Iterator[Any]] = iter(())
 _scope: Final = ContextVar["Scope | None"]("scope", default=None)
 
 
@@ -46,7 +47,7 @@ class Scope:
         self._task = task
         self._began_s = 0.0 if task is None else task.get_loop().time()
         self._ordering: FrameType | None = None  # The frame of the `as_completed` that is creating tasks.
-        self._ordered: Iterator[Any] = iter(())
+        self._ordered: Iterator[Any] = _NOTHING
         self._seen: WeakSet[asyncio.Task[Any]] | None = None
 
     @property

@@ -10,20 +10,19 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import decimal
 import random
-from collections.abc import Awaitable, Callable, Container, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Container, Mapping
 from contextvars import ContextVar
-from dataclasses import FrozenInstanceError, dataclass, field
+from dataclasses import FrozenInstanceError
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgpack
 
 from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.client.commits.commits import unpack
-from trilogue.client.values.value_format import SEALED, BadValue, Memory, join, pack_mark, split, unpack_mark
+from trilogue.client.values.value_format import MARKED_STARTS, SEALED, BadValue, Memory, join, pack_mark, split, unpack_mark
 from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.attempt_timeouts import attempt_timeout
@@ -31,8 +30,9 @@ from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.failures import describe, restore
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.inputs import Input, Inputs, are_same
-from trilogue.durable.replay.journal import LARGE_RESULT_BYTES, CallTooLong, JournalEntry, Kind, StepResult
+from trilogue.durable.replay.journal import LARGE_RESULT_BYTES, REQUESTED, RETURNED, CallTooLong, JournalEntry, Kind, StepResult
 from trilogue.durable.replay.replay_order import BranchRequest
+from trilogue.durable.replay.shared_work import SharedWork
 from trilogue.durable.replay.step_runs import RunListener, StepRun, WithOwnVariables, current_run
 from trilogue.durable.retries import RetryPolicy, attempts_allowed_by
 
@@ -43,22 +43,28 @@ in_step = ContextVar("in_step", default=False)
 UNSTORABLE: Final = SEALED + SEALED
 """The prefix of the record for a result that could not be stored. The reason follows it."""
 _REASON_CHARS_MAX: Final = 400
+_NOT_LOADED: Final = object()
 
 
-@dataclass
-class _Use:
-    """The state of one step name within an attempt."""
+class _Interruptions(NamedTuple):
+    """What shows whether a step's function has been cancelled or stopped."""
+
+    cancellations: int
+    phase: CallPhase
+
+
+class _Use(SharedWork):
+    """The state of one step name within an attempt. Its requests take turns."""
 
     inputs: list[Input]
-    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    running: int = 0
-    has_returned: bool = False
+    requests = 0  # Those that have not ended.
+    has_returned = False
 
 
 class Steps:
     """Runs and replays steps. `call` calls a step's function without blocking other sessions."""
 
-    def __init__(self, attempt: Attempt, call: Callable[[str, Callable[[], Any]], Awaitable[Any]]) -> None:
+    def __init__(self, attempt: Attempt, call: Callable[[StepRun, Callable[[], Any]], Awaitable[Any]]) -> None:
         self.listener: RunListener | None = None
         self.runs: set[StepRun] = set()  # Those that have not ended.
         self._attempt = attempt
@@ -79,12 +85,12 @@ class Steps:
     ) -> Awaitable[Any]:
         """Implement `Context.once`."""
         work = partial(function, *arguments, **options)
-        return self._run(name, partial(self._in_step, name, work, retry), self._inputs.observe(work))
+        return self._run(name, work, retry, self._inputs.observe(work))
 
     def names(self) -> list[str]:
         """Return the names of the steps that this or an earlier attempt has begun."""
         entries = self._attempt.journal.entries
-        return [one.subject for one in entries if one.kind in (Kind.REQUESTED, Kind.RETURNED) and isinstance(one.subject, str)]
+        return [one.subject for one in entries if one.kind in (REQUESTED, RETURNED) and isinstance(one.subject, str)]
 
     @property
     def requested(self) -> Container[str]:
@@ -101,88 +107,110 @@ class Steps:
         self._is_idle = asyncio.Event()
         await self._is_idle.wait()
 
-    async def _run(self, name: str, work: Callable[[], Any], inputs: list[Input]) -> Any:
-        attempt = self._attempt
-        attempt.check()
-        use = self._uses.setdefault(name, _Use(inputs))
-        if not (use.running or use.has_returned):
+    async def _run(self, name: str, work: partial[Any], retry: RetryPolicy | None, inputs: list[Input]) -> Any:
+        attempt, use = self._attempt, self._use_of(name, inputs)
+        try:
+            while use.is_running:
+                await use.join()
+        except BaseException:
+            use.requests -= 1
+            raise
+        use.begin()
+        try:
+            with attempt.request(name, inputs) as request:
+                request.is_nested = in_step.get()
+                attempt.identify(request, name)
+                if not use.has_returned and name in attempt.journal.failures:
+                    await attempt.replay_failure(request, f"step {name!r}")
+                if (recorded := attempt.journal.get(RETURNED, name)) is None:
+                    entry, result = await self._work(request, name, work, retry)
+                else:
+                    entry, result = self._reused(name, recorded), _NOT_LOADED
+                request.entry = entry
+                await attempt.commit()
+                await attempt.deliver(request, entry)
+                if result is _NOT_LOADED:
+                    result = self._loaded(name, StepResult(*entry.value))
+                use.has_returned = True
+                attempt.succeeded(name)
+                if recorded is None:
+                    attempt.step_returned()
+                return result
+        finally:
+            use.requests -= 1
+            use.end()
+
+    def _use_of(self, name: str, inputs: list[Input]) -> _Use:
+        """Count a request with this name (rule 2)."""
+        self._attempt.check()
+        if (use := self._uses.get(name)) is None:
+            use = self._uses[name] = _Use()
+        if not (use.requests or use.has_returned):
             use.inputs = inputs
         elif not are_same(use.inputs, inputs):
             text = "was already used for another function or other arguments: give each step of an event its own name"
-            raise attempt.mistake(f"the step name {name!r} {text}")
-        use.running += 1
-        try:
-            async with use.lock:
-                with attempt.request(name, inputs) as request:
-                    request.is_nested = in_step.get()
-                    attempt.identify(request, name)
-                    if not use.has_returned:
-                        await attempt.replay_failure(request, f"step {name!r}")
-                    recorded = attempt.journal.get(Kind.RETURNED, name)
-                    if recorded is not None and self.listener is not None and (outer := current_run.get()) is not None:
-                        self.listener.step_reused(StepRun(name, outer))
-                    request.entry = entry = recorded or await self._work(request, name, work)
-                    await attempt.commit()
-                    await attempt.deliver(request, entry)
-                    result = self._loaded(name, StepResult(*entry.value))
-                    use.has_returned = True
-                    attempt.succeeded(name)
-                    return result
-        finally:
-            use.running -= 1
+            raise self._attempt.mistake(f"the step name {name!r} {text}")
+        use.requests += 1
+        return use
 
-    async def _work(self, request: BranchRequest, name: str, work: Callable[[], Any]) -> JournalEntry:
-        """Run the step, and return the entry of its result."""
-        attempt, inputs = self._attempt, self._uses[name].inputs
+    def _reused(self, name: str, recorded: JournalEntry) -> JournalEntry:
+        if self.listener is not None and (outer := current_run.get()) is not None:
+            self.listener.step_reused(StepRun(name, outer))
+        return recorded
+
+    async def _work(
+        self, request: BranchRequest, name: str, work: partial[Any], retry: RetryPolicy | None
+    ) -> tuple[JournalEntry, Any]:
+        """Run the step. Return the entry of its result, and that result as a replay would load it, or `_NOT_LOADED`."""
+        attempt, task = self._attempt, request.branch.task
         await attempt.defer(request)
         try:
-            attempt.recorder.check_room(0, requests=attempt.journal.get(Kind.REQUESTED, name) is None)
+            attempt.recorder.check_room(0, requests=attempt.journal.get(REQUESTED, name) is None)
         except MessageTooLarge as error:
             raise attempt.lacks_room(f"step {name!r} cannot run", error) from None
         attempt.begin(request)
         await attempt.prepare_work()
+        before = _Interruptions(0 if task is None else task.cancelling(), attempt.machine.phase)
+        self._working += 1
         try:
-            with self._noting_absorbed(request, name):
-                result = await work()
+            try:
+                if retry is None:
+                    result = await WithOwnVariables(self._run_once(name, work))
+                else:
+                    result = await _retried(lambda: WithOwnVariables(self._run_once(name, work)), retry)
+            except asyncio.CancelledError:
+                task = None
+                raise
+            finally:
+                self._work_ended(work)
+                if task is not None and (task.cancelling(), attempt.machine.phase) != before:
+                    self._note_absorbed(request, name, task, before)
         except Exception as error:
             if attempt.is_closed:
                 raise
             if attempt.journal.get(Kind.RETRIED, name) is None:
                 attempt.recorder.add(JournalEntry(Kind.RETRIED, name))
             await attempt.deliver(request, entry := attempt.arrive(request, Kind.FAILED, describe(error)))
-            attempt.failed(OpenFailure(entry, name, inputs, error), request.branch)
+            attempt.failed(OpenFailure(entry, name, self._uses[name].inputs, error), request.branch)
             raise
-        return attempt.arrive(request, Kind.RETURNED, self._stored(name, result))
+        stored, loaded = self._stored(name, result)
+        return attempt.arrive(request, RETURNED, stored), loaded
 
-    @contextlib.contextmanager
-    def _noting_absorbed(self, request: BranchRequest, name: str) -> Iterator[None]:
-        """Record the cancellations that the block gets, unless it raises one (``attempt``, rule 5)."""
-        attempt, task = self._attempt, request.branch.task
-        before, was_stopping = 0 if task is None else task.cancelling(), attempt.machine.phase is CallPhase.STOPPING
-        try:
-            yield
-        except asyncio.CancelledError:
-            task = None
-            raise
-        finally:
-            if task is not None and not request.is_nested and not attempt.is_closed:
-                # The function may have called `uncancel`, but the stop is known to have reached the handler's own task.
-                is_stopped = task is attempt.branches.root.task and attempt.machine.phase is CallPhase.STOPPING
-                if (count := max(task.cancelling() - before, int(is_stopped and not was_stopping))) > 0:
-                    attempt.recorder.add(JournalEntry(Kind.ABSORBED, name, 0, count))
+    def _work_ended(self, work: partial[Any]) -> None:
+        self._inputs.accept_changes(work)
+        self._working -= 1
+        if self._is_idle is not None and not self._working:
+            self._is_idle.set()
 
-    async def _in_step(self, name: str, work: partial[Any], retry: RetryPolicy | None) -> Any:
-        def run() -> Awaitable[Any]:
-            return WithOwnVariables(self._run_once(name, work))
-
-        self._working += 1
-        try:
-            return await (run() if retry is None else _retried(run, retry))
-        finally:
-            self._inputs.accept_changes(work)
-            self._working -= 1
-            if self._is_idle is not None and not self._working:
-                self._is_idle.set()
+    def _note_absorbed(self, request: BranchRequest, name: str, task: asyncio.Task[Any], before: _Interruptions) -> None:
+        """Record the cancellations that the step's function has got without raising one (``attempt``, rule 5)."""
+        attempt = self._attempt
+        if not request.is_nested and not attempt.is_closed:
+            # The function may have called `uncancel`, but the stop is known to have reached the handler's own task.
+            is_stopped = task is attempt.branches.root.task and attempt.machine.phase is CallPhase.STOPPING
+            has_got_stop = is_stopped and before.phase is not CallPhase.STOPPING
+            if (count := max(task.cancelling() - before.cancellations, int(has_got_stop))) > 0:
+                attempt.recorder.add(JournalEntry(Kind.ABSORBED, name, 0, count))
 
     async def _run_once(self, name: str, function: Callable[[], Any]) -> Any:
         run = StepRun(name, current_run.get())
@@ -193,7 +221,7 @@ class Steps:
         if self.listener is not None:
             self.listener.step_began(run)
         try:
-            return await self._call(name, function)
+            return await self._call(run, function)
         except FrozenInstanceError as error:  # An exception that is a frozen dataclass cannot pass a `contextmanager`.
             if error.__context__ is None or "__traceback__" not in str(error):
                 raise
@@ -206,21 +234,26 @@ class Steps:
             if run.join is not None:
                 self._attempt.threads.add(run)
 
-    def _stored(self, name: str, result: Any) -> StepResult:
+    def _stored(self, name: str, result: Any) -> tuple[StepResult, Any]:
+        """Return the result's stored form, and what that loads as. A large copy is not kept while the commit is written."""
+        codec, recorder = _results(), self._attempt.recorder
         try:
-            packed = _results().dump(result, self._memory)
-            if is_large := len(packed) > LARGE_RESULT_BYTES:
-                self._attempt.recorder.check_large_result(len(packed))
-            self._attempt.recorder.check_room(len(packed))
-            _results().load(packed, self._memory)
+            packed = codec.dump(result, self._memory)
+            if is_large := (size_bytes := len(packed)) > LARGE_RESULT_BYTES:
+                recorder.check_large_result(size_bytes)
+            recorder.check_room(size_bytes)
+            loaded = codec.load(packed, self._memory)
         except (BadValue, MessageTooLarge) as error:
             if isinstance(error, CallTooLong):
                 self._attempt.lacks_room(_unstorable(name), error)
-            return StepResult(UNSTORABLE + str(error)[:_REASON_CHARS_MAX].encode(errors="replace"))
+            return StepResult(UNSTORABLE + str(error)[:_REASON_CHARS_MAX].encode(errors="replace")), _NOT_LOADED
         if is_large:  # It goes to a log, and every reader of logs knows type annotations.
-            return StepResult(packed)
-        data, mark = split(packed)
-        return StepResult(join(data, None), pack_mark(mark)) if mark is not None and _is_msgpack(result) else StepResult(packed)
+            return StepResult(packed), _NOT_LOADED
+        if packed[:1] in MARKED_STARTS:
+            data, mark = split(packed)
+            if mark is not None and _is_msgpack(result):
+                return StepResult(join(data, None), pack_mark(mark)), loaded
+        return StepResult(packed), loaded
 
     def _loaded(self, name: str, stored: StepResult) -> Any:
         if stored.packed.startswith(UNSTORABLE):

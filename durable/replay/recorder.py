@@ -11,13 +11,14 @@ from typing import Final
 from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.client.commits.commits import pack
 from trilogue.client.values.value_format import VALUE_BYTES_MAX, over_limit_text
-from trilogue.durable.replay.inline_form import NOTES, as_steps, journal_of
-from trilogue.durable.replay.journal import LARGE_RESULT_BYTES, JournalEntry, Kind, StepResult
+from trilogue.durable.replay.inline_form import NOTES, InlineForm, journal_of
+from trilogue.durable.replay.journal import LARGE_RESULT_BYTES, RETURNED, JournalEntry, Kind, StepResult
 
 INLINE_BYTES_MAX: Final = 32 << 10
 INLINE_ENTRIES_MAX: Final = 256
 FORMER_RESULT_BYTES_MAX: Final = 8 << 20
 _INDECISIVE: Final = Kind.REQUESTED, Kind.SET, Kind.STORED, Kind.RETRIED, Kind.MESSAGE, Kind.STARTED
+_REPEATED: Final = Kind.FAILED, Kind.CALLED  # The commit's form has these twice.
 _LOGGED: Final = {NOTES: pack(({}, {}))}  # A commit's `steps` must not be empty while its event is unfinished.
 
 
@@ -40,6 +41,9 @@ class Recorder:
         self._may_be_large = may_be_large
         self._steps = steps
         self._reported = len(self.journal.entries)
+        self._inline = InlineForm(self.journal)
+        # The stored forms of the entries that no log has. They are None if they are large, or from an earlier attempt.
+        self._packed: list[bytes | None] = [] if logged else [None] * self._reported
         self._repeated_bytes = 0  # What the commit's form has twice.
 
     @property
@@ -72,11 +76,13 @@ class Recorder:
     def add(self, entry: JournalEntry, *, is_decisive: bool = False) -> JournalEntry:
         """Record the entry, and return it. Most kinds are `decisive` anyway."""
         is_large = type(entry.value) is StepResult and len(entry.value.packed) > LARGE_RESULT_BYTES
-        size_bytes = sum(map(len, entry.result_parts())) if is_large else len(entry.packed())
+        packed = None if is_large else entry.packed()
+        self._packed.append(packed)
+        size_bytes = sum(map(len, entry.result_parts())) if packed is None else len(packed)
         self.journal.add(entry, size_bytes)
-        if entry.kind == Kind.RETURNED:
+        if entry.kind == RETURNED:
             self._repeated_bytes += 2 * len(pack(entry.subject))
-        elif entry.kind in (Kind.FAILED, Kind.CALLED):
+        elif entry.kind in _REPEATED:
             self._repeated_bytes += size_bytes
         if is_decisive or entry.kind not in _INDECISIVE:
             self.decisive = len(self.journal.entries)
@@ -85,15 +91,16 @@ class Recorder:
     def report(self) -> tuple[Mapping[str, bytes], Sequence[bytes]]:
         """Return the next commit's `steps`, and the entries that it appends to the log."""
         entries = self.journal.entries
-        first, self._reported = self._reported, len(entries)
-        if first == len(entries):
+        if self._reported == (count := len(entries)):
             return self._steps, ()
+        self._reported = count
         if not self.is_logged:
-            is_small = len(entries) <= INLINE_ENTRIES_MAX and self._inline_bytes <= min(INLINE_BYTES_MAX, self._room_bytes())
+            size_bytes = self._inline_bytes
+            is_small = count <= INLINE_ENTRIES_MAX and size_bytes <= INLINE_BYTES_MAX and size_bytes <= self._room_bytes()
             if is_small or not self.may_log:
-                self._steps = as_steps(self.journal)
+                self._steps = self._inline.steps(self._packed)
                 return self._steps, ()
-            first = 0
             self.is_logged = True
             self._steps = _LOGGED
-        return self._steps, [entry.packed() for entry in entries[first:]]
+        packed, self._packed = self._packed, []
+        return self._steps, [known or entry.packed() for entry, known in zip(entries[-len(packed) :], packed, strict=True)]

@@ -232,13 +232,14 @@ class ReplayOrder:
         if not self._is_ticking and not self._is_closed:
             self._is_ticking = True
             self._quiet = self._iterations = 0
-            asyncio.get_running_loop().call_soon(self._tick, context=Context())
+            loop = asyncio.get_running_loop()
+            loop.call_soon(self._tick, loop, context=Context())
 
-    def _tick(self) -> None:
+    def _tick(self, loop: asyncio.AbstractEventLoop) -> None:
         self._quiet += 1
         self._iterations += 1
         if self._quiet < QUIET_ITERATIONS and self._iterations < RESTLESS_ITERATIONS_MAX:
-            asyncio.get_running_loop().call_soon(self._tick)
+            loop.call_soon(self._tick, loop)
             return
         self._is_ticking = False
         if not self._is_closed:

@@ -18,19 +18,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import inspect
 import logging
 import math
 import secrets
 from collections import defaultdict, deque
-from collections.abc import Awaitable, Callable, Iterable
-from concurrent.futures import Future
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
 from itertools import chain, takewhile
 from operator import itemgetter
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar, get_args
 
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.request_strategies import retry_until
@@ -49,6 +47,7 @@ from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks, Timer
+from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.cancelling import STOP_NOTICE
@@ -72,9 +71,8 @@ from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.limit import GrantedUse, limit_host, warn_if_held
 from trilogue.durable.handlers.resources import Resources, opened
 from trilogue.durable.replay import loop_hooks
-from trilogue.durable.replay.attempt_timeouts import counted_by_timeouts
 from trilogue.durable.replay.frames import release_frames
-from trilogue.durable.replay.step_runs import StepRun, StepWrapper, current_run
+from trilogue.durable.replay.step_runs import StepRun, StepWrapper
 from trilogue.durable.retries import is_expected, needs_newer_code
 from trilogue.durable.workers.awaiting.call_outcomes import CallOutcomes
 from trilogue.durable.workers.awaiting.stop_holds import StopHolds, first_chain_of
@@ -84,7 +82,8 @@ from trilogue.durable.workers.calls.handler_call import HandlerCall, may_wait
 from trilogue.durable.workers.calls.isolation import Isolation
 from trilogue.durable.workers.calls.read_only_calls import ReadOnlyServer
 from trilogue.durable.workers.calls.simple_calls import run_if_simple
-from trilogue.durable.workers.calls.step_threads import StepThreads, ThreadJob
+from trilogue.durable.workers.calls.step_threads import StepThreads
+from trilogue.durable.workers.calls.step_work import StepWork
 from trilogue.durable.workers.group.contested import Contested
 from trilogue.durable.workers.group.group_start import begin_group, retention_warnings
 from trilogue.durable.workers.group.notices import Notices
@@ -128,7 +127,6 @@ from trilogue.durable.workers.rules.effects import (
 from trilogue.durable.workers.rules.group_version import GroupVersion, shares_and_version
 from trilogue.durable.workers.rules.log_keeper import RECORD_LOGS_SINCE
 from trilogue.durable.workers.rules.partition_progress import NEVER
-from trilogue.durable.workers.rules.scheduling.pools import PlaceTicket
 from trilogue.durable.workers.values.state_loader import StateLoader
 from trilogue.durable.workers.values.value_transfers import ValueRead, ValueTransfers, first_read_of
 
@@ -136,13 +134,14 @@ logger = logging.getLogger("trilogue.client.handlers.worker")  # Programs config
 T = TypeVar("T")
 _Load = LoadCommitEffect | RebaseEffect
 _Read = ReadMessagesEffect | SearchMessagesEffect
+_LogEffect = LoadLogEffect | WriteChunksEffect | WriteValuesEffect | TrimLogsEffect
+_OtherEffect = DelayEffect | DeletePastEffect | LoadCheckpointEffect | LoadAlarmsEffect | ReadFramesEffect
 
 REVIEW_FIRST_S: Final = 15.0
 LONG_AWAIT_US: Final = 60_000_000  # Such an actor may have slept, so its caller's running time begins again.
 REVIEW_S: Final = 600.0
 SUSPENDED_REVIEW_S: Final = 10.0
 HELD_BACK_REPORT_S: Final = 2.0
-LENT_THREADS_MAX: Final = 2_048  # Further threads keep their places while they wait for a named limit.
 _CLAIMS_FIRST: Final = Claiming.FIRST  # A global is faster to read than an enum's attribute.
 _live_tokens: set[bytes] = set()  # The claim tokens of this process's running workers.
 
@@ -360,6 +359,7 @@ class _PartitionWorker:
     """A worker's I/O for one partition: it executes the dispatcher's effects, and is the `CallHost` of the handler calls."""
 
     _dispatcher_class: Callable[..., Dispatcher] = Dispatcher
+    _steps_class = StepWork
     suspensions = SuspensionPolicy()
 
     def __init__(self, worker: HandlerWorker, access: PartitionAccess) -> None:
@@ -391,7 +391,8 @@ class _PartitionWorker:
         self._context = copy_context()  # No call may inherit another call's context variables.
         self._context.run(limit_host.set, self)
         read_only_context = self._context.copy()
-        self._context.run(loop_hooks.Scope(None, self._plain_call_spawned).enter)
+        self._plain_context = self._context.copy()  # That of non-async handlers, whose tasks are watched.
+        self._plain_context.run(loop_hooks.Scope(None, self._plain_call_spawned).enter)
         self._plain_handled: HandledSession | None = None  # The session whose non-async handler is running.
         self._effects: deque[Effect] = deque()
         self._later_calls: deque[CallHandlerEffect] = deque()  # Of sessions that are not prompt.
@@ -406,16 +407,16 @@ class _PartitionWorker:
         self._progress = asyncio.Event()  # Set whenever effects have been executed.
         self._timer = Timer(self._schedule)
         self.scheduler = self._dispatcher.scheduler
-        self._calls = RunningCalls(self, self.tasks, worker.isolation, AwaitedPool(self.scheduler.slots))
+        self._calls = RunningCalls(self, self._dispatcher, self.tasks, worker.isolation, AwaitedPool(self.scheduler.slots))
         self._owning: asyncio.Task[None] | None = None  # A task that runs while this worker owns any share.
         self._counted = asyncio.Event()  # Set once `recover` has marked the gained shares.
         self._checks = _Batcher(self, self._check, limits.records_sessions_max)
-        self._threads = AwaitedPool(self.scheduler.threads)
-        self._thread_tickets: dict[StepRun | None, PlaceTicket] = {}
+        self._steps = self._steps_class(self._calls, AwaitedPool(self.scheduler.threads), worker.threads, worker.wrap_step)
         # These two are indexed by `HandledSession.is_prompt`.
         self._loads = [_Batcher(self, self._load, limits.records_sessions_max) for _ in (False, True)]
         self._reads = [_Batcher(self, self._read, limits.records_sessions_max) for _ in (False, True)]
         self._trims = _Batcher(self, self._trim, limits.trims_at_once_max)
+        self._executors = self._effect_table()
         read_only = ReadOnlyServer(
             group,
             names,
@@ -653,52 +654,58 @@ class _PartitionWorker:
                 else:
                     self._do(effect)
 
+    def _effect_table(self) -> dict[type[Effect], Callable[[Any], object]]:
+        """Return what executes each type of effect."""
+
+        def spawning(work: Callable[[Any], Coroutine[Any, Any, None]], name: str) -> Callable[[Any], object]:
+            return lambda effect: self.tasks.spawn(work(effect), name)
+
+        return {
+            CallHandlerEffect: self._call_handler,
+            ResumeCallEffect: _resume_call,
+            CancelCallEffect: lambda effect: self._calls.cancel(effect.handled),
+            SignalCallEffect: lambda effect: self._calls.signalled(effect.handled),
+            WriteCommitEffect: self._commit_after_events,
+            SendEffect: self._sends.post,
+            WriteCheckpointEffect: self._write_checkpoint,  # That of a former partition goes to its ended log, and fails.
+            WriteBookmarksEffect: spawning(self._write_bookmarks, "trilogue-bookmarks"),
+            CheckCommitEffect: lambda effect: self._checks.add(effect.handled.session, effect),
+            TrimSessionEffect: lambda effect: self._trims.add(effect.session, effect),
+            WarnEffect: lambda effect: self.warn(*effect),
+            **dict.fromkeys(get_args(_Load), self._queue_load),
+            **dict.fromkeys(get_args(_Read), self._queue_read),
+            **dict.fromkeys(get_args(_LogEffect), spawning(self._do_for_logs, "trilogue-logs")),
+            **dict.fromkeys(get_args(_OtherEffect), spawning(self._do_async, "trilogue-answer")),
+        }
+
     def _do(self, effect: Effect) -> None:
-        if isinstance(effect, WriteCommitEffect):
-            if (writer := self._events.by_session.get(effect.handled.session)) is None:
-                self._write_commit(effect)
-            else:
-                writer.then(partial(self._write_commit, effect), is_claim=effect.commit.claim is not None)
-        elif isinstance(effect, CallHandlerEffect):
-            needs_task = (effect.handled.handler.is_async and may_wait(effect)) or effect.claiming is _CLAIMS_FIRST
-            read = first_read_of(effect)
-            if read is not None or (self.holds.noticed and self.holds.holder_of(first_chain_of(effect))):
-                needs_task = True
-            if needs_task or not self._dispatcher.begin_call(effect):
-                self._turns.task_started()
-                party = self._dispatcher.call_detached(effect)
-                self._calls.start(*self._worker.permits.for_effect(effect, party), party, read)
-            else:
-                self._call_at_once(effect)
-        elif isinstance(effect, SendEffect):
-            self._sends.post(effect)
-        elif isinstance(effect, _Load):
-            if isinstance(effect, LoadCommitEffect):
-                self._events.abandon(effect.handled.session)
-            self._loads[effect.handled.is_prompt].add(effect.handled.session, effect)
-        elif isinstance(effect, _Read):
-            self._reads[effect.handled.is_prompt].add(effect.handled.session, effect)
-        elif isinstance(effect, TrimSessionEffect):
-            self._trims.add(effect.session, effect)
-        elif isinstance(effect, ResumeCallEffect):
-            if not effect.waiter.done():
-                effect.waiter.set_result(effect.is_stored)
-        elif isinstance(effect, CancelCallEffect):
-            self._calls.cancel(effect.handled)
-        elif isinstance(effect, SignalCallEffect):
-            self._calls.signalled(effect.handled)
-        elif isinstance(effect, CheckCommitEffect):
-            self._checks.add(effect.handled.session, effect)
-        elif isinstance(effect, WriteCheckpointEffect):  # That of a former partition goes to its ended log, and fails.
-            self._write_checkpoint(effect)
-        elif isinstance(effect, WriteBookmarksEffect):
-            self.tasks.spawn(self._write_bookmarks(effect), "trilogue-bookmarks")
-        elif isinstance(effect, WarnEffect):
-            self.warn(*effect)
-        elif isinstance(effect, LoadLogEffect | WriteChunksEffect | WriteValuesEffect | TrimLogsEffect):
-            self.tasks.spawn(self._do_for_logs(effect), "trilogue-logs")
+        self._executors[type(effect)](effect)
+
+    def _call_handler(self, effect: CallHandlerEffect) -> None:
+        needs_task = (effect.handled.handler.is_async and may_wait(effect)) or effect.claiming is _CLAIMS_FIRST
+        read = first_read_of(effect)
+        if read is not None or (self.holds.noticed and self.holds.holder_of(first_chain_of(effect))):
+            needs_task = True
+        if needs_task or not self._dispatcher.begin_call(effect):
+            self._turns.task_started()
+            party = self._dispatcher.call_detached(effect)
+            self._calls.start(*self._worker.permits.for_effect(effect, party), party, read)
         else:
-            self.tasks.spawn(self._do_async(effect), "trilogue-answer")
+            self._call_at_once(effect)
+
+    def _queue_load(self, effect: _Load) -> None:
+        if isinstance(effect, LoadCommitEffect):
+            self._events.abandon(effect.handled.session)
+        self._loads[effect.handled.is_prompt].add(effect.handled.session, effect)
+
+    def _queue_read(self, effect: _Read) -> None:
+        self._reads[effect.handled.is_prompt].add(effect.handled.session, effect)
+
+    def _commit_after_events(self, effect: WriteCommitEffect) -> None:
+        if (writer := self._events.by_session.get(effect.handled.session)) is None:
+            self._write_commit(effect)
+        else:
+            writer.then(partial(self._write_commit, effect), is_claim=effect.commit.claim is not None)
 
     def _write_commit(self, write: WriteCommitEffect) -> None:
         access, session = self._access, write.handled.name
@@ -758,9 +765,7 @@ class _PartitionWorker:
         except Exception as error:
             self._worker.stop(error)
 
-    async def _do_async(
-        self, effect: DelayEffect | DeletePastEffect | LoadCheckpointEffect | LoadAlarmsEffect | ReadFramesEffect
-    ) -> None:
+    async def _do_async(self, effect: _OtherEffect) -> None:
         if isinstance(effect, DelayEffect):
             await asyncio.sleep(effect.ms / 1000)
             self._now().delay_ended(effect.handled)
@@ -781,7 +786,7 @@ class _PartitionWorker:
             upto = await retry_forever(self._access.committed) if alarms and self._dispatcher.shares != ALL_SHARES else 0
             self._now().progress.alarms_loaded(effect, span, alarms, upto)
 
-    async def _do_for_logs(self, effect: LoadLogEffect | WriteChunksEffect | WriteValuesEffect | TrimLogsEffect) -> None:
+    async def _do_for_logs(self, effect: _LogEffect) -> None:
         session = effect.handled.session
         if isinstance(effect, LoadLogEffect):
             loaded = await self.in_partition_of(session, partial(self._worker.states.load_log, effect))
@@ -857,9 +862,6 @@ class _PartitionWorker:
 
     # ------------------------------------------------------------------ calls
 
-    def owns(self, handled: HandledSession) -> bool:
-        return self._dispatcher.owns(handled.session)
-
     def new_call(self, effect: CallHandlerEffect) -> HandlerCall:
         call = HandlerCall(effect, self, self._dispatcher.begin_message, self._events, self.holds)
         # A call that blocks the loop gets only the time of one turn, unless its source has the worker to itself. A large
@@ -871,9 +873,6 @@ class _PartitionWorker:
 
     def report(self, handled: HandledSession, result: CallResult | None) -> None:
         self._report(self._now(), handled, result)
-
-    def begin_call(self, effect: CallHandlerEffect, *, has_claimed: bool = False) -> bool:
-        return self._dispatcher.begin_call(effect, has_claimed=has_claimed)
 
     def begun_in(self, session: str) -> Begun:
         return self._dispatcher.begun_in(session)
@@ -899,7 +898,7 @@ class _PartitionWorker:
     def _call_at_once(self, effect: CallHandlerEffect) -> None:
         """Run a non-async handler inline, because creating a task would cost as much as all other work for the commit."""
         handled = self._plain_handled = effect.handled
-        began_s, variables = self._loop.time(), copy_context()
+        began_s, variables = self._loop.time(), self._plain_context.copy()
         self._worker.inline_session = handled.session
         if (result := variables.run(run_if_simple, effect, self)) is not None:
             self._turns.is_shared(handled.source_key)
@@ -946,42 +945,24 @@ class _PartitionWorker:
         )
         return max(heads.values()) <= handled.number
 
-    async def work(self, session: str, step: str, function: Callable[[], Any]) -> Any:
-        handled = self._dispatcher.busy.get(session)
-        run, wrap = current_run.get(), self._worker.wrap_step
-        assert run is not None
-        async with self._calls.waiting(handled, run):
-            work = self._call_step(function, handled)
-            try:
-                return await (work if wrap is None else wrap(run, work))
-            finally:
-                if run.leftovers:
-                    run.join = partial(self._join, run.leftovers)
-
-    async def _call_step(self, function: Callable[[], Any], handled: HandledSession | None) -> Any:
-        result = function() if inspect.iscoroutinefunction(function) else await self._in_thread(function, handled)
-        return await result if inspect.isawaitable(result) else result
+    def work(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Awaitable[Any]:
+        return self._steps.run(handled, step, function)
 
     async def use_limit(self, settings: LimitSettings, cost: int) -> GrantedUse:
         session = running_session.get() or ""
         handled = self._dispatcher.busy.get(session)
         uses, party = self._worker.permits.uses_of(settings), "\n".join(self._calls.path_of(handled))
-        run, threads = current_run.get(), self._threads
-        thread = self._thread_tickets.get(run) if run is not None and run.thread_waits else None
-        if thread is not None and threads.pool.lent < LENT_THREADS_MAX:
-            threads.lend(thread)
-        try:
-            return await self._calls.wait_for_limit(handled, partial(uses.acquire, cost, party, session))
-        finally:
-            if thread is not None:
-                threads.pool.reclaim(thread)
+        return await self._steps.beside_thread(self._calls.wait_for_limit(handled, partial(uses.acquire, cost, party, session)))
 
-    async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
+    def listen_for(self, call: OutgoingCall) -> Listening | None:
+        return self._access.parts.caller.listen(call.group, call.session)
+
+    async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int, listening: Listening | None) -> bytes:
         warn_if_held("awaits an actor")
         self._now().call_awaits(handled)
         began_us = self.now_us()
         async with self._calls.waiting(handled, None):
-            outcome = await self._worker.outcomes.outcome_of(call, seq)
+            outcome = await self._worker.outcomes.outcome_of(call, seq, listening)
         if self.now_us() - began_us >= LONG_AWAIT_US:
             self.call_permitted(handled)
         return outcome
@@ -1003,45 +984,22 @@ class _PartitionWorker:
     async def _until_woken(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:
         await asyncio.wait([woken], timeout=max(0, due_us - self.now_us()) / 1e6 + 0.001 if due_us else None)
 
-    async def _in_thread(self, function: Callable[[], Any], handled: HandledSession | None) -> Any:
-        job, step = ThreadJob(function), current_run.get()
-        ticket = self._thread_tickets[step] = PlaceTicket(self._calls.path_of(handled))
-        try:
-            if not self._threads.pool.request(ticket):
-                with counted_by_timeouts(waits=1):
-                    async with self._calls.queued(handled):
-                        await self._threads.wait(ticket)
-                        while (held := self._calls.held_call(handled)) is not None:
-                            self._threads.release(ticket)
-                            await held.await_hold()
-                            await self._threads.take(ticket)
-            self._worker.threads["" if handled is None else handled.handler.pattern].start(job)
-            try:
-                await asyncio.wrap_future(job.ended)
-            except asyncio.CancelledError:
-                if step is not None:
-                    step.add_leftover(job.ended)
-                raise
-        finally:
-            self._threads.release(self._thread_tickets.pop(step))
-        return job.take()
-
-    async def _join(self, leftovers: set[Future[None]], timeout_s: float) -> bool:
-        end_s = self._loop.time() + timeout_s
-        while leftovers and (left_s := end_s - self._loop.time()) > 0:  # A thread may start further work before it ends.
-            for ended in [*leftovers][:1]:
-                await asyncio.wait([asyncio.wrap_future(ended)], timeout=left_s)
-        return not leftovers
-
-    async def keep(self, handled: HandledSession, result: CallResult) -> bool:
+    def keep(self, handled: HandledSession, result: CallResult) -> Awaitable[bool]:
         stored: asyncio.Future[bool] = self._loop.create_future()
         if self._has_ended:
-            return False
-        self._now().call_reported(handled, result._replace(waiter=stored))
-        return await stored
+            stored.set_result(False)
+        else:
+            result.waiter = stored
+            self._now().call_reported(handled, result)
+        return stored
 
     async def history(self, session: str, after: int, upto: int) -> list[Message]:
         return await retry_forever(partial(self._access.parts.history.left, session, after, upto))
+
+
+def _resume_call(effect: ResumeCallEffect) -> None:
+    if not effect.waiter.done():
+        effect.waiter.set_result(effect.is_stored)
 
 
 def _has_gap(read: ReadMessagesEffect, runs: list[Run]) -> bool:

@@ -147,7 +147,8 @@ class MessageType(IntEnum):
 
     # ---------------------------------------------------------------- calls to durable actors. Since version 7
 
-    # [{actor class: group}]: a client wants the results of its calls to these classes (``result_waiters``)
+    # [{actor class: group}]: a client wants the results of its calls to these classes (``result_waiters``). Since version
+    # 13, that includes the awaited calls that it writes with WRITE
     LISTEN = 101
     # [[[session, group, seq] …]]: a client wants the results of these calls, which were stored earlier
     AWAIT = 102
@@ -469,6 +470,9 @@ WITHDRAW_SINCE: Final = 11
 
 LARGE_VALUES_SINCE: Final = 12
 """The first wire version whose processes support arguments and results that are stored in pieces."""
+
+WRITTEN_CALLS_SINCE: Final = 13
+"""The first wire version in which LISTEN also covers the awaited calls in a WRITE."""
 
 SLOW_SYNCS_SINCE: Final = 10
 """The first wire version in which STORED may have `sync_us`, and ACKED `pace_us`."""

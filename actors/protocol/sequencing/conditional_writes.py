@@ -10,7 +10,7 @@ one is refused. Rules:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError
@@ -36,11 +36,12 @@ class RunOutcome(NamedTuple):
 class PendingWrite:
     """Collects the sequencer's responses to one WRITE. Raises `ProtocolError` if the runs violate rule 2."""
 
-    __slots__ = ("_left", "_places", "asker", "outcomes", "request")
+    __slots__ = ("_left", "_places", "asker", "outcomes", "request", "runs")
 
     def __init__(self, asker: Any, request: int, runs: list[list[Any]]) -> None:
         self.asker = asker
         self.request = request
+        self.runs = runs
         self.outcomes: list[Any] = [None] * len(runs)  # each has the shape of `RunOutcome`
         self._places = {(session, sender_id): k for k, (session, sender_id, *_) in enumerate(runs)}
         self._left = sum([len(run[SUBMITTED_BODIES]) for run in runs])
@@ -54,6 +55,12 @@ class PendingWrite:
         else:
             self._refused(answer.refusals)
         return not self._left
+
+    def messages_in(self, ack: Sequence[Any]) -> list[bytes]:
+        """Return the bodies of the messages that an ack of this write covers."""
+        session, sender_id, first_n, count, *_ = ack
+        _, _, run_n, _, bodies, *_ = self.runs[self._places[session, sender_id]]
+        return [*bodies[first_n - run_n : first_n - run_n + count]]
 
     def _acked(self, acks: Iterable[tuple[str, str, int, int, int, int]]) -> None:
         outcomes = self.outcomes

@@ -33,11 +33,17 @@ _CALL_START: Final = re.compile(
     rb"(?:[\x95-\x9f]|\xdc..|\xdd....)(?:|[\xcc\xd0]|[\xcd\xd1]\0|[\xce\xd2]\0{3}|[\xcf\xd3]\0{7})[\x01-\x04][\xa0-\xbf\xd9-\xdb]",
     re.DOTALL,
 )
+_AWAITED_START: Final = b"\x95\x01"
 
 
 def is_call(session: str, body: bytes) -> bool:
     """Return whether a worker might read this message as a call (rule 2). ``trilogue.client.calls`` defines the format."""
     return "/" in session and _CALL_START.match(body) is not None
+
+
+def is_awaited_call(body: bytes) -> bool:
+    """Return whether this is a call with a result, as a worker encodes it."""
+    return body.startswith(_AWAITED_START)
 
 
 def only_calls_text(session: str) -> str:

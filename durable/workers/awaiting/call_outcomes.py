@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextvars import Context
 from functools import partial
 from itertools import filterfalse, islice
@@ -25,6 +25,7 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
+from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.commits.amending import CommitConflict
 from trilogue.client.commits.cancelling import Verdict, await_room, cancel_calls
@@ -154,18 +155,32 @@ class CallOutcomes:
         self._expired = _ByActor(self._find_kept)
         self._requests = asyncio.Semaphore(ACTORS_AT_ONCE_MAX)
 
-    async def outcome_of(self, call: OutgoingCall, seq: int) -> bytes:
-        """Wait for the outcome of the stored call `seq`. Raises `NoResult`."""
+    async def outcome_of(self, call: OutgoingCall, seq: int, listening: Listening | None) -> bytes:
+        """Wait for the outcome of the stored call `seq`. `listening` is as in ``early_results``. Raises `NoResult`."""
+        caller = self._parts.caller
+        early = None if listening is None else caller.early_outcome(call.session, seq, listening)
+        if early:
+            return early
         try:
-            return await self._wait(call, seq)
+            first_s = self._first_look_s(call) if call.has_default_timeout else call.timeout_s
+            began_us = wall_us()
+            outcome = await self._within(call, seq, first_s, is_announced=early is not None)
+            return outcome if outcome is not None else await self._wait_longer(call, seq, began_us)
         except NoResult:
             if (outcome := await self._expired.answer(call, seq)) is None:
                 raise
             return outcome
 
-    async def _wait(self, call: OutgoingCall, seq: int) -> bytes:
-        wait, again_s = self._until_stuck if call.has_default_timeout else self._within, CANCEL_AGAIN_S
-        outcome = await wait(call, seq, call.timeout_s)
+    def _first_look_s(self, call: OutgoingCall) -> float:
+        """Return the delay of the first look, which spreads those of a large fan-out."""
+        assert call.timeout_s is not None
+        interval_s, now_s = call.timeout_s / 2, asyncio.get_running_loop().time()
+        self._next_look_s = min(max(self._next_look_s, now_s) + 1 / LOOKS_PER_S_MAX, now_s + interval_s)
+        return interval_s + int(self._next_look_s - now_s)
+
+    async def _wait_longer(self, call: OutgoingCall, seq: int, began_us: int) -> bytes:
+        """Continue a wait whose timeout has ended, or whose first look is due."""
+        outcome, again_s = await self._until_stuck(call, seq, began_us) if call.has_default_timeout else None, CANCEL_AGAIN_S
         while outcome is None:
             verdict = await self._overdue.answer(call, seq)
             if verdict is Verdict.CANCELLED:
@@ -174,14 +189,11 @@ class CallOutcomes:
             outcome = await self._within(call, seq, None if verdict is Verdict.BEGUN else again_s)
         return outcome
 
-    async def _until_stuck(self, call: OutgoingCall, seq: int, timeout_s: float | None) -> bytes | None:
+    async def _until_stuck(self, call: OutgoingCall, seq: int, looked_us: int) -> bytes | None:
         """Return the outcome, or None if the default timeout ends first (rule 5)."""
-        assert timeout_s is not None
-        interval_s, stuck_at, looked_us = timeout_s / 2, None, wall_us()
-        now_s = asyncio.get_running_loop().time()
-        self._next_look_s = min(max(self._next_look_s, now_s) + 1 / LOOKS_PER_S_MAX, now_s + interval_s)
-        interval_s += int(self._next_look_s - now_s)
-        while (outcome := await self._within(call, seq, interval_s)) is None:
+        assert call.timeout_s is not None
+        interval_s, stuck_at, outcome = call.timeout_s / 2, None, None
+        while outcome is None:
             before_us, looked_us = looked_us, wall_us()
             look = await self._looks.at(call.session)
             cursor, is_queued = look.cursor, look.queued_us > before_us
@@ -189,20 +201,25 @@ class CallOutcomes:
             if is_stuck and cursor == stuck_at:
                 return None
             stuck_at = cursor if is_stuck else None
-            interval_s = min(2 * interval_s, LOOK_AGAIN_S_MAX) if is_queued and seq == cursor + 1 else timeout_s / 2
+            interval_s = min(2 * interval_s, LOOK_AGAIN_S_MAX) if is_queued and seq == cursor + 1 else call.timeout_s / 2
+            outcome = await self._within(call, seq, interval_s)
         return outcome
 
-    async def _within(self, call: OutgoingCall, seq: int, timeout_s: float | None) -> bytes | None:
-        with contextlib.suppress(TimeoutError):
-            async with self._limited(call, seq, timeout_s):
-                return await retry_forever(partial(self._parts.caller.untraced_outcome, call.group, call.session, seq, None))
-        return None
+    async def _within(
+        self, call: OutgoingCall, seq: int, timeout_s: float | None, *, is_announced: bool = False
+    ) -> bytes | None:
+        """Return the outcome, or None after the timeout. `is_announced` says that the SessionActor knows of this wait.
 
-    @contextlib.asynccontextmanager
-    async def _limited(self, call: OutgoingCall, seq: int, timeout_s: float | None) -> AsyncIterator[None]:
-        """Raise `TimeoutError` in the block after `timeout_s`. The worker of `trilogue.testing` uses its virtual clock here."""
-        async with asyncio.timeout(timeout_s):
-            yield
+        The worker of `trilogue.testing` overrides this to use its virtual clock.
+        """
+        caller = self._parts.caller
+        try:
+            if is_announced:  # Such waits share one timer.
+                return await caller.announced_outcome(call.group, call.session, seq, timeout_s)
+            async with asyncio.timeout(timeout_s):
+                return await retry_forever(partial(caller.untraced_outcome, call.group, call.session, seq, None))
+        except TimeoutError:
+            return None
 
     async def _cancel(self, group: str, session: str, seqs: Collection[int]) -> Mapping[int, Verdict]:
         cancel = partial(cancel_calls, session=session, seqs=seqs, why=Cancellation.TIMED_OUT)

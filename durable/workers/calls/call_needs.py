@@ -20,6 +20,7 @@ from typing import Any
 
 from trilogue.durable.handlers.limit import open_blocks
 from trilogue.durable.replay.asyncio_internals import depend_only_on, frames_below
+from trilogue.durable.replay.shared_work import SharedWork
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.workers.calls.cleanup_blocks import cleanup_blocks_in
 from trilogue.durable.workers.limits.permits import Permit
@@ -84,7 +85,7 @@ class CallNeeds:
         self._slots = slots
         self._on_queued = on_queued
         self._queued_steps = 0
-        self._adjusting: asyncio.Lock | None = None
+        self._adjusting: SharedWork | None = None
 
     @property
     def is_queued(self) -> bool:
@@ -133,8 +134,8 @@ class CallNeeds:
             return True
         if self._holds_resources(own_task):
             return True
-        self._adjusting = self._adjusting or asyncio.Lock()
-        if may_lend := not self._adjusting.locked() and self._only_wait(self.step_tasks.values() or [own_task], self.queue):
+        self._adjusting = self._adjusting or SharedWork()
+        if may_lend := not self._adjusting.is_running and self._only_wait(self.step_tasks.values() or [own_task], self.queue):
             self.permit.lend()
         return may_lend
 
@@ -150,8 +151,11 @@ class CallNeeds:
         if self._adjusting is not None or self.waits:
             machine, permit = self._effect.machine, self.permit
             self.changed_s = asyncio.get_running_loop().time()
-            self._adjusting = self._adjusting or asyncio.Lock()
-            async with self._adjusting:
+            adjusting = self._adjusting = self._adjusting or SharedWork()
+            while adjusting.is_running:
+                await adjusting.join()
+            adjusting.begin()
+            try:
                 if self.steps or not self.waits:
                     if permit is not None and not permit.is_held and not machine.is_over:
                         await permit.acquire()
@@ -161,6 +165,8 @@ class CallNeeds:
                     self._slots.release(self.slot)
                     if permit is not None and not self._sleeps_in_limit():
                         permit.release()
+            finally:
+                adjusting.end()
         if self.queue:
             self._adjust_slot()
 

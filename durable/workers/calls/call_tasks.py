@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from contextlib import AbstractAsyncContextManager
 from contextvars import Context
 from dataclasses import dataclass, field
 from functools import partial
@@ -27,6 +28,7 @@ from trilogue.durable.workers.calls.isolation import Isolation
 from trilogue.durable.workers.limits.limit_uses import OwnUse
 from trilogue.durable.workers.limits.permits import Permit
 from trilogue.durable.workers.limits.places import AwaitedPool
+from trilogue.durable.workers.rules.dispatcher import Dispatcher
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
 from trilogue.durable.workers.rules.scheduling.parties import NO_PATH, PartyLoad, TurnPath
 from trilogue.durable.workers.values.value_transfers import ValueRead
@@ -70,17 +72,11 @@ class CallHost(Host, Protocol):
     suspensions: SuspensionPolicy
     holds: StopHolds
 
-    def owns(self, handled: HandledSession) -> bool:
-        """Return whether this worker owns the session's share."""
-
     def new_call(self, effect: CallHandlerEffect) -> HandlerCall:
         """Create the call that `effect` asks for."""
 
     def report(self, handled: HandledSession, result: CallResult | None) -> None:
         """Report the result of a finished call to the dispatcher."""
-
-    def begin_call(self, effect: CallHandlerEffect, *, has_claimed: bool = False) -> bool:
-        """Notify the dispatcher that the call begins, or return False if it must claim its session first."""
 
     def call_permitted(self, handled: HandledSession) -> None:
         """Notify the dispatcher that the session's call has got its first permit."""
@@ -137,11 +133,26 @@ class _Running:
         self.paused = ()
 
 
+class _Waiting(NamedTuple):
+    """The block of `RunningCalls.waiting`. An async generator would cost several times as much."""
+
+    calls: RunningCalls
+    one: _Running
+    step: StepRun | None
+
+    def __aenter__(self) -> Coroutine[Any, Any, None]:
+        return self.calls._begin_waiting(self.one, self.step)
+
+    def __aexit__(self, *_: object) -> Coroutine[Any, Any, None]:
+        return self.calls._end_waiting(self.one, self.step)
+
+
 class RunningCalls:
     """Runs calls in tasks, and reports each call exactly once, even if its handler ignores a cancellation."""
 
-    def __init__(self, host: CallHost, tasks: Tasks, isolation: Isolation, slots: AwaitedPool) -> None:
+    def __init__(self, host: CallHost, dispatcher: Dispatcher, tasks: Tasks, isolation: Isolation, slots: AwaitedPool) -> None:
         self._host = host
+        self._dispatcher = dispatcher  # Inputs that have effects go through the host, which executes those.
         self._tasks = tasks
         self._isolation = isolation
         self._loop = asyncio.get_running_loop()
@@ -203,44 +214,50 @@ class RunningCalls:
             del sleepers[task]
             one.resume_timeouts()
 
-    @contextlib.asynccontextmanager
-    async def waiting(self, handled: HandledSession | None, step: StepRun | None) -> AsyncIterator[None]:
+    def waiting(self, handled: HandledSession, step: StepRun | None) -> AbstractAsyncContextManager[None]:
         """Mark a block in which the session's call waits for a `step`, or else for another actor, a signal or a time."""
-        if handled is None or (one := self._running.get(handled)) is None:
-            yield
-            return
-        needs, is_step = one.needs, step is not None
-        needs.steps += is_step
-        needs.waits += not is_step
-        if is_step:
+        one = self._running.get(handled)
+        return contextlib.nullcontext() if one is None else _Waiting(self, one, step)
+
+    async def _begin_waiting(self, one: _Running, step: StepRun | None) -> None:
+        needs = one.needs
+        if step is None:
+            needs.waits += 1
+        else:
+            needs.steps += 1
             needs.step_tasks[step] = asyncio.current_task()
             one.bare_uses = 0
             if one.paused:
                 one.resume_timeouts()
         try:
             await needs.adjust()
-            while is_step and self._host.holds.noticed and one.call.is_held:
+            while step is not None and self._host.holds.noticed and one.call.is_held:
                 with counted_by_timeouts(waits=1):
-                    async with self.queued(handled):
+                    async with self.queued(one.call.handled):
                         await one.call.await_hold()
             if self._is_leaving and step is not None and step.outer is None:
                 needs.unbegun_steps += 1
                 await self._await_hand_over(one)
-            if not is_step and one.call.machine.is_waiting:
+            if step is None and one.call.machine.is_waiting:
                 self._look_soon(one)
-            yield
-        finally:
-            needs.steps -= is_step
-            needs.waits -= not is_step
-            if step in needs.step_tasks:
-                del needs.step_tasks[step]
-            if one.call.machine.is_waiting:
-                self._look_soon(one)
-            await needs.adjust()
-            if needs.queue:
-                self._watch(one)
-            if self._is_leaving:
-                self._loop.call_soon(self._hand_over, one)
+        except BaseException:
+            await self._end_waiting(one, step)
+            raise
+
+    async def _end_waiting(self, one: _Running, step: StepRun | None) -> None:
+        needs = one.needs
+        if step is None:
+            needs.waits -= 1
+        else:
+            needs.steps -= 1
+            del needs.step_tasks[step]
+        if one.call.machine.is_waiting:
+            self._look_soon(one)
+        await needs.adjust()
+        if needs.queue:
+            self._watch(one)
+        if self._is_leaving:
+            self._loop.call_soon(self._hand_over, one)
 
     @contextlib.asynccontextmanager
     async def queued(self, handled: HandledSession | None, *, has_worked: bool = False) -> AsyncIterator[None]:
@@ -419,7 +436,7 @@ class RunningCalls:
 
     def shares_lost(self) -> None:
         """In the shares that have moved to another worker, cancel the calls that wait to begin, and watch the others."""
-        for one in [one for one in self._running.values() if not self._host.owns(one.call.handled)]:
+        for one in [one for one in self._running.values() if not self._dispatcher.owns(one.call.session)]:
             if one.began_s is None:
                 self._interrupt(one, None)
             elif one.needs.may_move:
@@ -446,7 +463,7 @@ class RunningCalls:
 
         While a call waits for its permit, it holds no `Isolation` slot and no claim, and its timeout has not started.
         """
-        if not self._host.owns(one.call.handled):
+        if not self._dispatcher.owns(one.call.session):
             self._finish(one, None)
             return
         self._host.call_queued(effect.handled, True)
@@ -489,13 +506,14 @@ class RunningCalls:
                 await call.load_arguments(one.read)
             if self._host.holds.noticed and effect.claiming is not Claiming.FIRST:  # The job may need the `Isolation`.
                 await self._await_holds(effect, one)
-            if self._host.owns(one.call.handled):
+            if self._dispatcher.owns(one.call.session):
                 one.began_s = self._loop.time()
-                self._watch(one)
-                if effect.claiming is Claiming.FIRST or not self._host.begin_call(effect):
+                if call.handled not in self._swept:
+                    self._watch(one)
+                if effect.claiming is Claiming.FIRST or not self._dispatcher.begin_call(effect):
                     await call.claim()
                     if not call.machine.is_over:
-                        self._host.begin_call(effect, has_claimed=True)
+                        self._dispatcher.begin_call(effect, has_claimed=True)
             if one.began_s is None or call.machine.is_over:
                 self._finish(one, None)
                 return
@@ -561,7 +579,7 @@ class RunningCalls:
         """
         now_s = self._loop.time()
         for handled, one in [*self._swept.items()]:
-            is_owned = self._host.owns(handled)
+            is_owned = self._dispatcher.owns(handled.session)
             awaited_s = now_s - one.needs.changed_s if one.needs.waits and not one.needs.steps else 0.0
             if not is_owned and (awaited_s >= HAND_OVER_S or one.needs.may_move):
                 self._interrupt(one, one.call.end())

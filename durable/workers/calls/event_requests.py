@@ -19,6 +19,7 @@ from trilogue.durable.replay.attempt import Attempt, AttemptHost
 from trilogue.durable.replay.awaited_calls import AwaitedCalls, AwaitingHost
 from trilogue.durable.replay.journal import JournalEntry, KeptMessage, Kind, Subject
 from trilogue.durable.replay.once import Steps
+from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.replay.stopping import Stop
 from trilogue.durable.replay.waits import WaitRunner
 
@@ -33,7 +34,7 @@ class RequestsHost(AttemptHost, AwaitingHost, Protocol):
     def whole_start(self) -> CallStart:
         """Return `start` with the defaults that are constant."""
 
-    async def work(self, name: str, function: Callable[[], Any]) -> Any:
+    def work(self, step: StepRun, function: Callable[[], Any]) -> Awaitable[Any]:
         """Call a step's function without blocking other sessions."""
 
     def wait(self, woken: asyncio.Future[None], due_us: int) -> Awaitable[None]:

@@ -25,6 +25,7 @@ import decimal
 import inspect
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import nullcontext, suppress
+from dataclasses import replace
 from itertools import filterfalse, islice
 from typing import Any, Final, Protocol
 
@@ -35,6 +36,7 @@ from trilogue.actors.protocol.invariants import InvariantBroken, require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls import tracer
+from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.large_values import ValueRef
 from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.calls.parties import StoredEvent
@@ -62,6 +64,7 @@ from trilogue.durable.replay.journal import Kind
 from trilogue.durable.replay.loop_hooks import Scope
 from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.recorder import Recorder
+from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.replay.unstarted_calls import UnstartedCalls
 from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.retries import attempts_allowed_by
@@ -79,7 +82,6 @@ LAST_STEPS_S_MAX: Final = 5
 STOP_LOOK_S: Final = 0.02
 STOP_LOOKS_MAX: Final = 100
 _new = tuple.__new__
-_new_result = CallResult.__new__  # Faster than calling the class.
 
 
 class _StopMissed(asyncio.CancelledError):
@@ -104,13 +106,16 @@ class Host(Protocol):
     async def is_newest(self, handled: HandledSession) -> bool:
         """Return whether the commit that this worker has cached is the session's newest."""
 
-    async def work(self, session: str, step: str, function: Callable[[], Any]) -> Any:
+    def work(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Awaitable[Any]:
         """Call a step's function without blocking other sessions."""
 
-    async def keep(self, handled: HandledSession, result: CallResult) -> bool:
+    def keep(self, handled: HandledSession, result: CallResult) -> Awaitable[bool]:
         """Commit what the handler call has produced so far, and return whether the commit succeeded."""
 
-    async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
+    def listen_for(self, call: OutgoingCall) -> Listening | None:
+        """Ask for the result of a call that is about to leave (``early_results``)."""
+
+    async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int, listening: Listening | None) -> bytes:
         """Wait for the outcome of a stored call to an actor, and cancel the call if it has not begun within its timeout."""
 
     async def read_value(self, handled: HandledSession, wanted: ValueRead) -> bytes | None:
@@ -342,7 +347,7 @@ class HandlerCall:
             may_retry = bool(self.stored_steps) if requests is None else requests.may_reach_stop
             if isinstance(error, _StopMissed) or not may_retry:
                 return self.end() if requests is not None and requests.move_stop() else self._stopped()
-        return self.result_of_failure(error)._replace(is_undoing=is_undoing)
+        return replace(self.result_of_failure(error), is_undoing=is_undoing)
 
     async def _await_last_steps(self, steps: Steps, error: Exception) -> None:
         """Apply rule 6."""
@@ -358,7 +363,7 @@ class HandlerCall:
                     await steps.idle()
 
     def _stopped(self) -> CallResult:
-        return self.end(STOP_MESSAGE)._replace(is_stopped=True)
+        return replace(self.end(STOP_MESSAGE), is_stopped=True)
 
     def result_of_failure(self, error: BaseException) -> CallResult:
         """End the call, whose current event has failed with this error."""
@@ -369,7 +374,7 @@ class HandlerCall:
         if self._requests is not None and (overflow := self._requests.attempt.overflow):
             error, attempts_max = MessageTooLarge(overflow).with_traceback(error.__traceback__), 1
         failed = self.end(traceback_of(error), None if is_outdated else attempts_max)
-        return failed._replace(error=error if self.is_answered else None, is_outdated=is_outdated)
+        return replace(failed, error=error if self.is_answered else None, is_outdated=is_outdated)
 
     def _drop_withdrawn(self, unstarted: UnstartedCalls) -> None:
         if unstarted.may_have_withdrawn:
@@ -451,7 +456,7 @@ class HandlerCall:
             return self._result()
         timer, text = self._effect.timer, reason[-self.host.limits.parked_text_max :]
         failure = Parked(text, self.host.now_us(), self.cursor + (not timer), timer)
-        return self._result(failure)._replace(attempts_max=attempts_max)
+        return replace(self._result(), failure=failure, attempts_max=attempts_max)
 
     @property
     def is_over(self) -> bool:
@@ -504,9 +509,6 @@ class HandlerCall:
         """Commit the finished events with a claim on the session. If that commit fails, the call is over."""
         if self.can_claim:
             await self.send_calls()
-
-    async def _commit(self, result: CallResult) -> None:
-        self.machine.commit_written(result.cursor, is_stored=await self.host.keep(self.handled, result))
 
     def _own_scope(self) -> Scope:
         if self.scope is None:
@@ -655,8 +657,9 @@ class HandlerCall:
 
     def _recount_sends(self) -> None:
         sends = (*self._done_sends, *self.sends)
-        self.sends_bytes = sum(len(session) + len(content) + 2 * SEND_OVERHEAD_BYTES for session, content in sends)
-        self.sends_bytes += sum(map(len, self.results.values()))
+        self.sends_bytes = sum(map(len, self.results.values())) if self.results else 0
+        for session, content in sends:
+            self.sends_bytes += len(session) + len(content) + 2 * SEND_OVERHEAD_BYTES
 
     def early_room(self) -> tuple[int, int]:
         """See `AwaitingHost`."""
@@ -671,53 +674,64 @@ class HandlerCall:
 
     async def send_calls(self) -> None:
         """See `AwaitingHost`. A commit that only repeats the claim is not written."""
-        await self._commit(self._result()._replace(is_claim=True))
+        result = self._result()
+        result.is_claim = True
+        self.machine.commit_written(result.cursor, is_stored=await self.host.keep(self.handled, result))
 
-    async def outcome_of(self, call: OutgoingCall, seq: int) -> bytes:
+    def listen_for(self, call: OutgoingCall) -> Listening | None:
         """See `AwaitingHost`."""
-        work = self.host.outcome_of(self.handled, call, seq)
-        if (spans := tracer.spans) is not None:
-            work = spans.until(spans.begin_result(call.session, call.method, seq), work)
-        return await work
+        return self.host.listen_for(call)
+
+    def outcome_of(self, call: OutgoingCall, seq: int, listening: Listening | None) -> Awaitable[bytes]:
+        """See `AwaitingHost`."""
+        work = self.host.outcome_of(self.handled, call, seq, listening)
+        spans = tracer.spans
+        return work if spans is None else spans.until(spans.begin_result(call.session, call.method, seq), work)
 
     async def check_newest(self) -> None:
         """See `AttemptHost`."""
         if self.can_claim:
-            await self.claim()
+            await self.send_calls()
         elif not await self.host.is_newest(self.handled):
             await self.keep()  # This commit will conflict, so the dispatcher will reload the session.
 
-    async def work(self, name: str, function: Callable[[], Any]) -> Any:
+    def work(self, step: StepRun, function: Callable[[], Any]) -> Awaitable[Any]:
         """See `RequestsHost`."""
-        with nullcontext() if tracer.spans is None else tracer.spans.step(name):
-            return await self.host.work(self.session, name, function)
+        return self.host.work(self.handled, step, function) if tracer.spans is None else self._traced_work(step, function)
+
+    async def _traced_work(self, step: StepRun, function: Callable[[], Any]) -> Any:
+        with nullcontext() if tracer.spans is None else tracer.spans.step(step.name):
+            return await self.host.work(self.handled, step, function)
 
     async def keep(self, deaths: int = 0) -> None:
         """See `AttemptHost`. The commit's claim counts this many `deaths`."""
-        if not self.is_over:
-            await self._commit(self._result()._replace(deaths=deaths) if deaths else self._result())
+        if not self.machine.is_over:
+            result = self._result()
+            result.deaths = deaths
+            self.machine.commit_written(result.cursor, is_stored=await self.host.keep(self.handled, result))
 
-    def _result(self, failure: Parked | None = None) -> CallResult:
+    def _result(self) -> CallResult:
+        """Return the progress since the last report."""
         sends, self._done_sends = self._done_sends, []
         results, self.results = self.results, {}
         if self.cursor + 1 in results:  # The method has returned, but its event may yet fail.
             self.results[self.cursor + 1] = results.pop(self.cursor + 1)
         timers = self.timers.finished() if self.timers.is_used else self._effect.commit.timers
-        result = _new_result(
-            CallResult, self.cursor, self._done_state, timers, self.stored_steps, self._effect.timer, sends, results, failure
-        )
+        result = CallResult(self.cursor, self._done_state, timers, self.stored_steps, self._effect.timer, sends, results)
         if self._values is not None:
-            result = result._replace(values=self._values.take_writes(results, sends), logs_state=self._values.logs_state)
+            result.values = self._values.take_writes(results, sends)
+            result.logs_state = self._values.logs_state
         if self.machine.waits is not None:
-            result = result._replace(waits=self.machine.report())
+            result.waits = self.machine.report()
         if (requests := self._requests) is not None:
-            steps, entries = requests.attempt.recorder.report()
-            result = result._replace(steps=steps, journal=entries)
+            result.steps, result.journal = requests.attempt.recorder.report()
             if requests.awaited is not None:
-                positions, requests.awaited_positions = requests.awaited_positions, []
+                result.awaited_positions, requests.awaited_positions = {*requests.awaited_positions}, []
+                result.seqs_logged = requests.awaited.seqs_logged
                 self._recount_sends()
-                return result._replace(awaited_positions={*positions}, seqs_logged=requests.awaited.seqs_logged)
-        return result._replace(forgets=True) if self._done_forgets else result
+                return result
+        result.forgets = self._done_forgets
+        return result
 
     def _events(self) -> Iterator[Event]:
         effect = self._effect

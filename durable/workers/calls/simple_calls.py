@@ -20,9 +20,7 @@ from trilogue.durable.states import StateCodec
 from trilogue.durable.workers.calls.call_tasks import CallHost
 from trilogue.durable.workers.calls.call_variables import isolate_arithmetic
 from trilogue.durable.workers.calls.handler_call import HandlerCall
-from trilogue.durable.workers.rules.effects import RESULT_DEFAULTS, CallHandlerEffect, CallResult
-
-_new = tuple.__new__
+from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult
 
 
 def run_if_simple(effect: CallHandlerEffect, host: CallHost) -> CallResult | None:
@@ -56,8 +54,7 @@ def run_if_simple(effect: CallHandlerEffect, host: CallHost) -> CallResult | Non
         failed = host.new_call(effect)
         failed.is_answered = is_loaded
         return failed.result_of_failure(error)
-    result = _new(CallResult, (seq, state, commit.timers, commit.steps, "", (), results, *RESULT_DEFAULTS))
-    return result._replace(values=values) if values else result
+    return CallResult(seq, state, commit.timers, commit.steps, "", (), results, values=values)
 
 
 def _fit(call: HandlerCall, state: State, results: dict[int, bytes]) -> Sequence[ValueWrite]:

@@ -48,6 +48,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.delivery.contests import Begun
@@ -62,7 +63,7 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, RunOutcome
 from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
 from trilogue.client.commits.chunked_log import MANIFEST
-from trilogue.client.commits.commit_codec import commit_of, pack_commit, pack_common
+from trilogue.client.commits.commit_codec import commit_of, pack_commit
 from trilogue.client.commits.commits import AT_ONCE, SIGNALLED, SPAN_US, Claim, GroupSessionNames, HandlerCommit, Parked, pack
 from trilogue.client.commits.record_logs import LogsWrite, unread_log, without_records
 from trilogue.client.commits.signals import Timeouts, remaining
@@ -117,7 +118,6 @@ from trilogue.durable.workers.rules.next_commits import (
     commit_after,
     has_run_cancelled,
     passing_deleted,
-    plain_commit_after,
     starting_after,
     with_callers,
 )
@@ -278,7 +278,7 @@ class Dispatcher:
             touched[handled] = None
             self._give(handled, run, headers, arrival)
         for handled in touched:
-            self._begin(handled)
+            self._advance(handled)
         return is_whole
 
     def _give(self, handled: HandledSession, run: Run, headers: Sequence[bytes], arrival: Arrival) -> None:
@@ -303,7 +303,7 @@ class Dispatcher:
                 handler = self._handler_for(session)
                 assert handler is not None
                 self.scheduler.begin(handled := self._wake(session, handler), party)
-                self._begin(handled)
+                self._advance(handled)
 
     def defers(self, alarm: Alarm) -> bool:
         """See `Sessions`."""
@@ -339,7 +339,7 @@ class Dispatcher:
         if handled is not None:
             self._idle_bytes -= handled.commit_bytes
         else:
-            handled = HandledSession(session, self._names.commits(session), self._names.sender(session), handler)
+            handled = HandledSession(session, *self._names.commits_and_sender(session), handler)
         handled.enter(READY)
         self.busy[session] = handled
         if session in self.backlog.queued:
@@ -378,8 +378,7 @@ class Dispatcher:
             follows = run.first_seq == waiting[-1].first_seq + len(waiting[-1].bodies)
             if not follows or handled.waiting_bytes * len(self.busy) > self._limits.busy_bytes_max:
                 return
-        bodies_bytes = len(bodies[0]) if len(bodies) == 1 else sum(map(len, bodies))
-        size = RUN_OVERHEAD_BYTES + MESSAGE_OVERHEAD_BYTES * len(bodies) + bodies_bytes
+        size = RUN_OVERHEAD_BYTES + MESSAGE_OVERHEAD_BYTES * len(bodies) + sum(map(len, bodies))
         # An edited message never counts as sent by a handler, because someone else may have written its new body.
         sender_id = run.sender_id if run.kind != REPLACED else sender_id_of(sender_of(run.sender_id), SHARED_ID)
         if headers:
@@ -410,21 +409,6 @@ class Dispatcher:
             elif commit is None or not is_own or not self._begin_next(handled, commit):
                 self._make_idle(handled)
                 return
-
-    def _begin(self, handled: HandledSession) -> None:
-        """Like `_advance`, after new messages. A session that was idle after a plain commit can only have to handle them."""
-        commit, runs = handled.commit, handled.waiting
-        is_plain = commit is handled.plain_commit and handled.phase is READY and not self._is_careful
-        if not (is_plain and commit and runs and runs[0].first_seq - 1 == commit.cursor >= handled.claims.singly_upto):
-            self._advance(handled)
-            return
-        state, machine = commit.state, CallMachine()
-        splits, may_log = self.states.splits(state), self._may_log_records()
-        handled.has_had_call = True
-        handled.enter(RUNNING)
-        handled.machine, handled.called_us = machine, self.now_us
-        call = handled, commit, "", runs[:], machine, _ON_DEMAND, 0, state, splits, (), may_log, self.states.may_be_large
-        self.effects.append(_new(CallHandlerEffect, call))
 
     def _block(self, handled: HandledSession, phase: Phase, effect: Effect) -> None:
         handled.enter(phase)
@@ -534,7 +518,6 @@ class Dispatcher:
         """
         handled.unblock(Phase.LOADING)
         before = handled.commit
-        handled.plain_commit = None
         handled.number = number
         handled.commit_bytes = len(body or b"")
         commit = _NO_COMMIT if body is None else commit_of(body).renamed(self._names)
@@ -793,21 +776,8 @@ class Dispatcher:
             if handled.is_active:
                 self.scheduler.starting.add(handled)
         if result is not None:
-            if handled.phase is READY and not handled.delay_ms and self._commit_if_plain(handled, result):
-                return
             handled.results.append(result)
         self._advance(handled)
-
-    def _commit_if_plain(self, handled: HandledSession, result: CallResult) -> bool:
-        """Write the commit of a call that has only changed a small state and returned. Return False for any other call."""
-        last = handled.commit
-        if last is None or handled.stored is not None or (plain := plain_commit_after(last, result, handled)) is None:
-            return False
-        handled.tries, handled.timed_out = 0, _NO_TIMEOUTS
-        handled.plain_commit = plain
-        handled.enter(COMMITTING)
-        self.effects.append(_new(WriteCommitEffect, (handled, handled.number + 1, pack_common(plain), plain, None)))
-        return True
 
     def _take_result(self, handled: HandledSession, result: CallResult) -> None:
         last = handled.commit
@@ -826,8 +796,14 @@ class Dispatcher:
         if cursor > last.cursor or (result.failure is None and waiter is None):
             handled.tries = 0
         if result.values:
-            handled.results.insert(0, result._replace(values=()))
+            handled.results.insert(0, replace(result, values=()))
             self._block(handled, Phase.WRITING_VALUES, WriteValuesEffect(handled, result.values))
+            return
+        only_claims = result.is_claim and cursor == last.cursor and not (sends or result.journal or result.waits)
+        if only_claims and waiter is not None and self._holds(last):
+            # Concurrent steps share one claim. All earlier sends are stored by now, so their seqs are known.
+            self._note_call_seqs(handled, last)
+            self.effects.append(ResumeCallEffect(waiter, True))
             return
         state = result.state
         if type(state) is not bytes or len(state) > INLINE_BYTES_MAX or handled.stored is not None:
@@ -838,26 +814,33 @@ class Dispatcher:
                 self._block(handled, Phase.WRITING_CHUNKS, stored)
                 return
             handled.next_stored, state = stored, stored.packed
+        if waiter is not None:
+            self._commit_progress(handled, last, result, state)
+            return
         commit = commit_after(last, result, state, handled.number + 1)
         if result.failure is not None:
             if following := self._failures.after_failure(handled, last, commit, result, self.now_us):
                 self._commit(handled, *following)
-        elif waiter is None:
-            may_echo = (sends or result.steps_timer) and commit.suspension is None
-            if may_echo and (warning := count_echo(handled, last, commit, sends, self.now_us)):
-                self.effects.append(warning)
-            self._commit(handled, commit, sends)
-        elif result.is_claim and cursor == last.cursor and self._holds(last) and not (sends or result.journal or result.waits):
-            # Concurrent steps share one claim. All earlier sends are stored by now, so their seqs are known.
-            self._note_call_seqs(handled, last)
-            self.effects.append(ResumeCallEffect(waiter, True))
+            return
+        may_echo = (sends or result.steps_timer) and commit.suspension is None
+        if may_echo and (warning := count_echo(handled, last, commit, sends, self.now_us)):
+            self.effects.append(warning)
+        self._commit(handled, commit, sends)
+
+    def _commit_progress(self, handled: HandledSession, last: HandlerCommit, result: CallResult, state: bytes) -> None:
+        """Write the commit of a call that continues, with a claim (rule 17)."""
+        deaths = deaths_of(handled, last) if result.is_claim else result.deaths
+        progress_us = self.now_us if has_progressed(last, result) else last.claim.progress_us if last.claim else 0
+        is_seized = handled.claims.expired == handled.number
+        claim = Claim(self._worker, self._token, handled.called_us, deaths, is_seized, progress_us)
+        parked = last.parked if result.cursor == last.cursor else None
+        commit = commit_after(last, result, state, handled.number + 1, parked, claim)
+        if result.is_claim and result.awaited_positions:
+            # The call needs the seqs of its sends. The rest of its result is taken once they are stored, and resumes it.
+            handled.results.insert(0, result.without_changes())
+            self._commit(handled, commit, result.sends)
         else:
-            deaths = deaths_of(handled, last) if result.is_claim else result.deaths
-            progress_us = self.now_us if has_progressed(last, result) else last.claim.progress_us if last.claim else 0
-            is_seized = handled.claims.expired == handled.number
-            claim = Claim(self._worker, self._token, handled.called_us, deaths, is_seized, progress_us)
-            parked = last.parked if cursor == last.cursor else None
-            self._commit(handled, commit._replace(parked=parked, claim=claim), sends, waiter)
+            self._commit(handled, commit, result.sends, result.waiter)
 
     # ------------------------------------------------------------------ chunked logs
 
@@ -891,7 +874,7 @@ class Dispatcher:
         elif isinstance(write, LogsWrite):
             self._write_commit(handled, write.stored(seqs), waiter)
         else:
-            handled.results[0] = handled.results[0]._replace(stored=write.stored(seqs))
+            handled.results[0].stored = write.stored(seqs)
         self._advance(handled)
 
     def values_written(self, handled: HandledSession) -> None:
@@ -947,7 +930,6 @@ class Dispatcher:
         self._write_commit(handled, commit, waiter)
 
     def _write_commit(self, handled: HandledSession, commit: HandlerCommit, waiter: CommitWaiter | None) -> None:
-        handled.plain_commit = None
         handled.enter(COMMITTING)
         self.effects.append(_new(WriteCommitEffect, (handled, handled.number + 1, pack_commit(commit), commit, waiter)))
 
@@ -999,10 +981,6 @@ class Dispatcher:
             handled.commit_bytes, handled.is_new = len(body), False
             if waiter is not None:
                 self.effects.append(ResumeCallEffect(waiter, True))
-            is_done = commit is handled.plain_commit and handled.head == commit.cursor
-            if is_done and not (handled.unsent or handled.delay_ms or handled.is_stale):
-                self._make_idle(handled)
-                return
         else:
             self._supersede(handled, commit, waiter)
         self._advance(handled)

@@ -56,7 +56,8 @@ class CommitWaiter(Protocol):
         """Let the call continue."""
 
 
-class CallResult(NamedTuple):
+@dataclass(slots=True)
+class CallResult:
     """The progress that a handler call reports to the dispatcher. It covers the work since the call's previous report.
 
     If `waiter` is set, the call waits for a `ResumeCallEffect`.
@@ -87,8 +88,12 @@ class CallResult(NamedTuple):
     values: Sequence[ValueWrite] = ()  # The large values to which `sends` and `results` refer, until they are written.
     logs_state: bool = False  # True if the sends leave the commit no room for the state.
 
-
-RESULT_DEFAULTS: Final = (*CallResult._field_defaults.values(),)
+    def without_changes(self) -> CallResult:
+        """Return a claim that only repeats where this result has left the call."""
+        unchanged = CallResult(self.cursor, self.state, self.timers, self.steps, self.steps_timer, (), {}, None, self.waiter)
+        unchanged.is_claim = True
+        unchanged.seqs_logged = self.seqs_logged
+        return unchanged
 
 
 class Claiming(Enum):
@@ -126,7 +131,6 @@ class HandledSession:
     commit: HandlerCommit | None = None  # Message `number` of session `name`, or None if it is not loaded.
     number: int = 0
     commit_bytes: int = 0
-    plain_commit: HandlerCommit | None = None  # The last one written, if it is from `plain_commit_after`. It needs no checks.
     # While the session is busy: the state of a commit that has a manifest, and that of the commit being written.
     stored: StoredState | None = None
     next_stored: StoredState | None = None

@@ -3,32 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
 
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
-from trilogue.client.commits.commit_codec import COMMON_FIELDS, RARE_DEFAULTS
+from trilogue.client.commits.commit_codec import RARE_DEFAULTS
 from trilogue.client.commits.commits import (
     NO_LOGS,
+    Claim,
     HandlerCommit,
     Parked,
     listed_seqs,
 )
 from trilogue.client.commits.signals import remaining
-from trilogue.client.commits.state_log import INLINE_BYTES_MAX
 from trilogue.client.commits.trails import with_timer
 from trilogue.durable.workers.rules.effects import (
-    RESULT_DEFAULTS,
     CallResult,
-    HandledSession,
     PendingRun,
 )
 from trilogue.durable.workers.rules.long_calls import with_signals
 
-_RESULT_FIELDS: Final = 7  # Those without a default.
 _new = tuple.__new__  # Much faster than a `NamedTuple`'s constructor, but it needs all fields.
 
 
-def commit_after(last: HandlerCommit, result: CallResult, state: bytes, number: int) -> HandlerCommit:
+def commit_after(
+    last: HandlerCommit, result: CallResult, state: bytes, number: int, parked: Parked | None = None, claim: Claim | None = None
+) -> HandlerCommit:
     """Build commit `number` from the one before it, a call's result and its stored `state`. It has no sends yet."""
     cursor, timers, steps, steps_timer = result.cursor, result.timers, result.steps, result.steps_timer
     trail = last.trail if last.state else (last.cursor,)
@@ -38,44 +36,20 @@ def commit_after(last: HandlerCommit, result: CallResult, state: bytes, number: 
         last = last._replace(results={})
     results, archive = last.next_results(result.results, number) if result.results or last.archive else ({}, ())
     sends = ()
-    parked = claim = None
     first = cursor, state, timers, last.alarm_us, steps, steps_timer, sends, last.identity, last.next_n, parked, claim
     commit = _new(HandlerCommit, (*first, results, archive, trail, *RARE_DEFAULTS))
     if last.cancelled or last.logs is not None or result.journal:
         logs = (last.logs or NO_LOGS)._replace(new_entries=result.journal) if result.journal else last.logs
         commit = commit._replace(cancelled=last.cancelled, logs=logs)
-    if steps:
+    if steps and (last.call_seqs or result.seqs_logged or result.awaited_positions):
         omitted, seqs = listed_seqs(last.call_seqs)
         call_seqs = [-result.seqs_logged, *seqs[result.seqs_logged - omitted :]] if result.seqs_logged else last.call_seqs
-        if call_seqs or result.awaited_positions:
-            commit = commit._replace(call_seqs=call_seqs).awaiting(result.sends, result.awaited_positions, number)
+        commit = commit.awaiting(call_seqs, result.sends, result.awaited_positions, number)
     if result.waits is not None or last.signals or last.taken:
         commit = with_signals(commit, last, result.waits)
     if result.forgets:
         commit = commit._replace(state=b"", timers={}, trail=None, is_forgotten=True)
     return commit
-
-
-def plain_commit_after(last: HandlerCommit, result: CallResult, handled: HandledSession) -> HandlerCommit | None:
-    """Return the finished next commit if a client's call has only changed a small state and returned, or else None.
-
-    Most calls do, and comparing whole ranges of fields is much faster than testing each.
-    """
-    if result[_RESULT_FIELDS:] != RESULT_DEFAULTS:
-        return None
-    if last is not handled.plain_commit and (last[COMMON_FIELDS:] != RARE_DEFAULTS or last.parked is not None):
-        return None
-    cursor, state, timers, steps, steps_timer, sends, new_results = result[:_RESULT_FIELDS]
-    if type(timers) is not dict or timers or steps or steps_timer or sends or not new_results:
-        return None
-    if type(state) is not bytes or len(state) > INLINE_BYTES_MAX or not last.cursor < cursor <= handled.head:
-        return None
-    if len(handled.waiting) != 1 or handled.waiting[0].sender_id[0] == "@":  # See `with_callers`.
-        return None
-    results, archive = last.next_results(new_results, handled.number + 1)
-    trail = last.trail if last.state else (last.cursor,)
-    first = cursor, state, timers, 0, steps, "", (), last.identity, last.next_n, None, None, results, archive, trail
-    return _new(HandlerCommit, first + RARE_DEFAULTS)
 
 
 def with_callers(commit: HandlerCommit, last: HandlerCommit, runs: Sequence[PendingRun], number: int) -> HandlerCommit:

@@ -402,11 +402,12 @@ class Shell:
     async def is_newest(self, handled: rules.HandledSession) -> bool:
         return (await self._home.heads([handled.name]))[handled.name] <= handled.number
 
-    async def work(self, session: str, step: str, function: Callable[[], Any]) -> Any:
+    async def work(self, handled: rules.HandledSession, step: object, function: Callable[[], Any]) -> Any:
         for _ in range(self._world.dice.choice((0, 3, 10))):
             await Answer(None)
         return await Answer(await function())
 
     async def keep(self, handled: rules.HandledSession, result: rules.CallResult) -> bool:
-        self.happen(self.dispatcher.call_reported, handled, result._replace(waiter=(stored := Answer())))
+        result.waiter = stored = Answer()
+        self.happen(self.dispatcher.call_reported, handled, result)
         return await stored

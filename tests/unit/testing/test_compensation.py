@@ -16,9 +16,9 @@ from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.compensation import Compensation
 from trilogue.durable.replay.stopping import Stop
 from trilogue.durable.replay.waits import WaitRunner
-from trilogue.durable.workers import worker
 from trilogue.durable.workers.calls import call_tasks
 from trilogue.durable.workers.calls.event_requests import EventRequests
+from trilogue.durable.workers.calls.step_work import StepWork
 from trilogue.durable.workers.rules import dispatcher
 from trilogue.durable.workers.rules.failures import Failures
 from trilogue.testing import TestSystem
@@ -357,8 +357,8 @@ def test_a_stop_that_a_step_has_absorbed_does_not_recur(system, how):
 
 @fails_without(Compensation, "join_threads", "while attempt.threads:", "while False:")
 def test_a_compensation_waits_for_the_thread_whose_work_it_undoes(system, monkeypatch):
-    join = worker._PartitionWorker._join
-    monkeypatch.setattr(worker._PartitionWorker, "_join", lambda *arguments: may_continue.set() or join(*arguments))
+    join = StepWork._join
+    monkeypatch.setattr(StepWork, "_join", lambda *arguments: may_continue.set() or join(*arguments))
     handle = start(system, "reserve_in_thread")
     assert has_begun.wait(60)
     assert handle.cancel(running=True)

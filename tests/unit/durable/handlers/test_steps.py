@@ -55,6 +55,9 @@ class Disk:
             finally:
                 attempt.close()
 
+    def now_us(self):
+        return 0
+
     async def check_newest(self):
         pass
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
@@ -36,7 +37,7 @@ def message(seq: int) -> Run:
 
 
 def result(cursor: int = 2, **fields: Any) -> CallResult:
-    return CallResult(cursor, STATE, {}, {}, "", (), {})._replace(**fields)
+    return dataclasses.replace(CallResult(cursor, STATE, {}, {}, "", (), {}), **fields)
 
 
 class Driver:

@@ -1,0 +1,50 @@
+"""Keeps the results that arrive before a worker knows the seqs of its calls. Pure. Rules:
+
+1. A SessionActor sends the result of an awaited call that a worker has written, if the worker has declared the call's class on
+   that connection before (``result_waiters``). The worker then needs no AWAIT, and the SessionActor no lookup.
+2. Such a result can overtake the worker, which learns a call's seq only once all sends of its commit are stored.
+3. A `Listening` is taken before the call is written. It is void once the connection has changed or results were dropped, and
+   the worker must then ask with AWAIT.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+EARLY_BYTES_MAX: Final = 8 << 20
+RESULT_OVERHEAD_BYTES: Final = 300
+
+
+class Listening(NamedTuple):
+    """Shows on which connection, and since when, a call's result cannot have been missed."""
+
+    connection: object
+    generation: int
+
+
+class EarlyResults:
+    """The results that no caller has waited for. Those of abandoned calls stay until all are dropped."""
+
+    def __init__(self) -> None:
+        self.generation = 0
+        self._outcomes: dict[tuple[str, int], bytes | None] = {}
+        self._size_bytes = 0
+
+    def add(self, session: str, seq: int, outcome: bytes | None) -> None:
+        """Keep a result, or drop all of them if there are too many."""
+        self._outcomes[session, seq] = outcome
+        self._size_bytes += RESULT_OVERHEAD_BYTES + len(outcome or b"")
+        if self._size_bytes > EARLY_BYTES_MAX:
+            self.clear()
+
+    def take(self, session: str, seq: int) -> bytes | None:
+        """Remove and return a call's outcome. Return b"" if it has not arrived, and None if the call has no result."""
+        if (outcome := self._outcomes.pop((session, seq), b"")) != b"":
+            self._size_bytes -= RESULT_OVERHEAD_BYTES + len(outcome or b"")
+        return outcome
+
+    def clear(self) -> None:
+        """Drop all results, which makes every `Listening` void."""
+        self.generation += 1
+        self._outcomes.clear()
+        self._size_bytes = 0

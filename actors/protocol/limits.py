@@ -164,7 +164,7 @@ class Limits:
     sessions_hot_max: int = 65_536  # Maximum number of cached sessions.
     senders_hot_max: int = 262_144  # Maximum number of cached senders across all sessions.
     session_senders_hot_max: int = 4_096  # Maximum number of cached senders of one session.
-    loads_at_once_max: int = 8  # Maximum number of requests that may wait at the same time for uncached sessions to load.
+    loads_at_once_max: int = 8  # Maximum number of requests that may each wait for several uncached sessions to load.
     states_names_max: int = 8_192  # Maximum number of session and sender names in outstanding state lookups.
     states_wait_ms: int = 1_000  # Timeout for loading session states. The waiting requests are then refused temporarily.
 

@@ -13,6 +13,7 @@ Rules:
    later acks.
 6. While lookups keep finding that sessions are new, the names of existing sessions are loaded into a Bloom filter in the
    background. Later new sessions then need no lookup (``uncached_names``).
+7. Small lookups that are ordered in one iteration of the event loop are joined, unless they ask about the same session.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
@@ -43,11 +45,30 @@ from trilogue.actors.replication.replicated_log import ReplicatedLog, StoresBehi
 from trilogue.actors.runtime.process import end_process, spawn
 
 PAGE_NAMES_MAX: Final = 1_024
+JOINED_SESSIONS_MAX: Final = 64
 BEHIND_WAIT_S: Final = 20.0
 _STATE_TYPES: Final = [int, dict, bool, dict, bool]
 
 _States = tuple[int, int, list[StoredSessionState], Times]
 """A response to STATES: the last record's time, the last indexed frame, the states, and the log's clock jumps."""
+
+
+@dataclass(slots=True)
+class _Joined:
+    """Lookups that share their requests. `upto` is the newest frame that any of them needs."""
+
+    upto: int
+    asked: list[SessionStateQuery]
+
+    def join(self, order: LookupEffect) -> bool:
+        """Add a later lookup, or return False if rule 7 does not allow that."""
+        if len(self.asked) + len(order.asked) > JOINED_SESSIONS_MAX:
+            return False
+        if not {one.session for one in order.asked}.isdisjoint([one.session for one in self.asked]):
+            return False
+        self.upto = max(self.upto, order.upto)
+        self.asked += order.asked
+        return True
 
 
 class Lookups:
@@ -62,10 +83,13 @@ class Lookups:
         self._turn_states_max = limits.turn_states_max
         self._wait_s = limits.states_wait_ms / 1000
         self._last: asyncio.Task[None] | None = None
+        self._unbegun: _Joined | None = None  # The last lookup, until its task begins.
 
     def look_up(self, order: LookupEffect, names: UncachedNames) -> None:
         """Execute the lookup in the background. If a page of inherited session names is due, also load it into `names`."""
-        self._last = spawn(self._look_up(order, names, self._last), "look-up of sessions")
+        if self._unbegun is None or not self._unbegun.join(order):
+            self._unbegun = _Joined(order.upto, [*order.asked])
+            self._last = spawn(self._look_up(self._unbegun, names, self._last), "look-up of sessions")
 
     async def _read_names(self, names: UncachedNames, upto: int, start: str | None) -> None:
         while start is not None:
@@ -77,7 +101,9 @@ class Lookups:
             names.page_read(*page)
             start = names.page_due(0)
 
-    async def _look_up(self, order: LookupEffect, names: UncachedNames, before: asyncio.Task[None] | None) -> None:
+    async def _look_up(self, order: _Joined, names: UncachedNames, before: asyncio.Task[None] | None) -> None:
+        if self._unbegun is order:
+            self._unbegun = None
         found = await self._ask_for_all(order.upto, sorted(order.asked))
         new_sessions = sum(not state.last_seq for state in found.values())
         if self._log.stores_version >= SINCE[MessageType.KNOWN] and (start := names.page_due(new_sessions)) is not None:

@@ -2,6 +2,7 @@
 
 1. A store reads only the frames that this writer knows to be committed.
 2. At most `loads_at_once_max` requests wait for uncached sessions at once. Further requests for uncached sessions are queued.
+   Requests for a single session have a larger bound of their own, so that many share one lookup.
 3. A record that removes messages waits until the previous writer can no longer serve them from its cache (rule 5 of
    ``message_cache``).
 """
@@ -10,8 +11,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple, TypeVar
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, Final, NamedTuple, TypeVar
 
 from trilogue.actors.config import SessionConfig
 from trilogue.actors.net.connection import Connection, Refused
@@ -39,9 +40,12 @@ from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.session.frame_cutter import FrameCutter
 from trilogue.actors.session.log_time import LogTime
 from trilogue.actors.session.lookups import Lookups, time_at_end
+from trilogue.actors.session.page_reads import Page, PageReads, WantedPage
 from trilogue.actors.session.router import NotHere
 
 T = TypeVar("T")
+
+SINGLE_LOADS_MAX: Final = 128
 
 
 class LogEnd(NamedTuple):
@@ -97,8 +101,10 @@ class OpenPartition:
         self.cutter = FrameCutter(self.sequencer, log, server, limits)
         self.lookups = Lookups(log, limits, self._looked_up, self.time.now_us)
         self.feeds = Feeds(self.number, limits, self.partitions)
+        self._pages = PageReads(log)
         self._loop = asyncio.get_running_loop()
         self._loading = asyncio.Semaphore(limits.loads_at_once_max)
+        self._loading_one = asyncio.Semaphore(min(SINGLE_LOADS_MAX, limits.subscribe_sessions_max))
         self._lease_ends_s = self._loop.time() + LEASE_WAIT_S if end.last_us else 0.0  # in event loop time (rule 3)
 
     def now_ms(self) -> int:
@@ -179,7 +185,7 @@ class OpenPartition:
         self.counts.lookups += len(sessions)
         if self.sequencer.hot_heads(sessions) is not None:
             return await self._load(sessions, then)
-        async with self._loading:
+        async with self._loading_one if len(sessions) == 1 else self._loading:
             return await self._load(sessions, then)
 
     def _load(self, sessions: list[str], then: Callable[[list[int]], T]) -> asyncio.Future[T]:
@@ -203,12 +209,9 @@ class OpenPartition:
         """Return each session's last readable seq. Raises `Unavailable` if no store responds."""
         return await self.load(sessions, lambda heads: heads)
 
-    async def page(self, session: str, after: int, limit: int, size_bytes: int) -> list[Any] | int:
+    def page(self, session: str, after: int, limit: int, size_bytes: int) -> Awaitable[Page]:
         """Read the runs after seq `after` from a store, as arrays. Return the first available seq if they were trimmed."""
-        page: list[Any] | int = await self.log.ask(
-            MessageType.RUNS, self.log.partition, self.log.committed, session, after, limit, size_bytes
-        )
-        return page
+        return self._pages.read(WantedPage(session, after, limit, size_bytes))
 
     async def originals(self, asker: Connection, wanted: list[tuple[str, str, int, int]]) -> list[list[Numbered]]:
         """Read the records for the first few (session, sender_id, first_n, last_n). Return [] if no store responds."""

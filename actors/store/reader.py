@@ -75,6 +75,7 @@ READS = (
     MessageType.OUTLINE,
     MessageType.STATES,
     MessageType.RUNS,
+    MessageType.PAGES,
     MessageType.RECORDS,
     MessageType.SESSIONS,
     MessageType.RECALL,
@@ -103,6 +104,7 @@ COMPACTS_EVERY_SLICES = 16
 EXPANDED_FRAMES_MAX = 4096
 READ_AHEAD_BYTES = 256 * 1024
 RECALLS_BYTES_TARGET = 256 * 1024
+PAGES_BYTES_TARGET = 512 * 1024
 QUIET_S = 0.25
 """A store counts as busy for this long after its last write."""
 REST_S = 3.0
@@ -236,6 +238,8 @@ class StoreReader:
                 )
             case MessageType.RECALLS, [int(partition), int(upto), list(wanted)] if all(map(_is_sender_range, wanted)):
                 return lambda: self._ask(partition, upto, partial(self._recall_many, wanted))
+            case MessageType.PAGES, [int(partition), int(upto), list(wanted)] if all(map(_is_page_query, wanted)):
+                return lambda: self._ask(partition, upto, partial(self._pages_of, wanted))
             case MessageType.KNOWN, [int(partition), int(upto), str(start), int(size)] if size > 0:
                 return lambda: self._ask(partition, upto, lambda index, _: index.known_names(start, min(size, most)))
             case MessageType.TIMES, [int(partition), int(upto), sessions, int(time_us)] if _are_strings(sessions):
@@ -513,6 +517,22 @@ class StoreReader:
                 break
         return found
 
+    def _pages_of(self, wanted: list[Any], index: PartitionIndex, read: ReadRecord) -> list[list[Run] | int]:
+        """Build the PAGES response, which is no larger than one long page may be."""
+        pages: list[list[Run] | int] = []
+        room_bytes = self._limits.history_bytes_max
+
+        def counted(session: str, location: RecordLocation) -> bytes:
+            nonlocal room_bytes
+            room_bytes -= location.size
+            return read(session, location)
+
+        for session, after, limit, size_bytes in _within_time_slice(wanted):
+            pages.append(index.runs(session, after, limit, min(size_bytes, room_bytes), counted))
+            if room_bytes <= max(0, self._limits.history_bytes_max - PAGES_BYTES_TARGET):
+                break
+        return pages
+
     def _folds(self, partition: int, upto: int, start: str, keys_from_us: int) -> list[Any]:
         """Build the FOLDS response. A store with a single segment has nothing that folding could free."""
         places = self._places.get(partition)
@@ -675,6 +695,10 @@ def _size_and_time_limit(bound: int) -> Callable[[int], bool]:
 
 def _are_strings(items: Any) -> bool:
     return type(items) is list and {*map(type, items)} <= {str}
+
+
+def _is_page_query(item: Any) -> bool:
+    return type(item) is list and [*map(type, item)] == [str, int, int, int]
 
 
 def _is_sender_range(item: Any) -> bool:

@@ -299,6 +299,9 @@ class MessageType(IntEnum):
     OLD = 52
     # [id, partition, upto, session, after, limit] or [… bytes] -> [Run …] in seq order, or first_available
     RUNS = 53
+    # [id, partition, upto, [[session, after, limit, bytes] …]] -> [the response to RUNS …], for as many items as fit. Since
+    # version 13
+    PAGES = 141
     # [id, partition, upto, session, sender_id, first_n, last_n] -> [Run, Skip, Alias or TrimmedRun …] sorted by n. The list
     # ends early once the total body size reaches `history_bytes_max`
     RECALL = 54
@@ -459,6 +462,7 @@ SINCE: Final = {
     MessageType.RECALLS: 11,
     MessageType.USES: 11,
     MessageType.LIMITS: 11,
+    MessageType.PAGES: 13,
 }
 """Requests that older peers do not support, with the wire version that introduced each."""
 

@@ -1,0 +1,84 @@
+"""Reads pages of history from a store. Rules:
+
+1. The short pages that are wanted in one iteration of the event loop share a PAGES request, because a request costs both
+   processes much more than such a page. A long or lone page has its own RUNS request.
+2. A store answers as many pages as fit. The others are requested again.
+3. If a shared request fails, each page is requested alone, so that damage in one session fails no read of another. That does
+   not apply if the stores are behind, because more requests would only add to their load.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final, NamedTuple, cast
+
+from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
+from trilogue.actors.replication.replicated_log import ReplicatedLog, StoresBehind
+from trilogue.actors.runtime.process import spawn
+
+SHORT_PAGE_MESSAGES_MAX: Final = 128
+SHARED_PAGES_MAX: Final = 64  # Larger groups gain little, and keep the SessionActor idle while the store reads them.
+_PAGES_SINCE: Final = SINCE[MessageType.PAGES]
+
+Page = list[Any] | int
+"""The runs as arrays, or the first available seq if they were trimmed."""
+
+
+class WantedPage(NamedTuple):
+    """The arguments of RUNS that select a page."""
+
+    session: str
+    after: int
+    limit: int
+    size_bytes: int
+
+
+class PageReads:
+    """Reads one partition's committed frames."""
+
+    def __init__(self, log: ReplicatedLog) -> None:
+        self._log = log
+        self._wanted: list[tuple[WantedPage, asyncio.Future[Page | None]]] = []  # None tells a reader to ask alone.
+
+    async def read(self, query: WantedPage) -> Page:
+        """Return the page. Raises `Unavailable` if no store responds."""
+        page: Page | None = None
+        log = self._log
+        if query.limit <= SHORT_PAGE_MESSAGES_MAX:
+            loop = asyncio.get_running_loop()
+            if not self._wanted:
+                loop.call_soon(self._send)
+            self._wanted.append((query, shared := loop.create_future()))
+            page = await shared
+        if page is None:
+            return cast(Page, await log.ask(MessageType.RUNS, log.partition, log.committed, *query))
+        return page
+
+    def _send(self) -> None:
+        wanted, self._wanted = self._wanted, []
+        if len(wanted) == 1 or self._log.stores_version < _PAGES_SINCE:
+            _respond(wanted, [None] * len(wanted))
+            return
+        for at in range(0, len(wanted), SHARED_PAGES_MAX):
+            spawn(self._read_together(wanted[at : at + SHARED_PAGES_MAX]), "pages")
+
+    async def _read_together(self, wanted: list[tuple[WantedPage, asyncio.Future[Page | None]]]) -> None:
+        log = self._log
+        while wanted := [(query, reader) for query, reader in wanted if not reader.done()]:
+            try:
+                pages = await log.ask(MessageType.PAGES, log.partition, log.committed, [query for query, _ in wanted])
+            except StoresBehind as error:
+                for _, reader in wanted:
+                    if not reader.done():
+                        reader.set_exception(StoresBehind(*error.args))
+            except TrilogueError:
+                _respond(wanted, [None] * len(wanted))
+            else:
+                _respond(wanted, pages or [None] * len(wanted))
+
+
+def _respond(wanted: list[tuple[WantedPage, asyncio.Future[Page | None]]], pages: list[Any]) -> None:
+    for (_, reader), page in zip(wanted, pages, strict=False):
+        if not reader.done():
+            reader.set_result(page)

@@ -1,16 +1,25 @@
 """A method without `ctx` takes a shorter path through the worker. Its caller sees no difference to one with `ctx`."""
 
 import asyncio
+import contextlib
 import decimal
+import random
+import re
 import sys
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from typing import Any
+from unittest import mock
 
 import pytest
 
-from in_process_system import in_system
+from in_process_system import PARTITIONS, in_system
 from trilogue import App, CallFailed, Context, DurableList
+from trilogue.actors.protocol.ids import partition_of
+from trilogue.client.commits.commit_codec import commit_of
+from trilogue.client.commits.commits import GroupSessionNames
+from trilogue.durable.workers import worker
 
 app = App("twins")
 variable = ContextVar("variable", default=0)
@@ -45,6 +54,18 @@ class Twin:
     def long(self, ctx: Context, action: str) -> Any:
         return self.short(action)
 
+    def add(self, amount: int, text: str = "") -> str:
+        self.count += 100 // amount
+        self.items.append(text.encode())
+        return text * amount
+
+    async def remind(self, ctx: Context, other: str) -> str:
+        ctx.actor(self).add.schedule(at=datetime(2200, 1, 1, tzinfo=UTC), name="later")(1)
+        return await ctx.actor(Twin, other).add(2, "awaited")
+
+    def unschedule(self, ctx: Context) -> None:
+        ctx.actor(self).add.unschedule()
+
     def look(self) -> Any:
         return self.count, len(self.value or ""), len(self.items), variable.get(), decimal.getcontext().prec
 
@@ -64,3 +85,35 @@ async def test_the_outcome_and_the_state_are_the_same_and_the_method_runs_once(s
     async with system.working(app):
         assert await seen_with("long") == await seen_with("short")
     assert runs == [action] * 2
+
+
+async def commits_of_random_calls(system, seed, prefix):
+    """Return the finished commits of two actors that get calls of all kinds, from a client and from each other."""
+    dice, names = random.Random(seed), [f"{prefix}-a", f"{prefix}-b"]
+    for _ in range(60):
+        name, other = dice.sample(names, 2)
+        twin, kind = system.client.actor(Twin, name), dice.random()
+        with contextlib.suppress(CallFailed):
+            if kind < 0.8:
+                await twin.add(dice.randrange(5), "x" * dice.choice([0, 10, 700, 20_000]))
+            else:
+                await (twin.remind(other) if kind < 0.87 else twin.unschedule())
+    sessions = [f"Twin/{name}" for name in names]
+    listed = [GroupSessionNames("twins", partition_of(one, PARTITIONS), PARTITIONS).commits(one) for one in sessions]
+    messages = [one for name in listed for one in await system.client.history(name, last=1_000)]
+    bodies = (re.sub(rb"~\d", b"~0", one.body.replace(prefix.encode(), b"???")) for one in messages)  # Only names may differ.
+    return [commit for commit in map(commit_of, bodies) if commit.claim is None]
+
+
+@pytest.mark.parametrize("seed", range(3))
+@in_system
+async def test_random_calls_write_the_same_commits_with_and_without_the_short_path(system, seed):
+    short, taken = worker.run_if_simple, []
+    async with system.working(app):
+        with mock.patch.object(worker, "run_if_simple", lambda *call: taken.append(short(*call)) or taken[-1]):
+            with_it = await commits_of_random_calls(system, seed, "yes")
+        with mock.patch.object(worker, "run_if_simple", return_value=None):
+            without_it = await commits_of_random_calls(system, seed, "not")
+    assert sum(one is not None for one in taken) > 10
+    assert len(with_it) > 10
+    assert with_it == without_it

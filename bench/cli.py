@@ -31,7 +31,9 @@ NEIGHBOURS = "neighbours"
 CHAT_PARTITIONS = 4
 CHAT_SECONDS = 6
 NEIGHBOURS_SECONDS = 8
-CALL_WORKLOADS = ("lone", "callers", "read-only", "new-actors")
+COUNTER_WORKLOADS = ("lone", "callers", "read-only", "new-actors")
+WORKFLOW_WORKLOADS = ("one-step", "five-steps", "three-children", "lone-steps", "lone-children", "fan-out")
+CALL_WORKLOADS = (*COUNTER_WORKLOADS, *WORKFLOW_WORKLOADS)
 GROWING_CHAT = "growing-chat"
 GROWING_CHAT_TURNS = 100_000
 MEMBERS = 5_000
@@ -44,7 +46,7 @@ SCALE_SESSIONS = 256
 ON_THIS_MACHINE = ("failover", "handlers", "idle", "peers", "sessions")  # They signal or watch the actors' processes.
 PEERS = ("trilogue", "nats", "kafka", "redis")
 PEER_CONFIGURATIONS = ("default", "syncing")
-PEER_WORKLOADS = ("lone", "callers", "new-sessions", "history", "pipelined", "failover")
+PEER_WORKLOADS = ("lone", "callers", "new-sessions", "history", "pipelined", "failover", "cold-reads")
 
 app = Commands(
     name="bench",
@@ -236,10 +238,14 @@ def calls(
         int | None, _count(f"Turns that fill the chat of {GROWING_CHAT} (default: {GROWING_CHAT_TURNS:,}).", limits.TURNS_MAX)
     ] = None,
 ) -> Overrides:
-    """Measure the rate and latency of calls to durable actors. The actors are counters, and every returned value is checked.
+    """Measure the rate and latency of calls to durable actors, and of their steps and child calls. Every result is checked.
 
-    Four closed loops: 1 caller, 64 callers on 64 actors, read-only calls to those actors, and 256 callers on 10,000 new actors.
-    As a baseline, they also run on one plain Ray actor, which stores nothing.
+    Four closed loops call counters: 1 caller, 64 callers on 64 actors, read-only calls to those actors, and 256 callers on
+    10,000 new actors. As a baseline, they also run on one plain Ray actor, which stores nothing.
+
+    Six more call a new actor each time. With 64 callers, a call has one step, five steps, or three children in a row. With one
+    caller, it has 500 steps, 200 children in a row, or a fan-out of 1,000 children, which also runs as plain Ray tasks.
+
     Restate runs in a network namespace that has only loopback, because it checks for updates when it starts.
 
     The workload `growing-chat` runs only if --workloads names it, and takes several minutes. It compares calls to an almost

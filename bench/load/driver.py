@@ -2,7 +2,7 @@
 
 These functions run in a subprocess (``subprocesses``) that does not import Ray and sees the system as any client does. While a
 `ClientLoad` is measured, garbage collection is off and the process only submits messages and times some acks. CPU time is
-counted over the same interval. ``callers`` and ``counters`` have the loads that run for a given time.
+counted over the same interval. ``callers``, ``counters`` and ``workflows`` have the loads that run for a given time.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Shape:
 
     name: str
     title: str
-    kind: Literal["send", "history", "pipelined", "open", "failover", "call", "read-only"]
+    kind: Literal["send", "history", "pipelined", "open", "failover", "call", "read-only", "workflow"]
     callers: int
     sessions: int
     per_s: float = 0.0  # requests per second that an open-loop workload schedules

@@ -28,7 +28,10 @@ from trilogue.bench.peers.peer import PARTITIONS, Peer
 PEERS: Final = (TRILOGUE, NATS, KAFKA, REDIS)
 PIPELINED: Final = Shape("pipelined", "pipelined, 64 sessions", "pipelined", 1, 64)
 FAILOVER: Final = Shape("failover", "leader killed, 64 callers", "failover", 64, 64)
-SHAPES: Final = (*CLOSED_LOOPS, PIPELINED, FAILOVER)  # the failover comes last, because it leaves a server dead
+COLD_READS: Final = Shape("cold-reads", "send and read the last 20, 256 callers, 10,000 new sessions", "history", 256, 10_000)
+SHAPES: Final = (*CLOSED_LOOPS, PIPELINED, FAILOVER, COLD_READS)  # the order of the results, which programs may rely on
+# The pipelined load leaves background work that would slow down the reads, and the failover leaves a server dead.
+RUNNING_ORDER: Final = (*CLOSED_LOOPS, COLD_READS, PIPELINED, FAILOVER)
 BEFORE_KILL_S: Final = 1.0
 
 
@@ -74,18 +77,18 @@ def _measure(
 ) -> SystemResult:
     bench.progress.about = f"{peer.name}, {configuration}: "
     bench.progress.phase("starting the system")
-    measurements = {}
+    supported = [shape for shape in shapes if shape.name not in peer.unsupported]
+    measured = {}
     with ExitStack() as stack:
         directory = stack.enter_context(scratch_directory(bench.options))
         deployment = stack.enter_context(peer.deploy(directory, configuration, bench.progress))
         loads = shares_of(callers.serve, 1, endpoint=deployment.endpoint, seed=bench.seed)
         trial = Trial(stack, loads, LocalClients(deployment.pids), bench.progress)
         trial.run(WARM_UP, warm_up_s)
-        for shape in shapes:
-            if shape.name in peer.unsupported:
-                continue
+        for shape in sorted(supported, key=RUNNING_ORDER.index):
             if shape is PIPELINED:
                 trial.run(replace(shape, title=WARM_UP.title), min(warm_up_s / 2, seconds))
             duration_s, victims = (BEFORE_KILL_S, deployment.leader()) if shape is FAILOVER else (seconds, ())
-            measurements[shape.name] = trial.run(shape, duration_s, victims)
+            measured[shape] = trial.run(shape, duration_s, victims)
+        measurements = {shape.name: measured[shape] for shape in supported}
         return SystemResult(peer, configuration, deployment.version, warm_up_s, measurements, trial.verify())

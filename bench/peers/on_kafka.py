@@ -19,7 +19,16 @@ from trilogue.bench import limits
 from trilogue.bench.harness.redis_process import HOST
 from trilogue.bench.load.endpoint import Endpoint, LogConnection, Outgoing, Visitor
 from trilogue.bench.output.report import Progress
-from trilogue.bench.peers.peer import PARTITIONS, Peer, PeerDeployment, free_ports, missing_library, server, wait_until
+from trilogue.bench.peers.peer import (
+    PARTITIONS,
+    READING_WORKLOADS,
+    Peer,
+    PeerDeployment,
+    free_ports,
+    missing_library,
+    server,
+    wait_until,
+)
 
 TOPIC: Final = "chat"
 # The JVM settings from Kafka's start script. The script itself is not used, because it opens a JMX port on every interface.
@@ -258,6 +267,6 @@ KAFKA: Final = Peer(
     },
     missing=_missing,
     deploy=_deploy,
-    unsupported={"history": "no request returns the last 20 messages of a key"},
+    unsupported=dict.fromkeys(READING_WORKLOADS, "no request returns the last 20 messages of a key"),
     warm_up_s_min=45,  # on two cores, the JIT compiler keeps raising the rate for about 40 s
 )

@@ -16,7 +16,16 @@ from trilogue.bench import limits
 from trilogue.bench.harness.redis_process import HOST, find_server
 from trilogue.bench.load.endpoint import Endpoint, LogConnection, Outgoing, Visitor
 from trilogue.bench.output.report import Progress
-from trilogue.bench.peers.peer import Peer, PeerDeployment, free_ports, is_program, missing_library, server, wait_until
+from trilogue.bench.peers.peer import (
+    READING_WORKLOADS,
+    Peer,
+    PeerDeployment,
+    free_ports,
+    is_program,
+    missing_library,
+    server,
+    wait_until,
+)
 
 STREAM: Final = "chat"
 ATOMIC_BATCHES_SINCE: Final = (2, 12)
@@ -172,5 +181,5 @@ NATS: Final = Peer(
     acks={"default": "two of three copies, not synced", "syncing": "two of three copies, synced"},
     missing=_missing,
     deploy=_deploy,
-    unsupported={"history": "no request returns the last 20 messages of a subject"},
+    unsupported=dict.fromkeys(READING_WORKLOADS, "no request returns the last 20 messages of a subject"),
 )

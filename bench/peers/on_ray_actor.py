@@ -62,13 +62,20 @@ def deployed(*, is_own_ray: bool) -> Iterator[PlainActor]:
         ray.kill(actor)
 
 
-@asynccontextmanager
-async def _connect(address: str, name: str, is_own_ray: bool) -> AsyncIterator[Counters]:
+def join_ray(address: str, *, is_own_ray: bool) -> None:
+    """Connect this client process to the Ray at `address`. Call this before Ray is imported."""
     if is_own_ray:
         os.environ.update(OWN_RAY_ENVIRONMENT)  # This keeps the client on loopback. Ray reads it on import.
     import ray
 
     if not ray.is_initialized():
         ray.init(address=address, **DRIVER_OPTIONS)
+
+
+@asynccontextmanager
+async def _connect(address: str, name: str, is_own_ray: bool) -> AsyncIterator[Counters]:
+    join_ray(address, is_own_ray=is_own_ray)
+    import ray
+
     actor = ray.get_actor(name)
     yield Counters(actor.add.remote, actor.value.remote)

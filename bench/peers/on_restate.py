@@ -1,4 +1,4 @@
-"""Runs the counters of `bench calls` on one Restate node.
+"""Runs the actors of `bench calls` on one Restate node.
 
 Restate checks for updates when it starts, even with DO_NOT_TRACK. Its binary therefore runs only in a private network
 namespace, together with everything that connects to it. All ports are free in that namespace.
@@ -24,6 +24,7 @@ from trilogue.bench.harness.redis_process import HOST
 from trilogue.bench.load.chats import Chats, Turn
 from trilogue.bench.load.counters import Counters
 from trilogue.bench.load.subprocesses import BenchSubprocess, Parent
+from trilogue.bench.load.workflows import CallWorkflow, Method
 from trilogue.bench.peers.peer import is_program, missing_library, server, wait_until
 
 INGRESS: Final = f"http://{HOST}:8080"
@@ -113,6 +114,20 @@ async def connect() -> AsyncIterator[Counters]:
                 return int(await response.read())
 
         yield Counters(lambda name: invoke(name, "add", data=b"1", headers=JSON), lambda name: invoke(name, "value"))
+
+
+@asynccontextmanager
+async def connect_workflows() -> AsyncIterator[CallWorkflow]:
+    """Connect to the workflows through Restate's ingress, with one connection for each concurrent call."""
+    import aiohttp
+
+    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0), raise_for_status=True) as http:
+
+        async def invoke(actor: str, method: Method, parts: int) -> int:
+            async with http.post(f"{INGRESS}/Workflow/{actor}/{method}", data=b"%d" % parts, headers=JSON) as response:
+                return int(await response.read())
+
+        yield invoke
 
 
 @asynccontextmanager

@@ -22,6 +22,7 @@ from trilogue.client.extras import install_advice
 from trilogue.cluster.config.ports import PORTS, free_port
 
 PARTITIONS: Final = 4
+READING_WORKLOADS: Final = ("history", "cold-reads")  # They need a request that returns a session's last messages.
 
 Value = TypeVar("Value")
 

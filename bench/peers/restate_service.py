@@ -1,11 +1,12 @@
 """The actors of `bench calls` as virtual objects of Restate's Python SDK. Only Granian's worker imports this module."""
 
-from typing import Any
+from typing import Any, Final
 
 import restate
 
 from trilogue.bench.harness.redis_process import end_with_the_parent
 from trilogue.bench.load.chats import PAGE_TURNS, RECENT_TURNS
+from trilogue.bench.load.workflows import increment
 
 
 async def add(ctx: restate.ObjectContext, amount: int) -> int:
@@ -45,6 +46,35 @@ async def _turns(ctx: restate.ObjectContext | restate.ObjectSharedContext, first
     return [await turn for turn in requested]
 
 
+async def run_steps(ctx: restate.ObjectContext, parts: int) -> int:
+    """Run steps in a row, each on the result of the previous one."""
+    total = 0
+    for number in range(parts):
+        total = await ctx.run_typed(f"increment-{number}", increment, total=total)
+    return total
+
+
+WORKFLOW: Final = restate.VirtualObject("Workflow")
+CHILD: Final = WORKFLOW.handler()(run_steps)  # A call must name the registered handler, and not the plain function.
+
+
+async def await_children(ctx: restate.ObjectContext, parts: int) -> int:
+    """Call children in a row, each after the previous one has returned."""
+    total = 0
+    for number in range(parts):
+        total += await ctx.object_call(CHILD, f"{ctx.key()}.{number}", 1)
+    return total
+
+
+async def gather_children(ctx: restate.ObjectContext, parts: int) -> int:
+    """Call all children at once, and wait for their results."""
+    children = [ctx.object_call(CHILD, f"{ctx.key()}.{number}", 1) for number in range(parts)]
+    total = 0
+    for child in children:  # They all run already, because a call starts before it is awaited.
+        total += await child
+    return total
+
+
 def application() -> Any:
     """Return the ASGI application."""
     end_with_the_parent()  # Without this, Granian's worker would survive a kill of its main process.
@@ -55,4 +85,6 @@ def application() -> Any:
     chat.handler()(say)
     chat.handler()(extend)
     chat.handler(kind="shared")(page)
-    return restate.app(services=[counter, chat])
+    WORKFLOW.handler()(await_children)
+    WORKFLOW.handler()(gather_children)
+    return restate.app(services=[counter, chat, WORKFLOW])

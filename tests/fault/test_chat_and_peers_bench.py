@@ -77,9 +77,17 @@ def test_the_calls_benchmark_runs_every_workload():
     assert [one["system"] for one in result["systems"]] == ["trilogue", *(["Restate"] if restate else [])]
     ours, plain = (system["workloads"][1]["operations_per_s"] for system in (result["systems"][0], result["ray_actor"]))
     assert result["ray_actor"]["ratios"]["callers"]["operations_per_s"] == pytest.approx(ours / plain, rel=0.01)
+    counters = ["lone", "callers", "read-only", "new-actors"]
+    workflows = ["one-step", "five-steps", "three-children", "lone-steps", "lone-children", "fan-out"]
     for system in (*result["systems"], result["ray_actor"]):
-        assert [one["workload"] for one in system["workloads"]] == ["lone", "callers", "read-only", "new-actors"]
+        names = counters if system is result["ray_actor"] else counters + workflows
+        assert [one["workload"] for one in system["workloads"]] == names
         assert all(one["operations"] and one["cpu_us_per_operation"]["worker"] for one in system["workloads"])
+    own, [tasks] = result["systems"][0]["workloads"], result["ray_tasks"]["workloads"]
+    assert [one["operations"] / one["sessions"] for one in (*own[4:], tasks)] == [1, 1, 1, 500, 200, 1_000, 1_000]
+    assert result["messages"] == sum(one["operations"] for one in own[:4])
+    ratio = own[-1]["operations_per_s"] / tasks["operations_per_s"]
+    assert result["ray_tasks"]["ratios"]["fan-out"]["operations_per_s"] == pytest.approx(ratio, rel=0.01)
     if restate:
         ours, theirs = (system["workloads"][1]["operations_per_s"] for system in result["systems"])
         assert result["ratios"]["callers"]["operations_per_s"] == pytest.approx(ours / theirs, rel=0.01)
@@ -108,7 +116,9 @@ def test_the_peers_benchmark_runs_every_supported_workload_in_each_configuration
         pytest.skip("; ".join(advice))
     systems = bench(f"peers --peers {peer.name} --warm-up 1")["systems"]
     assert [one["configuration"] for one in systems] == (["default"] if peer.name == "trilogue" else ["default", "syncing"])
+    names = ["lone", "callers", "new-sessions", "history", "pipelined", "failover", "cold-reads"]
     for system in systems:
-        measured = {one["workload"] for one in system["workloads"] if one["operations"]}
-        assert measured ^ set(system["unsupported"]) == {"lone", "callers", "new-sessions", "history", "pipelined", "failover"}
+        measured = [one["workload"] for one in system["workloads"] if one["operations"]]
+        assert measured == [name for name in names if name not in system["unsupported"]]
+        assert ("cold-reads" in measured) == (peer.name in ("trilogue", "redis"))
         assert (system["stall_ms"] is None) == (peer.name == "redis")

@@ -9,11 +9,13 @@ import numpy as np
 import pytest
 
 from trilogue.bench import limits
+from trilogue.bench.harness.trial import HISTORY
 from trilogue.bench.load import open_loop
 from trilogue.bench.load.callers import Receipts, Share
 from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import CallerJob, Shape
 from trilogue.bench.load.workload import Noise
+from trilogue.bench.peers.comparison import COLD_READS
 
 MS = 1_000_000
 
@@ -126,9 +128,10 @@ def test_workload_counts_exactly_what_the_log_stored(kind, few_messages):
     assert findings(receipts, log.rows()) == (0, 0, 0)
 
 
-def test_read_that_misses_an_acked_message_is_detected(few_messages):
+@pytest.mark.parametrize("shape", [HISTORY, COLD_READS], ids=lambda shape: shape.name)
+def test_read_that_misses_an_acked_message_is_detected(shape, few_messages):
     log = MemoryLog(lag=1)
-    sample, receipts = run_share(log, Shape("history", "", "history", callers=2, sessions=2))
+    sample, receipts = run_share(log, shape)
     assert findings(receipts, log.rows()) == (sample.messages, 0, 0)
 
 

@@ -69,6 +69,34 @@ def test_a_failed_run_stops_the_pages_and_is_the_only_one_that_is_repeated(tmp_p
     assert make_figures() == (0, 3, 3)
 
 
+def test_a_named_run_rewrites_only_the_blocks_that_need_no_other_run(tmp_path, monkeypatch):
+    def run_python(arguments, log):
+        log.write_text('figures: {"seconds": 1234.5, "mib": 6}')
+        return 0
+
+    def blocks(root):
+        return {found[2]: found[0] for page in PAGES for found in MARKED.finditer((root / page).read_text())}
+
+    monkeypatch.setattr(runs, "run_python", run_python)
+    monkeypatch.setattr(runs, "find_server", lambda: None)
+    assert command.main(["--small", "--folder", str(tmp_path), "starting"]) == 0
+    before, after = blocks(ROOT), blocks(tmp_path)
+    assert [name for name in before if before[name] != after[name]] == ["starting"]
+    assert "1234.5 s" in after["starting"]
+
+
+def test_the_readme_has_a_row_for_each_workload_and_marks_the_losses():
+    def system(name, **rates):
+        return {"system": name, "workloads": [{"workload": key, "operations_per_s": rate} for key, rate in rates.items()]}
+
+    reads, fan_out = ({name: 100} for name in ("cold-reads", "fan-out"))
+    logs = [system("nats"), system("nats"), system("redis", **{"cold-reads": 200}), system("redis", **{"cold-reads": 50})]
+    calls = {"systems": [system("trilogue", **fan_out)], "ray_tasks": system("Ray tasks", **{"fan-out": 400})}
+    sends, actors = BLOCKS["ratios"]({"peers": {"systems": [system("trilogue", **reads), *logs]}, "calls": calls})
+    assert sends.endswith("10,000 sessions | – | **0.5** / 2 |")
+    assert actors.endswith("1,000 child calls, 1 caller | **0.25** |")
+
+
 def test_a_peer_without_a_server_is_skipped_with_a_notice(monkeypatch, capsys):
     monkeypatch.setattr(runs, "find_server", lambda: None)
     planned = runs.planned(None, is_small=False)

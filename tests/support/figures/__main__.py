@@ -1,7 +1,8 @@
 """Measure everything that docs/benchmarks.md shows, and rewrite its figures and those of the README.
 
 Results that are already in the folder are kept, so the same command continues an interrupted or failed run. After a change of
-the source, delete the folder. The pages change only when every run has passed its verification.
+the source, delete the folder. The pages change only when every run has passed its verification. If runs are
+named, only they must pass, and the figures that need a run without a result stay as they are.
 """
 
 from __future__ import annotations
@@ -31,11 +32,11 @@ def main(arguments: Sequence[str]) -> int:
     results = Results(options.folder or ROOT / "build" / "figures" / ("small" if options.small else RELEASE), runs)
     due = options.names or [name for name in runs if not results.has(name)]
     failed = [name for name in due if not results.measure(name)]
-    if missing := [name for name in runs if not results.has(name)]:
-        print(f"The pages are unchanged, because these runs have no verified result: {', '.join(missing)}")
-    else:
-        write_pages(results, results.folder if options.small else ROOT)
-    return 1 if failed else 0
+    if failed:
+        print(f"The pages are unchanged, because these runs have no verified result: {', '.join(failed)}")
+        return 1
+    write_pages(results, results.folder if options.small else ROOT)
+    return 0
 
 
 if __name__ == "__main__":

@@ -107,6 +107,10 @@ def planned(restate: Path | None, *, is_small: bool) -> dict[str, Run]:
     return runs
 
 
+class NoResult(Exception):
+    """A figure needs a run that has no verified result."""
+
+
 class Results:
     """The results of `runs`, in `folder`. A stamp excludes those of another release, machine or command."""
 
@@ -117,7 +121,14 @@ class Results:
         self.machine = machine_facts(folder)
 
     def __getitem__(self, name: str) -> Any:
+        self.require(name)
         return json.loads(self.path(name).read_text())
+
+    def require(self, *names: str) -> None:
+        """Raise `NoResult` unless each of these runs has a verified result."""
+        for name in names:
+            if not self.has(name):
+                raise NoResult(name)
 
     def path(self, name: str, suffix: str = ".json") -> Path:
         """Return the path of a run's result, or of another of its files."""

@@ -7,6 +7,7 @@ from typing import Any
 
 from figures.runs import Results
 from trilogue.actors.release import RELEASE
+from trilogue.bench.cli import COUNTER_WORKLOADS, WORKFLOW_WORKLOADS
 
 Paragraphs = Iterator[str]
 Json = Mapping[str, Any]
@@ -15,6 +16,23 @@ NAMES = {"nats": "NATS", "kafka": "Kafka", "redis": "Redis"}
 SCALED = {"sends": "Waiting sends", "calls": "Actor calls", "pipelined": "Pipelined sends"}
 ROLES = {"client": "Client", "worker": "Worker", "session": "SessionActor", "store": "Store"}
 CPU = "Processor µs"
+PEER_RATES = ("callers", "new-sessions", "history", "cold-reads", "pipelined")
+SEND_ROWS = {
+    "lone": "Send, 1 caller (median latency)",
+    "callers": "Send, 64 callers",
+    "pipelined": "Send, one pipelining client",
+    "cold-reads": "Cold reads: send and read the last 20, 256 callers on 10,000 sessions",
+}
+CALL_ROWS = {
+    "lone": "A counter, 1 caller (median latency)",
+    "callers": "A counter, 64 callers",
+    "one-step": "One step, 64 callers",
+    "five-steps": "Five steps, 64 callers",
+    "three-children": "Three child calls in a row, 64 callers",
+    "lone-steps": "500 steps in a row, 1 caller",
+    "lone-children": "200 child calls in a row, 1 caller",
+    "fan-out": "A fan-out to 1,000 child calls, 1 caller",
+}
 
 
 def block(function: Callable[[Results], Paragraphs]) -> Callable[[Results], Paragraphs]:
@@ -77,6 +95,7 @@ def beside(systems: Sequence[Json]) -> str:
 
 @block
 def setup(results: Results) -> Paragraphs:
+    results.require(*results.runs)  # The sentence is about all figures.
     machine = "{cpu}, {cores} cores, {memory_gib} GiB, {filesystem} and Python {python}".format_map(results.machine)
     yield f"All figures are of trilogue {RELEASE}, on one machine: {machine}."
 
@@ -86,14 +105,12 @@ def peers(results: Results) -> Paragraphs:
     def row(system: Json) -> list[str]:
         found = workloads(system)
         name = f"{NAMES[system['system']]}, {system['configuration']}" if system["system"] in NAMES else system["system"]
-        rates = (found.get(one, {}).get("operations_per_s") for one in ("callers", "new-sessions", "history", "pipelined"))
+        rates = (found.get(one, {}).get("operations_per_s") for one in PEER_RATES)
         return [name, number(found["lone"]["latency_ms"]["p50"], "ms"), *map(number, rates), number(system["stall_ms"], "ms")]
 
     systems = results["peers"]["systems"]
     yield commands(results, "peers", more=beside(systems))
-    yield table(
-        ("System", "`lone`, p50", "`callers`", "`new-sessions`", "`history`", "`pipelined`", "Stall"), map(row, systems)
-    )
+    yield table(("System", "`lone`, p50", *(f"`{name}`" for name in PEER_RATES), "Stall"), map(row, systems))
 
 
 @block
@@ -106,7 +123,7 @@ def calls(results: Results) -> Paragraphs:
     systems = results["calls"]["systems"]
     found = [*map(workloads, systems)]
     yield commands(results, "calls", more=beside(systems))
-    yield table(("Workload", *(one["system"] for one in systems), CPU), map(row, found[0]))
+    yield table(("Workload", *(one["system"] for one in systems), CPU), map(row, COUNTER_WORKLOADS))
     chats = results["growing-chat"]["growing_chat"]
     rows = [
         ("A call to an empty chat", *(percentiles(one["empty_latency_ms"]) for one in chats)),
@@ -115,6 +132,20 @@ def calls(results: Results) -> Paragraphs:
     ]
     yield commands(results, "growing-chat")
     yield table(("Measure", *(one["system"] for one in chats)), rows)
+
+
+@block
+def workflows(results: Results) -> Paragraphs:
+    def row(name: str) -> list[str]:
+        ours = found[0][name]
+        rates = (number(one.get(name, {}).get("operations_per_s")) for one in found)
+        return [f"`{name}`", ours["unit"].capitalize(), *rates, cpu(ours["cpu_us_per_operation"])]
+
+    result = results["calls"]
+    systems = [one for one in (*result["systems"], result["ray_tasks"]) if one]
+    found = [*map(workloads, systems)]
+    yield commands(results, "calls", more=beside(result["systems"]))
+    yield table(("Workload", "Operations", *(one["system"] for one in systems), CPU), map(row, WORKFLOW_WORKLOADS))
 
 
 @block
@@ -393,6 +424,7 @@ def large_values(results: Results) -> Paragraphs:
 @block
 def recipe(results: Results) -> Paragraphs:
     if "recipe" not in results.runs:
+        results.require(*results.runs)  # A few named runs must not erase the recipe's figures.
         yield "The recipe was not measured, because no Redis server was available."
         return
     one = results["recipe"]
@@ -416,17 +448,25 @@ def advantage(ours: Json, theirs: Json, workload: str) -> str:
     return f"**{text}**" if float(text) < 1 else text
 
 
+def advantages(heading: str, rows: Mapping[str, str], ours: Json, columns: Mapping[str, Sequence[Json]]) -> Paragraphs:
+    """Yield a table with a row for each workload. A column has a system's configurations, and is left out if it has none."""
+
+    def cell(workload: str, configurations: Sequence[Json]) -> str:
+        texts = [advantage(ours, one, workload) for one in configurations]
+        return "–" if set(texts) == {"–"} else " / ".join(texts)
+
+    measured = {title: configurations for title, configurations in columns.items() if configurations}
+    if measured:
+        body = [(label, *(cell(name, one) for one in measured.values())) for name, label in rows.items()]
+        yield table((heading, *measured), body)
+
+
 @block
 def ratios(results: Results) -> Paragraphs:
-    ours, *others = results["peers"]["systems"]
-    groups = {
-        f"{title}: default / syncing": (ours, [one for one in others if one["system"] == name]) for name, title in NAMES.items()
-    }
+    own_sends, *logs = results["peers"]["systems"]
+    by_log = {f"{title}, default / syncing": [one for one in logs if one["system"] == name] for name, title in NAMES.items()}
+    yield from advantages("Messages: trilogue's speed ÷ that of", SEND_ROWS, own_sends, by_log)
     own_calls, *restate = results["calls"]["systems"]
-    groups["Restate: calls to actors"] = (own_calls, restate)
-    rows = [
-        (label, *(" / ".join(advantage(own, one, name) for one in theirs) for name in ("lone", "callers", "pipelined")))
-        for label, (own, theirs) in groups.items()
-        if theirs
-    ]
-    yield table(("Beside", "1 caller", "64 callers", "One pipelining client"), rows)
+    tasks = results["calls"]["ray_tasks"]
+    by_system = {"Restate, which syncs one copy": restate, "Ray tasks, which store nothing": [tasks] if tasks else []}
+    yield from advantages("Actor calls: trilogue's speed ÷ that of", CALL_ROWS, own_calls, by_system)

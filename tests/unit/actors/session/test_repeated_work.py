@@ -26,6 +26,7 @@ from trilogue.actors.protocol.sequencing.uncached_names import UncachedNames
 from trilogue.actors.replication import replicated_log
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.session import actor as session_actor
+from trilogue.actors.session import page_reads
 from trilogue.actors.session.call_results import CallResults
 from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.actors.session.read_only_calls import ReadOnlyCalls
@@ -258,6 +259,7 @@ def reads_of_three_stores(root, stores, delay_s, waves):
             await asyncio.sleep(600)
 
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(page_reads, "SHORT_PAGE_MESSAGES_MAX", 0)  # Each page then has its own request.
         for module in (session_actor, store_actor):
             patch.setattr(module, "settle_process", lambda: None)
         asyncio.run(read())
@@ -335,6 +337,6 @@ async def test_a_refused_read_of_many_results_is_not_followed_by_a_read_for_each
         results = asyncio.gather(*(handle.result() for handle in handles))
         await asyncio.sleep(1)
     assert stores.reads[MessageType.RECORDS] == PARTITIONS
-    reads = stores.reads[MessageType.RUNS]
+    reads = stores.reads[MessageType.RUNS] + stores.reads[MessageType.PAGES]
     assert await results == [None] * 20
     assert not reads

@@ -51,7 +51,7 @@ constraints: $(READY)  ## update constraints.txt after a change of the dependenc
 bench: $(RUNTIME)  ## install the runtime dependencies, measure the throughput, and verify every message
 	$(BIN)/trilogue bench throughput
 
-figures: $(READY)  ## measure everything that docs/benchmarks.md shows, and rewrite its tables and plots; see FIGURES=--help
+figures: $(READY)  ## measure everything that docs/reference/benchmarks.md shows, and rewrite its tables and plots; see FIGURES=--help
 	$(COMPILE_SOURCE)
 	PYTHONPATH=tests/support $(BIN)/python -m figures $(FIGURES)
 

@@ -58,64 +58,64 @@ plugins:
 
 nav:
   - Overview: index.md
-  - Tutorial: tutorial.md
-  - Installation: install.md
-  - Guarantees: guarantees.md
-  - Comparison: comparison.md
+  - Tutorial: learn/tutorial.md
+  - Installation: learn/install.md
+  - Guarantees: reference/guarantees.md
+  - Comparison: learn/comparison.md
   - Durable actors:
-      - Classes and calls: actors.md
-      - Long calls: long-calls.md
-      - Batch jobs: jobs.md
-      - Named limits: limits.md
-      - Examples: examples.md
-      - State and steps: state.md
-      - Testing: testing.md
-      - Databases, Ray tasks and notebooks: embedding.md
-      - From Ray actors: from-ray.md
-      - Workers and handlers: handlers.md
-      - Listing, rebuilding and forgetting: lifecycle.md
-      - Agents: agents.md
+      - Classes and calls: guides/actors/classes.md
+      - Long calls: guides/actors/long-calls.md
+      - Batch jobs: guides/actors/jobs.md
+      - Named limits: guides/actors/limits.md
+      - Examples: learn/examples.md
+      - State and steps: guides/actors/state.md
+      - Testing: guides/actors/testing.md
+      - Databases, Ray tasks and notebooks: guides/actors/embedding.md
+      - From Ray actors: guides/actors/from-ray.md
+      - Workers and handlers: guides/actors/handlers.md
+      - Listing, rebuilding and forgetting: guides/actors/lifecycle.md
+      - Agents: guides/actors/agents.md
   - Messages:
-      - Python client: guide.md
-      - Following a pattern: following.md
-      - Atomic batches: batches.md
-      - Retention: retention.md
+      - Python client: guides/messages/client.md
+      - Following a pattern: guides/messages/following.md
+      - Atomic batches: guides/messages/batches.md
+      - Retention: guides/messages/retention.md
   - Without Python:
-      - HTTP gateway: http.md
-      - JavaScript client: javascript.md
-      - Build a messenger: messenger.md
+      - HTTP gateway: guides/web/gateway.md
+      - JavaScript client: guides/web/javascript.md
+      - Build a messenger: guides/web/messenger.md
   - Operating:
-      - Operations: operations.md
-      - Setting up a cluster: cluster.md
-      - Kubernetes: kubernetes.md
-      - Backups: backups.md
-      - Recovery: recovery.md
-      - Upgrading: upgrading.md
-      - Exports and Ray Data: exports.md
-      - Importing: importing.md
-      - Console: console.md
-      - Monitoring: watching.md
-      - Security: security.md
-      - Benchmarks and sizing: benchmarks.md
+      - Operations: operate/operations.md
+      - Setting up a cluster: operate/cluster.md
+      - Kubernetes: operate/kubernetes.md
+      - Backups: operate/backups.md
+      - Recovery: operate/recovery.md
+      - Upgrading: operate/upgrading.md
+      - Exports and Ray Data: operate/exports.md
+      - Importing: operate/importing.md
+      - Console: operate/console.md
+      - Monitoring: operate/monitoring.md
+      - Security: operate/security.md
+      - Benchmarks and sizing: reference/benchmarks.md
   - Reference:
-      - Client: reference/client.md
-      - SyncClient: reference/sync-client.md
-      - App and Context: reference/app.md
-      - Calls to actors: reference/calls.md
-      - launch, datasets and imports: reference/cluster.md
-      - Agent adapters: reference/agents.md
+      - Client: reference/python/client.md
+      - SyncClient: reference/python/sync-client.md
+      - App and Context: reference/python/app.md
+      - Calls to actors: reference/python/calls.md
+      - launch, datasets and imports: reference/python/cluster.md
+      - Agent adapters: reference/python/agents.md
       - HTTP API: reference/http.md
-      - Gateway: reference/gateway.md
-      - Testing: reference/testing.md
+      - Gateway: reference/python/gateway.md
+      - Testing: reference/python/testing.md
       - Command line: reference/cli.md
       - Errors: reference/errors.md
       - Settings: reference/settings.md
       - Environment variables: reference/environment.md
-      - Formats: formats.md
-      - Glossary: glossary.md
+      - Formats: internals/formats.md
+      - Glossary: reference/glossary.md
   - Project:
       - Architecture: architecture.md
-      - Design decisions: decisions.md
+      - Design decisions: internals/decisions.md
       - Contributing: contributing.md
       - Reporting a vulnerability: reporting.md
       - Changelog: changelog.md

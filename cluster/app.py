@@ -1,4 +1,4 @@
-"""`App`: the public API for defining and running a group of handlers. See docs/handlers.md."""
+"""`App`: the public API for defining and running a group of handlers. See docs/guides/actors/handlers.md."""
 
 from __future__ import annotations
 

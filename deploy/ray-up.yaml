@@ -1,4 +1,4 @@
-# Runs trilogue on your own machines with `ray up`. See docs/operations.md, "Where it runs".
+# Runs trilogue on your own machines with `ray up`. See docs/operate/operations.md, "Where it runs".
 cluster_name: trilogue
 
 provider:

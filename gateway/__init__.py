@@ -1,4 +1,4 @@
-"""Serves sessions over HTTP with the Durable Streams protocol (docs/http.md), a chat page and the console.
+"""Serves sessions over HTTP with the Durable Streams protocol (docs/guides/web/gateway.md), a chat page and the console.
 
 Needs the `http` extra.
 """

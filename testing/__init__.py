@@ -1,4 +1,4 @@
-"""Test handlers and actors in one process, with a virtual clock and injected crashes. See docs/testing.md.
+"""Test handlers and actors in one process, with a virtual clock and injected crashes. See docs/guides/actors/testing.md.
 
 ``system`` runs a store and the SessionActors in one thread, and the workers in another, connected in memory. ``worker`` adds
 probes to the real worker, and ``completion_order`` varies the order of concurrent work.

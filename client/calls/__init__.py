@@ -1,4 +1,4 @@
-"""The caller's side of durable actors (docs/actors.md).
+"""The caller's side of durable actors (docs/guides/actors/classes.md).
 
 ``references`` and ``methods`` are the public API. ``one_way`` is the same API for use inside a handler. ``interface`` describes
 an actor class and encodes arguments. ``call_messages``, ``schedules`` and ``outcomes`` define the stored forms. ``caller`` does

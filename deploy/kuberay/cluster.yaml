@@ -1,4 +1,4 @@
-# Runs trilogue's stores on three pods with one disk each, beside Ray's head. See docs/kubernetes.md.
+# Runs trilogue's stores on three pods with one disk each, beside Ray's head. See docs/operate/kubernetes.md.
 #
 # Each store pod has its own group, because KubeRay's workers are not a StatefulSet: all pods of a group share one claim. A
 # group's only pod gets the same claim whenever it is replaced, and trilogue finds a store by its directory.

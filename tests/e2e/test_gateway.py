@@ -28,7 +28,7 @@ from trilogue.cluster.gateway import Gateway, server
 from trilogue.cluster.locate import locate
 from web_certificates import trusting, write_certificate
 
-DOCUMENT = (Path(__file__).parents[2] / "docs/http.md").read_text()
+DOCUMENT = (Path(__file__).parents[2] / "docs/guides/web/gateway.md").read_text()
 JSON = {"content-type": "application/json"}
 
 

@@ -1,4 +1,4 @@
-"""The code blocks of docs/messenger.md, with only their ports changed: in Chromium, and in Node on the packed client."""
+"""The code blocks of docs/guides/web/messenger.md, with only their ports changed: in Chromium, and in Node on the packed client."""
 
 import asyncio
 import re
@@ -26,7 +26,7 @@ from trilogue.client.client import parts_of
 from trilogue.client.commits.partition_io import all_partitions
 
 ROOT = Path(__file__).parents[2]
-MANUAL = (ROOT / "docs/messenger.md").read_text()
+MANUAL = (ROOT / "docs/guides/web/messenger.md").read_text()
 BLOCKS = re.findall(r'^```\w+ title="(.+?)"\n(.*?)^```', MANUAL, re.MULTILINE | re.DOTALL)
 FILES = {name: "".join(code for title, code in BLOCKS if title == name) for name, _ in BLOCKS}
 SYSTEM = """

@@ -7,11 +7,9 @@ import sys
 
 import pytest
 
-from .test_readme import ROOT, Newcomer, new_user
+from manual import block_with
 
-
-def blocks(page: str, language: str = "python") -> list[str]:
-    return re.findall(rf"^```{language}\n(.*?)^```", (ROOT / "docs" / page).read_text(), re.MULTILINE | re.DOTALL)
+from .test_readme import Newcomer, new_user
 
 
 def run(user: Newcomer, program: str) -> str:
@@ -21,14 +19,14 @@ def run(user: Newcomer, program: str) -> str:
 
 @pytest.mark.long
 def test_the_ray_actor_answers(tmp_path_factory: pytest.TempPathFactory) -> None:
-    assert "answer 1 to 'hello'\nanswer 2 to 'tea?'\n" in run(new_user(tmp_path_factory), blocks("from-ray.md")[0])
+    assert "answer 1 to 'hello'\nanswer 2 to 'tea?'\n" in run(new_user(tmp_path_factory), block_with("Chat.options(name="))
 
 
 @pytest.mark.long
 def test_the_durable_actor_keeps_its_state_and_each_gpu_worker_loads_the_model_once(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
-    user, program = new_user(tmp_path_factory), blocks("from-ray.md")[1]
+    user, program = new_user(tmp_path_factory), block_with("./chats-data")
     loads = user.folder / "loads"
     record = f"    with open({str(loads)!r}, 'a') as file: print(os.getpid(), gpu, file=file)\n"
     recording = program.replace("    return lambda", f"{record}    return lambda")
@@ -43,7 +41,7 @@ def test_the_durable_actor_keeps_its_state_and_each_gpu_worker_loads_the_model_o
 
 @pytest.mark.long
 def test_the_dataset_is_counted_and_paired(tmp_path_factory: pytest.TempPathFactory) -> None:
-    program, _ = blocks("exports.md")
+    program = block_with("def conversation()")
     output = run(new_user(tmp_path_factory), program)
     for line in ("ann said 2", "bob said 2", "3 pairs, such as", "'reply': 'no, thanks'", "me, please\\nwith milk?"):
         assert line in output
@@ -51,15 +49,15 @@ def test_the_dataset_is_counted_and_paired(tmp_path_factory: pytest.TempPathFact
 
 @pytest.mark.long
 def test_the_dataset_is_written_once(tmp_path_factory: pytest.TempPathFactory) -> None:
-    _, program = blocks("exports.md")
+    program = block_with("./scores-data")
     printed = [line for line in run(new_user(tmp_path_factory), program).splitlines() if line.startswith(("{", "[b"))]
-    assert printed == blocks("exports.md", "text")[0].splitlines()
+    assert printed == block_with("'already_present': 6", language="text").splitlines()
 
 
 @pytest.mark.long
 def test_tasks_on_the_programs_own_ray_pay_a_salary_once_on_the_system_of_up(tmp_path_factory: pytest.TempPathFactory) -> None:
     user = new_user(tmp_path_factory)
-    account, *_, task = blocks("actors.md")
+    account, task = block_with("def statement("), block_with("def pay_salary(")
     main = """
 ray.init(address="local", include_dashboard=False, _node_ip_address="127.0.0.1")
 with app.start():

@@ -23,7 +23,14 @@ from trilogue.bench.harness.redis_process import find_server
 
 ROOT = Path(__file__).parents[2]
 DEADLINE_S = 900.0
-PAGES = ("README.md", "docs/examples.md", "docs/guide.md", "docs/retention.md", "docs/handlers.md", "docs/batches.md")
+PAGES = (
+    "README.md",
+    "docs/learn/examples.md",
+    "docs/guides/messages/client.md",
+    "docs/guides/messages/retention.md",
+    "docs/guides/actors/handlers.md",
+    "docs/guides/messages/batches.md",
+)
 TEXT = "".join((ROOT / name).read_text() for name in PAGES)
 BLOCKS = re.findall(r"^```(sh|python)\n(.*?)^```", TEXT, re.MULTILINE | re.DOTALL)
 [BANK_TEST] = [text for _, text in BLOCKS if "from bank import" in text]

@@ -14,7 +14,7 @@ from backed_up.in_process import started
 from local_system.system import UP_TIMEOUT_S, LocalSystem
 from ray_home import quiet_home
 
-PAGE = (Path(__file__).parents[2] / "docs" / "recovery.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/operate/recovery.md").read_text()
 SECTIONS = dict(re.findall(r"^##+ (.*?)\n(.*?)(?=^##|\Z)", PAGE, re.MULTILINE | re.DOTALL))
 
 

@@ -1,4 +1,4 @@
-"""Follow docs/tutorial.md as its reader does. The files, the commands and their expected output all come from the page.
+"""Follow docs/learn/tutorial.md as its reader does. The files, the commands and their expected output all come from the page.
 
 The test departs from the page in three ways. It installs nothing, it uses a free port, and it gives `up` more time.
 """
@@ -119,7 +119,7 @@ def test_each_step_of_the_tutorial_gives_the_output_that_it_shows(tmp_path_facto
     user, port = new_user(tmp_path_factory), unused_port()
     logs, user.folder = user.folder, user.folder / "shop"
     user.folder.mkdir()
-    install, *blocks = BLOCK.findall((ROOT / "docs/tutorial.md").read_text().replace("4437", str(port)))
+    install, *blocks = BLOCK.findall((ROOT / "docs/learn/tutorial.md").read_text().replace("4437", str(port)))
     assert "pip install" in install[2]
     terminals = {f"Terminal {k}": Terminal(user, logs / f"terminal-{k}.txt") for k in (1, 2, 3)}
     with ExitStack() as stack:

@@ -1,4 +1,4 @@
-"""The commands of docs/cluster.md work as written, on three empty machines. Only the head's address is replaced."""
+"""The commands of docs/operate/cluster.md work as written, on three empty machines. Only the head's address is replaced."""
 
 import json
 import re
@@ -21,7 +21,7 @@ def blocks_of(text):
 def follow_the_page(machines):
     """Run each block where its first line says. Its input is the previous block's output, which is how the token is pasted."""
     printed = ""
-    for block in blocks_of((ROOT / "docs/cluster.md").read_text().replace("10.0.0.1", machines.addresses[1])):
+    for block in blocks_of((ROOT / "docs/operate/cluster.md").read_text().replace("10.0.0.1", machines.addresses[1])):
         began_s = time.monotonic()
         with ThreadPoolExecutor() as pool:
             printed, *_ = pool.map(partial(machines.shell, commands=block, typed=f"{printed}\n"), WHERE[block.splitlines()[0]])
@@ -43,5 +43,5 @@ def test_the_manual_leads_from_three_empty_machines_to_a_plot_a_system_and_a_bac
         for machine in machines.addresses:
             assert {*machines.shell(machine, "ps -o user= -p $(pgrep -d , -f ^ray::StoreActor)").split()} == {"trilogue"}
 
-        timer, *_ = blocks_of((ROOT / "docs/backups.md").read_text().partition("### Regular backups\n")[2])
+        timer, *_ = blocks_of((ROOT / "docs/operate/backups.md").read_text().partition("### Regular backups\n")[2])
         machines.shell(2, f"{timer}sudo systemctl start trilogue-backup\n{TRILOGUE} verify --backup /mnt/backups/trilogue")

@@ -28,7 +28,9 @@ from trilogue.actors.protocol.retention_policy import RetentionPolicy
 from trilogue.client import Client, ConflictingRetry, SyncClient, Unavailable, UsageError
 from trilogue.client.agents.openai import TrilogueSession
 
-PROGRAMS = re.findall(r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs" / "agents.md").read_text(), re.DOTALL)
+PROGRAMS = re.findall(
+    r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs/guides/actors/agents.md").read_text(), re.DOTALL
+)
 LARGE = "x" * 1_300_000
 DURABILITIES = pytest.mark.parametrize("durability", ["sync", "async", "exit"])
 
@@ -736,7 +738,7 @@ def test_agent_threads_stored_by_release_8c22d5b_can_be_loaded_and_continued(cli
     assert asyncio.run(turn(TrilogueSession("golden", client), "d")) == [*"abd"]
 
 
-# ------------------------------------------------------------------ the examples in docs/agents.md
+# ------------------------------------------------------------------ the examples in docs/guides/actors/agents.md
 
 
 PRINTED = ["{'text': 'At nine.'}", "Yes: rain in Oslo.", "{'items': ['tea', 'milk']}", "4 items"]

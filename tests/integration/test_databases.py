@@ -15,7 +15,9 @@ from local_system.scripts import Scripts
 
 pytestmark = pytest.mark.long
 
-RECIPES = re.findall(r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs/embedding.md").read_text(), re.DOTALL)
+RECIPES = re.findall(
+    r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs/guides/actors/embedding.md").read_text(), re.DOTALL
+)
 BEFORE = """
 import os
 from concurrent.futures import ThreadPoolExecutor

@@ -130,7 +130,7 @@ def program_in(page: str, app_name: str) -> ModuleType:
 
 @pytest.fixture(scope="module")
 def example(sdk) -> ModuleType:
-    example = program_in("examples.md", "assistant")
+    example = program_in("learn/examples.md", "assistant")
 
     async def words(text: str):
         work.append(text)
@@ -192,7 +192,7 @@ def test_the_example_repeats_no_recorded_call_and_shows_what_it_remembers(exampl
 
 @pytest.fixture(scope="module")
 def recipe() -> ModuleType:
-    recipe = program_in("agents.md", "forecasts")
+    recipe = program_in("guides/actors/agents.md", "forecasts")
     model, weather = recipe.model, recipe.weather
     recipe.model = lambda ctx, lines: work.append(f"model {len(lines)}") or model(ctx, lines)
     recipe.weather = lambda request: work.append("weather") or weather(request)

@@ -1,4 +1,4 @@
-"""The tests in docs/testing.md pass under the pytest plugin, both in memory and against a real system."""
+"""The tests in docs/guides/actors/testing.md pass under the pytest plugin, both in memory and against a real system."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ from pathlib import Path
 
 import pytest
 
-TESTS = "\n\n".join(re.findall(r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs/testing.md").read_text(), re.DOTALL))
+TESTS = "\n\n".join(
+    re.findall(r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs/guides/actors/testing.md").read_text(), re.DOTALL)
+)
 COUNT = TESTS.count("\ndef test_")
 
 

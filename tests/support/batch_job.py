@@ -30,7 +30,9 @@ from local_system.ports import unused_port
 from local_system.system import LocalSystem
 from local_system.waiting import eventually
 
-PROGRAM = re.search(r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs/jobs.md").read_text(), re.DOTALL)[1]
+PROGRAM = re.search(r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs/guides/actors/jobs.md").read_text(), re.DOTALL)[
+    1
+]
 RATE, CONCURRENCY = 500, 64
 PATIENCE_S = 900
 TICK_S = 0.05

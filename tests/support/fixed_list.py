@@ -150,7 +150,7 @@ EMBEDDING = (
     *in_file("integration/test_databases", f"{DATABASE}[django]", f"{DATABASE}[sqlalchemy]"),
     *in_file("e2e/test_notebook", "test_ray_workers_and_a_thread_replace_each_other"),
 )
-"""The recipes of docs/embedding.md."""
+"""The recipes of docs/guides/actors/embedding.md."""
 
 FIXED = frozenset(UPGRADES).union(FIRST_STEPS, EMBEDDING, *FAULTS.values())
 

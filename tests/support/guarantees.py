@@ -1,6 +1,6 @@
-"""The names of the guarantees, G1 and so on, as docs/guarantees.md defines them."""
+"""The names of the guarantees, G1 and so on, as docs/reference/guarantees.md defines them."""
 
 import re
 from pathlib import Path
 
-GUARANTEES = re.findall(r"^### (G\d+) ", (Path(__file__).parents[2] / "docs" / "guarantees.md").read_text(), re.MULTILINE)
+GUARANTEES = re.findall(r"^### (G\d+) ", (Path(__file__).parents[2] / "docs/reference/guarantees.md").read_text(), re.MULTILINE)

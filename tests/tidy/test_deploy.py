@@ -109,7 +109,7 @@ def test_the_manual_gives_clients_the_ports_of_a_name_that_resolves_to_every_pod
     assert service["clusterIP"] == "None"
     assert "ray.io/node-type" not in service["selector"]
     address = ",".join(f"trilogue:{one['port']}" for one in service["ports"])
-    assert f"`TRILOGUE_ADDRESS={address}`" in (ROOT / "docs/kubernetes.md").read_text()
+    assert f"`TRILOGUE_ADDRESS={address}`" in (ROOT / "docs/operate/kubernetes.md").read_text()
 
 
 def test_the_service_restarts_after_a_clean_exit_of_the_raylet():

@@ -1,4 +1,4 @@
-"""The gate tests each guarantee of docs/guarantees.md on two levels.
+"""The gate tests each guarantee of docs/reference/guarantees.md on two levels.
 
 The markers are read from the source, because collecting all tests would import every dependency.
 """

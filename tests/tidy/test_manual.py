@@ -73,14 +73,14 @@ def test_the_reference_lists_exactly_the_environment_variables_of_the_source():
 @pytest.mark.parametrize("package", ["trilogue.client", "trilogue.cluster", "trilogue.cluster.gateway", "trilogue.testing"])
 def test_the_api_reference_documents_every_exported_name(package):
     module = importlib.import_module(package)
-    pages = "".join(path.read_text() for path in REFERENCE.glob("*.md"))
+    pages = "".join(path.read_text() for path in REFERENCE.rglob("*.md"))
     missing = {name for name in module.__all__ if f"::: {package}.{name}\n" not in pages}
     errors = importlib.import_module("trilogue.actors.protocol.errors")
     assert missing <= {"Limits", "DEFAULT_LIMITS", *vars(errors)}  # These have generated pages.
 
 
 def test_every_command_in_the_manual_exists():
-    pages = [ROOT / "README.md", *(ROOT / "docs").glob("*.md")]
+    pages = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
     named = {name for page in pages for name in re.findall(r"(?:`|\$ )trilogue ([a-z][a-z-]*)", page.read_text())}
     program = "from trilogue.cli.main import main; main()"
     listed = subprocess.check_output([sys.executable, "-c", program, "--help"], text=True)

@@ -50,7 +50,7 @@ def test_no_name_of_the_root_loads_ray():
 
 
 def test_the_reference_lists_exactly_the_names_of_the_root():
-    table = "".join(re.findall(r"^\|.*", (ROOT / "docs/reference/client.md").read_text(), re.MULTILINE))
+    table = "".join(re.findall(r"^\|.*", (ROOT / "docs/reference/python/client.md").read_text(), re.MULTILINE))
     assert set(re.findall(r"`(\w+)`", table)) == set(trilogue.__all__)
 
 

@@ -57,7 +57,7 @@ def examples() -> Iterator[tuple[str, str]]:
     """Yield the file name and the code of each example that uses trilogue."""
     for page in (ROOT / "README.md", *ROOT.glob("docs/**/*.md")):
         blocks = re.findall(r'^```python(?: title="(.+?)")?\n(.*?)^```', page.read_text(), re.MULTILINE | re.DOTALL)
-        if page == ROOT / "docs/testing.md":  # Its examples continue each other.
+        if page == ROOT / "docs/guides/actors/testing.md":  # Its examples continue each other.
             blocks = [("", "\n".join(code for _, code in blocks))]
         if page == ROOT / "README.md":  # Its test imports the first program.
             blocks[0] = ("bank.py", blocks[0][1])

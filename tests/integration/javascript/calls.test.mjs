@@ -9,7 +9,7 @@ import { connect } from "../../../gateway/javascript/trilogue.js"
 const url = process.env.GATEWAY_URL
 
 test("the manual's first example prints its message", async t => {
-  const manual = readFileSync(new URL("../../../docs/javascript.md", import.meta.url), "utf8")
+  const manual = readFileSync(new URL("../../../docs/guides/web/javascript.md", import.meta.url), "utf8")
   const code = manual.match(/```js\n(.*?)```/s)[1]
     .replace("http://127.0.0.1:4437/trilogue.js", import.meta.resolve("../../../gateway/javascript/trilogue.js"))
     .replace("http://127.0.0.1:4437", url)

@@ -16,7 +16,7 @@ from local_system.devtools import plain_pages
 from local_system.gateway import LocalGateway
 from redis_server import missing
 
-MANUAL = Path(__file__).parents[3] / "docs/javascript.md"
+MANUAL = Path(__file__).parents[3] / "docs/guides/web/javascript.md"
 PACKAGES = Path(sys.prefix) / "javascript_checks/node_modules"
 # Each needs only the earlier ones. StrictMode has an effect only in development builds.
 REACT = {

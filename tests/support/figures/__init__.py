@@ -1,4 +1,4 @@
-"""`make figures`: measures everything that docs/benchmarks.md shows, and writes its tables and plots.
+"""`make figures`: measures everything that docs/reference/benchmarks.md shows, and writes its tables and plots.
 
 ``runs`` lists and runs the measurements, ``tables`` turns their results into Markdown, and ``pages`` puts that between the
 markers of the pages. A measuring script passes its result to `report_figures`.

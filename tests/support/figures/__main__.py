@@ -1,4 +1,4 @@
-"""Measure everything that docs/benchmarks.md shows, and rewrite its figures and those of the README.
+"""Measure everything that docs/reference/benchmarks.md shows, and rewrite its figures and those of the README.
 
 Results that are already in the folder are kept, so the same command continues an interrupted or failed run. After a change of
 the source, delete the folder. The pages change only when every run has passed its verification. If runs are

@@ -13,7 +13,7 @@ from pathlib import Path
 from figures.runs import ROOT, NoResult, Results
 from figures.tables import BLOCKS
 
-PAGES = ("README.md", "docs/benchmarks.md")
+PAGES = ("README.md", "docs/reference/benchmarks.md")
 MARKED = re.compile(r"(<!--figures:([\w-]+)-->\n).*?(<!--/figures-->)", re.DOTALL)
 
 

@@ -1,4 +1,4 @@
-"""The examples of docs/actors.md work as the page describes them. `e2e/test_ray_pages.py` runs the one that needs Ray."""
+"""The examples of docs/guides/actors/classes.md work as the page describes them. `e2e/test_ray_pages.py` runs the one that needs Ray."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import pytest
 from trilogue.cluster import DeadLetter, TerminalError
 from trilogue.testing import TestSystem, at_every_crash_point
 
-PAGE = (Path(__file__).parents[3] / "docs/actors.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs/guides/actors/classes.md").read_text()
 SERVICES = ("flight", "hotel", "car")
 
 page = sys.modules["documented_actors"] = ModuleType("documented_actors")

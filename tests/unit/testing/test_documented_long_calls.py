@@ -1,4 +1,4 @@
-"""The examples of docs/long-calls.md work as the page describes them."""
+"""The examples of docs/guides/actors/long-calls.md work as the page describes them."""
 
 import asyncio
 import re
@@ -12,7 +12,7 @@ import pytest
 from trilogue.client import CallFailed
 from trilogue.testing import TestSystem
 
-PAGE = (Path(__file__).parents[3] / "docs/long-calls.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs/guides/actors/long-calls.md").read_text()
 
 page = sys.modules["documented_long_calls"] = ModuleType("documented_long_calls")
 for example in re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL):

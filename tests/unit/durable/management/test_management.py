@@ -1,4 +1,4 @@
-"""Forgetting, listing and rebuilding the sessions of handlers, as docs/lifecycle.md describes them."""
+"""Forgetting, listing and rebuilding the sessions of handlers, as docs/guides/actors/lifecycle.md describes them."""
 
 from __future__ import annotations
 

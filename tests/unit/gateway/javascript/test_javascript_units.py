@@ -24,4 +24,6 @@ def test_the_npm_package_has_the_version_of_the_release() -> None:
 
 
 def test_the_manual_shows_the_tested_sqlite_storage() -> None:
-    assert (ROOT / "tests/support/javascript/sqlite_storage.mjs").read_text() in (ROOT / "docs/javascript.md").read_text()
+    assert (ROOT / "tests/support/javascript/sqlite_storage.mjs").read_text() in (
+        ROOT / "docs/guides/web/javascript.md"
+    ).read_text()

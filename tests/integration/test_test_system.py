@@ -1,4 +1,4 @@
-"""The tests in docs/guides/actors/testing.md pass under the pytest plugin, both in memory and against a real system."""
+"""The tests in docs/guides/actors/testing*.md pass under the pytest plugin, both in memory and against a real system."""
 
 from __future__ import annotations
 
@@ -10,14 +10,16 @@ from pathlib import Path
 
 import pytest
 
-TESTS = "\n\n".join(
-    re.findall(r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs/guides/actors/testing.md").read_text(), re.DOTALL)
-)
-COUNT = TESTS.count("\ndef test_")
+TESTS = {
+    f"test_{page.stem.replace('-', '_')}.py": "\n\n".join(re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL))
+    for page in (Path(__file__).parents[2] / "docs/guides/actors").glob("testing*.md")
+}
+COUNT = sum(code.count("\ndef test_") for code in TESTS.values())
 
 
 def summary_of(directory: Path, *options: str) -> str:
-    (directory / "test_shop.py").write_text(TESTS)
+    for name, code in TESTS.items():
+        (directory / name).write_text(code)
     command = [sys.executable, "-m", "pytest", "-q", "-p", "trilogue.testing.pytest_plugin", "--strict-markers", *options]
     environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "XDG_STATE_HOME": str(directory / "state")}
     done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, timeout=900, check=False)

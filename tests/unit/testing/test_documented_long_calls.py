@@ -1,8 +1,11 @@
-"""The examples of docs/guides/actors/long-calls.md work as the page describes them."""
+"""The examples of the guides on long calls, signals, stopping and limits work as the pages describe them."""
 
 import asyncio
 import re
 import sys
+from collections import Counter
+from datetime import timedelta
+from decimal import Decimal
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from unittest import mock
@@ -10,18 +13,32 @@ from unittest import mock
 import pytest
 
 from trilogue.client import CallFailed
-from trilogue.testing import TestSystem
+from trilogue.testing import TestSystem, at_every_crash_point
 
-PAGE = (Path(__file__).parents[3] / "docs/guides/actors/long-calls.md").read_text()
+GUIDES = Path(__file__).parents[3] / "docs/guides/actors"
 
-page = sys.modules["documented_long_calls"] = ModuleType("documented_long_calls")
-for example in re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL):
-    exec(compile(example, "long-calls.md", "exec", dont_inherit=True), vars(page))
+
+def module_of(page):
+    """Run a guide's examples, which continue each other, as one module."""
+    name = f"documented_{page.replace('-', '_')}"
+    module = sys.modules[name] = ModuleType(name)
+    for example in re.findall(r"```python\n(.*?)```", (GUIDES / f"{page}.md").read_text(), re.DOTALL):
+        exec(compile(example, f"{page}.md", "exec", dont_inherit=True), vars(module))
+    return module
+
+
+long_calls, signals, stopping, limits = map(module_of, ("long-calls", "signals", "stopping", "limits"))
+
+
+def service(*methods):
+    return mock.Mock(**{f"{method}.return_value": None for method in methods})
 
 
 @pytest.fixture
 def system():
-    with TestSystem(page.app) as system:
+    long_calls.mail, signals.mail, signals.payments = service("send"), service("send"), service("refund")
+    stopping.hotel = service("reserve", "release")
+    with TestSystem(long_calls.app, signals.app, stopping.app) as system:
         yield system
 
 
@@ -33,17 +50,16 @@ def run(system, function, *arguments):
     return asyncio.run(main())
 
 
-def test_an_approved_refund_is_paid_a_day_later(system):
-    page.payments = mock.Mock(**{"refund.return_value": "receipt"})
-    seq = run(system, page.begin_refund, "1")
-    assert run(system, page.approve, "1", seq)
-    system.advance(hours=23)
-    page.payments.refund.assert_not_called()
-    system.advance(hours=1)
-    handle = system.client.actor(page.Order, "1").refund.handle(seq)
-    assert handle.result() == "receipt"
-    assert [event.value for event in handle.events()] == ["waiting for approval", "approved"]
-    page.payments.refund.assert_called_once()
+def test_a_trial_is_listed_while_it_sleeps_and_sends_each_mail_once(system, capsys):
+    seq = run(system, long_calls.begin_trial, "ann", "ann@example.com")
+    end = system.now + timedelta(days=14)
+    system.advance(days=13)
+    run(system, long_calls.show_trials)
+    assert capsys.readouterr().out == f"ann's trial ends on {end:%Y-%m-%d}\n"
+    assert long_calls.mail.send.call_count == 1
+    system.advance(days=1)
+    assert system.client.actor(long_calls.Trial, "ann").run.handle(seq).result() == "ended"
+    assert [call.args[1] for call in long_calls.mail.send.mock_calls] == ["Welcome!", "Your trial has ended."]
 
 
 def test_the_reader_ends_with_the_answer_of_the_repeated_step(system, capsys):
@@ -53,17 +69,143 @@ def test_the_reader_ends_with_the_answer_of_the_repeated_step(system, capsys):
         for token in next(answers):
             yield token
 
-    page.model = SimpleNamespace(stream=stream)
+    long_calls.model = SimpleNamespace(stream=stream)
     system.crash("after_step", name="model")
-    run(system, page.show_answer, "Is it?")
+    run(system, long_calls.show_answer, "Is it?")
     assert capsys.readouterr().out.splitlines()[-1] == "Yes!"
 
 
+@pytest.mark.parametrize(("decision", "outcome"), [(True, "paid"), (False, "refused"), (None, "expired")])
+def test_a_refund_is_paid_only_if_it_is_approved_in_time(system, decision, outcome):
+    seq = run(system, signals.begin_refund, "1")
+    system.advance(days=2)
+    if decision is not None:
+        assert run(system, signals.decide, "1", seq, decision)
+    system.advance(days=1)
+    assert system.client.actor(signals.Order, "1").refund.result(seq) == outcome
+    assert not run(system, signals.decide, "1", seq, True)
+    assert (signals.mail.send.call_count, signals.payments.refund.call_count) == (1, outcome == "paid")
+
+
+def test_all_waiting_refunds_are_approved(system):
+    seqs = {order: run(system, signals.begin_refund, order) for order in "12"}
+    system.settle()
+    run(system, signals.approve_all)
+    assert [system.client.actor(signals.Order, order).refund.result(seq) for order, seq in seqs.items()] == ["paid", "paid"]
+
+
+def begin_return(system, order):
+    return system.client.actor(signals.Return, order).process.start(order, Decimal(20))
+
+
+def test_a_client_signals_one_child_and_a_signal_to_the_parent_does_not_reach_it(system):
+    approved, other = begin_return(system, "17"), begin_return(system, "18")
+    system.settle()
+    assert signals.approve_refund("17", signals.find_refund("17"))
+    assert other.signal("approval", True)
+    system.advance(days=3)
+    assert (approved.result(), other.result()) == ("paid", "expired")
+
+
+@at_every_crash_point
+def test_a_parent_signals_its_child(system):
+    handle = begin_return(system, "17")
+    system.settle()
+    handle.signal("parcel arrived")
+    system.advance(minutes=1)
+    assert handle.result() == "paid"
+
+
+def test_a_parent_signals_a_child_that_it_has_only_just_called(system):
+    system.stop(signals.app)
+    handle = begin_return(system, "17")
+    handle.signal("parcel arrived")
+    system.start(signals.app)
+    system.advance(minutes=1)
+    assert handle.result() == "paid"
+
+
+def test_a_parent_gets_the_result_of_a_child_that_has_ended_before_its_signal(system):
+    handle = begin_return(system, "17")
+    system.settle()
+    assert run(system, signals.decide, "17", signals.find_refund("17"), False)
+    system.settle()
+    handle.signal("parcel arrived")
+    system.advance(minutes=1)
+    assert handle.result() == "refused"
+
+
+def hotel_calls():
+    return Counter(name for name, *_ in stopping.hotel.mock_calls)
+
+
+def confirm(system, booking):
+    assert system.client.actor(stopping.Booking, booking).hold.handle(stopping.find_booking(booking)).signal("confirmation")
+
+
 def test_a_stopped_booking_is_released(system):
-    page.hotel = mock.Mock(**{"reserve.return_value": None, "release.return_value": None})
-    handle = system.client.actor(page.Booking, "1").hold.start()
+    handle = system.client.actor(stopping.Booking, "1").hold.start()
+    system.settle()
+    assert run(system, stopping.give_up, "1", handle.seq)
+    with pytest.raises(CallFailed, match="stopped") as raised:
+        handle.result()
+    assert raised.value.type_name == "CallCancelled"
+    assert hotel_calls() == {"reserve": 1, "release": 1}
+
+
+def test_a_stopped_parent_stops_all_its_children(system):
+    handle = system.client.actor(stopping.Tour, "1").book.start(["17", "18"])
     system.settle()
     assert handle.cancel(running=True)
-    with pytest.raises(CallFailed, match="stopped"):
-        handle.result()
-    assert [name for name, *_ in page.hotel.mock_calls] == ["reserve", "release"]
+    system.settle()
+    assert hotel_calls() == {"reserve": 2, "release": 2}
+
+
+def test_a_client_stops_one_child(system):
+    handle = system.client.actor(stopping.Tour, "1").book.start(["17", "18"])
+    system.settle()
+    assert stopping.stop_booking("17", stopping.find_booking("17"))
+    confirm(system, "18")
+    assert handle.result() == [False, True]
+    assert hotel_calls() == {"reserve": 2, "release": 1}
+
+
+@at_every_crash_point
+def test_a_parent_stops_its_child_at_the_deadline(system):
+    stopping.hotel.reset_mock()
+    handle = system.client.actor(stopping.Weekend, "1").book.start("17")
+    system.advance(minutes=59)
+    assert not handle.done()
+    system.advance(minutes=2)
+    assert handle.result() is False
+    assert "release" in hotel_calls()
+
+
+def test_a_parent_keeps_a_child_that_ends_in_time(system):
+    handle = system.client.actor(stopping.Weekend, "1").book.start("17")
+    system.advance(minutes=59)
+    confirm(system, "17")
+    assert handle.result() is True
+    assert hotel_calls() == {"reserve": 1}
+
+
+def test_a_digest_downloads_a_hundred_pages_in_each_minute():
+    limits.web = mock.AsyncMock(**{"get_text.return_value": "text"})
+    limits.llm = mock.AsyncMock(**{"summarize.return_value": "summary"})
+    with TestSystem(limits.app, rates=True) as system:
+        handle = system.client.actor(limits.Digest, "1").write.start([f"https://example.com/{k}" for k in range(250)])
+        for seconds, downloads in (59, 100), (1, 200), (60, 250):
+            system.advance(seconds)
+            assert limits.web.get_text.call_count == downloads
+        assert handle.result() == ["summary"] * 250
+
+
+def test_a_translation_waits_for_both_of_its_limits():
+    limits.web = mock.AsyncMock(**{"get_text.return_value": "four" * 50_000})
+    limits.llm = mock.AsyncMock(**{"translate.return_value": "translation"})
+    with mock.patch.object(limits, "summarize", limits.translate), TestSystem(limits.app, rates=True) as system:
+        handle = system.client.actor(limits.Digest, "1").write.start(["first", "second"])
+        system.advance(59)
+        assert limits.llm.translate.call_count == 1
+        system.advance(1)
+        assert handle.result() == ["translation"] * 2

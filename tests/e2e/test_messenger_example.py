@@ -1,4 +1,4 @@
-"""The code blocks of docs/guides/web/messenger.md, with only their ports changed: in Chromium, and in Node on the packed client."""
+"""examples/messenger/ in separate processes, with only its ports changed: in Chromium, and in Node on the packed client."""
 
 import asyncio
 import re
@@ -16,19 +16,18 @@ import httpx
 import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
+from example_programs import EXAMPLES, copy_with_ports
 from local_system.browser import chromium
 from local_system.ports import unused_port
 from local_system.scripts import DEADLINE_S, Running, Scripts
 from local_system.system import directory_on_disk
 from local_system.waiting import eventually
+from manual import block_with
 from trilogue import Client, SyncClient
 from trilogue.client.client import parts_of
 from trilogue.client.commits.partition_io import all_partitions
 
 ROOT = Path(__file__).parents[2]
-MANUAL = (ROOT / "docs/guides/web/messenger.md").read_text()
-BLOCKS = re.findall(r'^```\w+ title="(.+?)"\n(.*?)^```', MANUAL, re.MULTILINE | re.DOTALL)
-FILES = {name: "".join(code for title, code in BLOCKS if title == name) for name, _ in BLOCKS}
 SYSTEM = """
 import dataclasses, sys
 from trilogue import launch
@@ -102,9 +101,7 @@ def messenger() -> Iterator[Messenger]:
         stack.callback(shutil.rmtree, folder)
         scripts = stack.enter_context(closing(Scripts(folder)))
         gateway_port, web_port = unused_port(), unused_port()
-        ports = {":4437": f":{gateway_port}", ":8000": f":{web_port}"}
-        for name, code in FILES.items():
-            (folder / name).write_text(re.sub("|".join(ports), lambda port: ports[port[0]], code))
+        copy_with_ports(EXAMPLES / "messenger", folder, {4437: gateway_port, 8000: web_port})
         (folder / "jwt.key").write_text(secrets.token_hex(32) + "\n")
         url = f"http://127.0.0.1:{web_port}"
         address = re.search(r"(\S+) is up", scripts.start(SYSTEM).until("is up").output)[1]
@@ -285,4 +282,4 @@ def test_the_packed_client_runs_the_node_example_outside_the_checkout(messenger:
     tarball = run(*npm, "pack", ROOT / "gateway/javascript").split()[-1]
     run(*npm, "install", f"./{tarball}")
     assert (tmp_path / "node_modules/trilogue/trilogue.d.ts").is_file()
-    assert run(programs / "node", "tea.mjs") == FILES["Output"]
+    assert run(programs / "node", "tea.mjs") == block_with("bob invites himself", language="text")

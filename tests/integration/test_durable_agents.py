@@ -12,20 +12,20 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any
 from uuid import uuid4
 
 import pytest
 
+from example_programs import imported
 from local_system.waiting import eventually
+from manual import block_with
 from trilogue import App, Client, Context, RetryPolicy, retried
 from trilogue.client import CallFailed, ConflictingRetry, UsageError
 from trilogue.client.agents.openai import TrilogueSession, run_agent, with_context
 from trilogue.testing import TestSystem, at_every_crash_point
 
-DOCS = Path(__file__).parents[2] / "docs"
 DEADLINE_S = 120
 app = App("agents")
 bodies: list[Callable[[Context], Any]] = []
@@ -116,12 +116,9 @@ def assert_only_unrecorded_work_was_repeated(system: TestSystem, expected: list[
     assert len(work) - len(expected) <= may_repeat, work
 
 
-def program_in(page: str, app_name: str) -> ModuleType:
-    [text] = [
-        one for one in re.findall(r"```python\n(.*?)```", (DOCS / page).read_text(), re.DOTALL) if f'"{app_name}")' in one
-    ]
+def documented(app_name: str) -> ModuleType:
     module = sys.modules[f"documented_{app_name}"] = ModuleType(f"documented_{app_name}")
-    exec(text, vars(module))
+    exec(block_with(f'App("{app_name}")'), vars(module))
     return module
 
 
@@ -130,7 +127,7 @@ def program_in(page: str, app_name: str) -> ModuleType:
 
 @pytest.fixture(scope="module")
 def example(sdk) -> ModuleType:
-    example = program_in("learn/examples.md", "assistant")
+    example = imported("agent")
 
     async def words(text: str):
         work.append(text)
@@ -192,7 +189,7 @@ def test_the_example_repeats_no_recorded_call_and_shows_what_it_remembers(exampl
 
 @pytest.fixture(scope="module")
 def recipe() -> ModuleType:
-    recipe = program_in("guides/actors/agents.md", "forecasts")
+    recipe = documented("forecasts")
     model, weather = recipe.model, recipe.weather
     recipe.model = lambda ctx, lines: work.append(f"model {len(lines)}") or model(ctx, lines)
     recipe.weather = lambda request: work.append("weather") or weather(request)

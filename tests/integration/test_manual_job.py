@@ -1,4 +1,4 @@
-"""The manual's batch job can fail, be stopped and be continued. It runs with small pieces, and in a worker thread."""
+"""The example's batch job can fail, be stopped and be continued. It runs with small pieces, and in a worker thread."""
 
 import contextlib
 import os
@@ -8,14 +8,15 @@ import sys
 
 import pytest
 
-from batch_job import Service, next_line, program_with, write_texts
+from batch_job import Service, next_line, write_texts
+from example_programs import source_with
 from local_system.waiting import eventually
 from trilogue import launch
 
 PATIENCE_S = 120
 ROWS = 60
 SMALL = {
-    "workers=3": "",
+    "workers=3": "workers=0",
     "attempts=5": "attempts=1",
     "PIECE_ROWS = 250": "PIECE_ROWS = 4",
     "PIECES_AT_ONCE = 8": "PIECES_AT_ONCE = 2",
@@ -26,7 +27,7 @@ SMALL = {
 class ManualJob:
     def __init__(self, folder, environment, service):
         self.path, self.environment, self.service = folder / "my texts.parquet", environment, service
-        (folder / "job.py").write_text(program_with(SMALL))
+        (folder / "job.py").write_text(source_with("batch_job.py", SMALL))
         write_texts(self.path, map(str, range(ROWS)))
 
     @contextlib.contextmanager

@@ -1,4 +1,4 @@
-"""Runs the manual's batch job against a service on loopback, and verifies it. As a program, it measures the job.
+"""Runs examples/batch_job.py against a service on loopback, and verifies it. As a program, it measures the job.
 
 PYTHONPATH=tests/support python tests/support/batch_job.py [--memory 15000 150000]
 """
@@ -26,27 +26,16 @@ import psutil
 import pyarrow.parquet
 from aiohttp import web
 
+from example_programs import source_with
 from local_system.ports import unused_port
 from local_system.system import LocalSystem
 from local_system.waiting import eventually
 
-PROGRAM = re.search(r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs/guides/actors/jobs.md").read_text(), re.DOTALL)[
-    1
-]
 RATE, CONCURRENCY = 500, 64
 PATIENCE_S = 900
 TICK_S = 0.05
 WORKERS = 3
 MEMORY_RATIO_MAX = 2
-
-
-def program_with(changes):
-    """Return the manual's program with these replacements, each of which must match once."""
-    program = PROGRAM
-    for old, new in changes.items():
-        assert program.count(old) == 1, old
-        program = program.replace(old, new)
-    return program
 
 
 def write_texts(path, texts):
@@ -155,7 +144,7 @@ def run_job(system, folder, documents, rate=RATE, faults=()):
     pauses = {
         line: f"input('paused\\n')\n        {line}" for line in ("with Progress()", "states = ")
     }  # The workers still run.
-    (folder / "job.py").write_text(program_with(limit | pauses))
+    (folder / "job.py").write_text(source_with("batch_job.py", limit | pauses))
     with Service().running() as service:
         command, pipe = [sys.executable, "-u", "job.py", path, service.url], subprocess.PIPE
         with subprocess.Popen(command, cwd=folder, env=system.environment, stdin=pipe, stdout=pipe, text=True) as job:

@@ -1,4 +1,4 @@
-"""Trains a parameter server from Ray tasks while its workers, a store and its SessionActor are killed.
+"""Trains the actor of examples/parameter_server.py from Ray tasks while its workers, a store and its SessionActor are killed.
 
 The weights must equal those of the same loop without trilogue, also in a restored backup, and the disk use must level off.
 """
@@ -12,7 +12,6 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 from unittest import mock
@@ -21,37 +20,19 @@ import numpy as np
 
 from campaigns.on_ray import ray_faults
 from campaigns.runner import Strike
+from example_programs import imported
 from local_system.system import LocalSystem
 from local_system.waiting import eventually
-from trilogue import App, SyncClient, read_only
+from trilogue import SyncClient
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
 VICTIMS = "workers", "store", "writer"
 WORKERS = 2
-LEARNING_RATE = np.float32(0.1)
 KEEP_FOR = "30s"
 PATIENCE_S = 300
 
-app = App("training")
-
-
-@app.actor
-@dataclass
-class ParameterServer:
-    weights: np.ndarray = field(default_factory=lambda: np.zeros(0, np.float32))
-    updates: int = 0
-
-    def reset(self, count: int) -> None:
-        self.weights = np.zeros(count, np.float32)
-
-    def apply(self, gradient: np.ndarray) -> int:
-        self.weights -= LEARNING_RATE * gradient
-        self.updates += 1
-        return self.updates
-
-    @read_only
-    def current(self) -> np.ndarray:
-        return self.weights
+example = imported("parameter_server")
+app, ParameterServer, LEARNING_RATE = example.app, example.ParameterServer, example.LEARNING_RATE
 
 
 def gradient_at(weights: np.ndarray, update: int) -> np.ndarray:
@@ -149,7 +130,7 @@ def verify(weights: int, updates: int, kills: int) -> None:
         backup = str(system.root / "backup")
         with working(system) as workers:
             with SyncClient() as client:
-                client.actor(ParameterServer, "model").reset(weights)
+                client.actor(ParameterServer, "model").prepare(weights)
             run_updates(system, workers, updates, kills)
             check_disk_use(system, expected.nbytes)
             check_weights(expected, updates)

@@ -20,7 +20,7 @@ PARTS = {
         *files("compat", "golden golden_division golden_forms golden_index golden_javascript stored_states store_migration"),
         *files("compat", "surface released_surfaces deprecated former_paths long_calls_with_latest_release"),
         *files("integration", "batches finding headers_under_kills keys paused_worker two_versions"),
-        *files("e2e", "readme tutorial guarded_system"),
+        *files("e2e", "readme tutorial examples guarded_system"),
         *files("fault", "kills lost_machine handlers_under_kills long_calls_under_kills"),
         "simulation/test_simulation.py::test_no_seeded_run_violates_a_guarantee",
         "simulation/test_real_shells.py::test_real_calls_keep_their_guarantees",
@@ -35,6 +35,7 @@ PARTS = {
     "programs": (
         "compat/",
         "e2e/",
+        "e2e/test_examples.py::test_on_ray",
         *files("tidy", "exploration_runs type_checkers"),
         *files("model", "random_methods"),
         *files("simulation", "calls_simulation growth_simulation handlers_simulation long_calls_simulation"),

@@ -1,0 +1,109 @@
+"""The back end keeps the accounts, issues tokens, creates rooms, and serves the page.
+
+It believes any name: put your sign-in into `user` before you let others reach it. Its files `users.db` and `jwt.key` are in the
+current directory.
+"""
+
+import glob
+import secrets
+import sqlite3
+import time
+from contextlib import closing
+from functools import cache
+from pathlib import Path
+from urllib.parse import quote
+from urllib.request import Request, urlopen
+
+import jwt
+from flask import Flask, Response, abort, request
+from messenger import Account, Room
+
+from trilogue import SyncClient
+
+web = Flask(__name__)
+
+
+@cache
+def client() -> SyncClient:
+    return SyncClient("backend").open()
+
+
+def sql(query: str, *values: str) -> str:
+    with closing(sqlite3.connect("users.db", isolation_level=None)) as db:
+        db.executescript("PRAGMA secure_delete = ON; CREATE TABLE IF NOT EXISTS users (name UNIQUE, id UNIQUE)")
+        return next(db.execute(query, values), [""])[0]
+
+
+def user() -> str:
+    return request.args["name"]  # take the name from your own sign-in instead
+
+
+def id_of(name: str) -> str:
+    return sql("SELECT id FROM users WHERE name = ?", name) or abort(Response("there is no such account", 404))
+
+
+def sign(subject: str, **rights: object) -> str:
+    claims = {"sub": subject, "exp": time.time() + 600, "trilogue": rights}
+    return jwt.encode(claims, Path("jwt.key").read_text().strip())
+
+
+@web.get("/")
+def page() -> str:
+    return Path(__file__).with_name("index.html").read_text()
+
+
+@web.post("/account")
+def sign_up() -> str:
+    if not sql("SELECT id FROM users WHERE name = ?", user()):
+        member = secrets.token_hex(16)
+        client().actor(Account, member).open()
+        sql("INSERT OR IGNORE INTO users VALUES (?, ?)", user(), member)
+    return id_of(user())
+
+
+@web.post("/id")
+def find_id() -> str:
+    return id_of(request.args["of"])
+
+
+@web.post("/name")
+def find_name() -> Response:
+    return Response(sql("SELECT name FROM users WHERE id = ?", request.args["of"]), mimetype="text/plain")
+
+
+@web.post("/token")
+def token() -> str:
+    return sign(id_of(user()), grants=True)
+
+
+@web.post("/rooms")
+def create() -> tuple[str, int]:
+    """Create the session before any member has a grant, because its creator chooses its content type and may close it."""
+    founder, room = id_of(user()), request.args["id"]
+    headers = {"Authorization": "Bearer " + sign("backend", write=["chat/*"]), "Content-Type": "application/json"}
+    urlopen(Request(f"http://127.0.0.1:4437/v1/stream/chat/{quote(room, safe='')}", headers=headers, method="PUT")).close()
+    is_hers = client().actor(Room, room).create(founder)
+    return ("", 204) if is_hers else ("this name is taken", 409)
+
+
+@web.delete("/account")
+def delete_account() -> tuple[str, int]:
+    """Erase the member's messages, and then its other data. The name goes last, so an interrupted deletion can be repeated."""
+    member = id_of(user())
+    rooms = client().actor(Account, member).close()  # nobody can invite it from now on
+    for room in rooms:
+        client().actor(Room, room).drop(member)
+    chats = {f"chat/{room}" for room in rooms}
+    while chats & client().grants(member).keys():
+        time.sleep(0.1)
+    time.sleep(5)  # until every gateway refuses its messages
+    for chat in chats:
+        starts = {chat: found.first_seq - 1 for found in client().sessions(glob.escape(chat))}
+        for message in client().sync(starts):
+            if message.sender == member and message.edit != "erased":
+                client().erase(chat, message.seq)
+    client().forget(f"$trilogue/grants/{member}~")
+    client().forget(f"~read/{member}")
+    client().actor(Account, member).forget()
+    sql("DELETE FROM users WHERE id = ?", member)
+    return "", 204

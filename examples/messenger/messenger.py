@@ -1,0 +1,108 @@
+"""The actors that decide who is in a room, and the handler that notifies members of unread messages."""
+
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
+
+from trilogue import App, Client, Context, Event, TerminalError, internal
+
+app = App("messenger")
+QUIET_S = 10
+
+
+@app.actor
+@dataclass
+class Account:
+    """One member. It lists the rooms from which a deletion must erase the member's messages."""
+
+    is_open: bool = False
+    rooms: set[str] = field(default_factory=set)  # including those that the member has left
+
+    @internal
+    def open(self) -> None:
+        self.is_open = True
+
+    @internal
+    def join(self, room: str) -> None:
+        if not self.is_open:
+            raise TerminalError("there is no such account")
+        self.rooms.add(room)
+
+    @internal
+    def close(self) -> list[str]:
+        self.is_open = False
+        return sorted(self.rooms)
+
+    @internal
+    def forget(self, ctx: Context) -> None:
+        ctx.forget()
+
+
+@app.actor
+@dataclass
+class Room:
+    """The members of the room whose messages are in the session `chat/ID`."""
+
+    exists: bool = False  # stays true when all have left, so that nobody else inherits the messages
+    members: list[str] = field(default_factory=list)  # the first is the owner
+
+    @internal
+    async def create(self, ctx: Context, founder: str) -> bool:
+        if not self.exists:
+            self.exists = True
+            await self._add(ctx, founder)
+        return founder in self.members
+
+    async def invite(self, ctx: Context, member: str) -> None:
+        if ctx.sender not in self.members:
+            raise TerminalError("only members may invite")
+        if member not in self.members:
+            await self._add(ctx, member)
+
+    def remove(self, ctx: Context, member: str) -> None:
+        if ctx.sender not in (member, *self.members[:1]):
+            raise TerminalError("only the owner may remove others")
+        self.drop(ctx, member)
+
+    @internal
+    def drop(self, ctx: Context, member: str) -> None:
+        if member in self.members:
+            self.members.remove(member)
+            ctx.revoke(member, f"Room/{ctx.id}")
+            ctx.revoke(member, f"chat/{ctx.id}")
+
+    @internal
+    def everyone(self) -> list[str]:
+        return self.members
+
+    async def _add(self, ctx: Context, member: str) -> None:
+        await ctx.actor(Account, member).join(ctx.id)
+        self.members.append(member)
+        ctx.grant(member, f"Room/{ctx.id}")
+        ctx.grant(member, f"chat/{ctx.id}")
+
+
+@app.resource
+async def client() -> AsyncIterator[Client]:
+    async with Client() as opened:
+        yield opened
+
+
+def push(member: str, room: str) -> None:
+    print(f"{member} has unread messages in {room}", flush=True)  # call your push provider here
+
+
+@app.on("chat/*")
+async def notify(event: Event, ctx: Context) -> None:
+    if not event.timer:
+        ctx.later(QUIET_S, name="unread", body=event.sender.encode())  # Each message moves this timer.
+        return
+    room = ctx.session.removeprefix("chat/")
+    for member in await ctx.actor(Room, room).everyone():
+        if member != event.body.decode():
+            await ctx.once(f"push/{member}", push_if_unread, ctx.resource(client), member, room)
+
+
+async def push_if_unread(client: Client, member: str, room: str) -> None:
+    counts = await client.unread(member)
+    if counts.get(f"chat/{room}") != 0:  # a member who has never read the room has no count
+        push(member, room)

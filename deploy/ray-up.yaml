@@ -1,4 +1,4 @@
-# Runs trilogue on your own machines with `ray up`. See docs/operate/operations.md, "Where it runs".
+# Runs trilogue on your own machines with `ray up`. See docs/operate/ray.md.
 cluster_name: trilogue
 
 provider:

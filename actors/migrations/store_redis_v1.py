@@ -110,9 +110,7 @@ class _Connections:
         except RedisConnectionLost as lost:
             raise ServerUnusable(str(lost)) from None
         if isinstance(response, RedisErrorReply):
-            advice = (
-                "give the user the rights that docs/operate/operations.md lists" if response.code == "NOPERM" else "try again"
-            )
+            advice = "give the user the rights that docs/operate/redis.md lists" if response.code == "NOPERM" else "try again"
             raise ServerUnusable(f"{self._place.shown} refuses {command[0]!s} ({response.text}): {advice}")
         return response
 

@@ -21,6 +21,10 @@ from .test_readme import DEADLINE_S, ROOT, Newcomer, new_user
 
 BLOCK = re.compile(r'^```(\w+)(?: title="(.*?)")?\n(.*?)^```', re.MULTILINE | re.DOTALL)
 EXAMPLE_PID = "12345"
+ADDITION = "Add to "
+"""How the title of a block begins that the reader appends to a file."""
+MAIL = "mail to the manager"
+"""What the refund's first step prints. The page promises that it does not run again after the kill."""
 STAYS_RUNNING = ("trilogue dev ", "python ")
 """The reader continues while these commands run."""
 OBSERVES = ("trilogue state ", "trilogue timeline ", "trilogue handlers status")
@@ -121,19 +125,24 @@ def test_each_step_of_the_tutorial_gives_the_output_that_it_shows(tmp_path_facto
     user.folder.mkdir()
     install, *blocks = BLOCK.findall((ROOT / "docs/learn/tutorial.md").read_text().replace("4437", str(port)))
     assert "pip install" in install[2]
+    assert any(language == "console" and MAIL in text for language, _, text in blocks)
     terminals = {f"Terminal {k}": Terminal(user, logs / f"terminal-{k}.txt") for k in (1, 2, 3)}
     with ExitStack() as stack:
         stack.callback(user.run, "trilogue", "down", "--data", "data")
         for terminal in terminals.values():
             stack.callback(terminal.close)
         for language, title, text in blocks:
-            if language == "python":
+            if title.startswith(ADDITION):
+                with (user.folder / title.removeprefix(ADDITION)).open("a") as file:
+                    file.write(f"\n\n{text}")
+            elif language == "python":
                 (user.folder / title).write_text(text)
             elif language == "diff":
                 edit(user.folder / title, text)
             else:
                 continued, *commands = (part.splitlines() for part in re.split(r"^\$ ", text, flags=re.MULTILINE))
                 if continued == ["^C"]:
+                    assert MAIL not in terminals[title].output
                     terminals[title].press_ctrl_c()
                 elif continued:
                     terminals[title].expect(continued)

@@ -8,7 +8,6 @@ import contextlib
 import json
 import operator
 import os
-import re
 import subprocess
 import sys
 import threading
@@ -24,13 +23,11 @@ import msgpack
 import pytest
 
 from local_system.bare import PATIENCE_S, TOKEN, BareSystem, serving
+from manual import block_with
 from trilogue.actors.protocol.retention_policy import RetentionPolicy
 from trilogue.client import Client, ConflictingRetry, SyncClient, Unavailable, UsageError
 from trilogue.client.agents.openai import TrilogueSession
 
-PROGRAMS = re.findall(
-    r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs/guides/actors/agents.md").read_text(), re.DOTALL
-)
 LARGE = "x" * 1_300_000
 DURABILITIES = pytest.mark.parametrize("durability", ["sync", "async", "exit"])
 
@@ -738,20 +735,26 @@ def test_agent_threads_stored_by_release_8c22d5b_can_be_loaded_and_continued(cli
     assert asyncio.run(turn(TrilogueSession("golden", client), "d")) == [*"abd"]
 
 
-# ------------------------------------------------------------------ the examples in docs/guides/actors/agents.md
+# ------------------------------------------------------------------ the manual's examples
 
 
-PRINTED = ["{'text': 'At nine.'}", "Yes: rain in Oslo.", "{'items': ['tea', 'milk']}", "4 items"]
+PRINTED = {
+    'App("desk")': "{'text': 'At nine.'}",
+    'App("forecasts")': "Yes: rain in Oslo.",
+    'interrupt("anything else?")': "{'items': ['tea', 'milk']}",
+    'TrilogueSession("table-4"': "4 items",
+}
+"""The output of each program, by a text that only this program contains."""
 
 
-@pytest.mark.parametrize(("k", "printed"), [*zip(range(len(PROGRAMS)), PRINTED, strict=True)])
-def test_documented_example_runs_unchanged(bare: BareSystem, tmp_path: Path, k: int, printed: str) -> None:
+@pytest.mark.parametrize("text", PRINTED, ids=["durable-run", "other-frameworks", "saver", "session"])
+def test_documented_example_runs_unchanged(bare: BareSystem, tmp_path: Path, text: str) -> None:
     (token := tmp_path / "token").touch(0o600)
     token.write_text(TOKEN)
     env = {**os.environ, "TRILOGUE_ADDRESS": ",".join(bare.addresses), "TRILOGUE_TOKEN_FILE": str(token)}
-    command = [sys.executable, "-c", PROGRAMS[k]]
+    command = [sys.executable, "-c", block_with(text)]
     done = subprocess.run(command, env=env, cwd=tmp_path, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
-    assert (done.returncode, done.stdout.strip(), done.stderr) == (0, printed, "")
+    assert (done.returncode, done.stdout.strip(), done.stderr) == (0, PRINTED[text], "")
 
 
 def test_client_imports_no_agent_framework() -> None:

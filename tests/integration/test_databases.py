@@ -12,12 +12,10 @@ import pytest
 
 from local_system.ports import unused_port
 from local_system.scripts import Scripts
+from manual import block_with
 
 pytestmark = pytest.mark.long
 
-RECIPES = re.findall(
-    r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs/guides/actors/embedding.md").read_text(), re.DOTALL
-)
 BEFORE = """
 import os
 from concurrent.futures import ThreadPoolExecutor
@@ -76,7 +74,7 @@ def postgres():
 @pytest.mark.parametrize("library", ["django", "sqlalchemy"])
 def test_sixteen_callers_need_few_connections_and_outlast_a_restart(postgres, library, tmp_path):
     port, control = postgres
-    [recipe] = [one for one in RECIPES if f"from {library}" in one]
+    recipe = block_with(f"from {library}", "def count_users(")
     with closing(Scripts(tmp_path)) as scripts:
         program = scripts.start(BEFORE, recipe, AFTER, PORT=str(port)).until("before: ")
         control("stop")

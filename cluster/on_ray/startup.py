@@ -187,7 +187,7 @@ def _advice_for(running: RunFile) -> str:
         return f"use it as it is, or end it first (`{shell_command_line('down', '--data', running.data)}`)"
     return (
         "use it as it is, or end the program that launched it. If this is a web server with several workers or a reloader, "
-        'each of its processes calls launch(): see "In a web server" in docs/guides/messages/client.md'
+        'each of its processes calls launch(): see "In a web server" in docs/guides/messages/launching.md'
     )
 
 

@@ -13,7 +13,6 @@ import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
-from pathlib import Path
 
 import httpx
 import psutil
@@ -23,12 +22,12 @@ import pytest
 from local_system.gateway import SECRET, LocalGateway, token_of
 from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
+from manual import block_with
 from trilogue.client import Limits
 from trilogue.cluster.gateway import Gateway, server
 from trilogue.cluster.locate import locate
 from web_certificates import trusting, write_certificate
 
-DOCUMENT = (Path(__file__).parents[2] / "docs/guides/web/gateway.md").read_text()
 JSON = {"content-type": "application/json"}
 
 
@@ -47,7 +46,8 @@ def status_of(url: str) -> int:
 def test_the_documented_curl_commands_work_on_a_gateway_started_by_up(system: LocalSystem) -> None:
     """Ray restarts this gateway after a kill, and `up` can reconfigure or stop it."""
     url = json.loads(system.try_up("--http", "0", "--json").stdout)["http"]
-    session = re.search(r"```console\n.*?\n(.*?)\$ curl -N", DOCUMENT, re.DOTALL)[1].replace("http://127.0.0.1:4437", url)
+    example = block_with("$ trilogue up --http 4437", "$ curl -X PUT  $S", language="console")
+    session = re.search(r"\n(.*?)\$ curl -N", example, re.DOTALL)[1].replace("http://127.0.0.1:4437", url)
     script = "\n".join(line[2:] for line in session.splitlines() if line.startswith("$ "))
     done = subprocess.run(["bash", "-ec", script], env=system.environment | {"no_proxy": "*"}, capture_output=True, check=True)
     assert done.stdout.startswith(b'[{"text":"who wants tea?"}]')
@@ -233,7 +233,7 @@ def test_a_normal_member_is_served_while_abusive_requests_are_refused(system: Lo
 
 @pytest.mark.long
 def test_documented_ray_serve_program_runs_unchanged(system: LocalSystem) -> None:
-    program = next(code for code in re.findall(r"```python\n(.*?)```", DOCUMENT, re.DOTALL) if "serve.run" in code)
+    program = block_with("@serve.ingress(Gateway(")
     (system.root / "jwt.key").write_text(SECRET)
     command = [sys.executable, "-c", program.replace("/etc/chat", str(system.root)) + "\nimport sys; sys.stdin.read()"]
     url, headers = "http://127.0.0.1:8000/chat", {"authorization": f"Bearer {token_of('ann')}"}

@@ -15,7 +15,8 @@ from local_system.ports import unused_port
 from local_system.scripts import DEADLINE_S, Scripts
 from local_system.waiting import eventually
 
-GUIDE = (Path(__file__).parents[2] / "docs/guides/messages/client.md").read_text()
+PAGE = "docs/guides/messages/launching.md"  # An error message cites this page and heading.
+GUIDE = (Path(__file__).parents[2] / PAGE).read_text()
 HEADING = "In a web server"
 RECIPE = GUIDE.partition(f"## {HEADING}\n")[2].partition("\n## ")[0]
 [PROGRAM] = re.findall(r'^```python title="web.py"\n(.*?)^```', RECIPE, re.MULTILINE | re.DOTALL)
@@ -87,4 +88,4 @@ def test_a_launch_in_each_process_is_pointed_to_the_recipe(scripts):
         Flask("web").run("127.0.0.1", 0, debug=True)
     """
     error = scripts.start(program).finish(1).splitlines()[-1]
-    assert re.search(rf'DirectoryInUse: .*several workers or a reloader.*"{HEADING}" in docs/guides/messages/client.md', error)
+    assert re.search(rf'DirectoryInUse: .*several workers or a reloader.*"{HEADING}" in {PAGE}', error)

@@ -1,7 +1,6 @@
 """The JavaScript client in Chromium: beside a stalled tab, and in the manual's React hook."""
 
 import itertools
-import re
 import sys
 import uuid
 from pathlib import Path
@@ -14,9 +13,9 @@ from local_system.browser import chromium
 from local_system.client_tab import DEADLINE_S, LEADS, ClientTab
 from local_system.devtools import plain_pages
 from local_system.gateway import LocalGateway
+from manual import block_with
 from redis_server import missing
 
-MANUAL = Path(__file__).parents[3] / "docs/guides/web/javascript.md"
 PACKAGES = Path(sys.prefix) / "javascript_checks/node_modules"
 # Each needs only the earlier ones. StrictMode has an effect only in development builds.
 REACT = {
@@ -165,7 +164,7 @@ def test_the_manual_s_react_hook_gets_each_message_once_across_renders_and_mount
 
     if not (PACKAGES / "react").exists():
         missing("react")
-    hook = re.search(r"## React\n.*?```js\n(.*?)```", MANUAL.read_text(), re.DOTALL)[1]
+    hook = block_with("export function useMessages(", language="js")
     tab = joined(context.new_page(), gateway, room)
     tab.run(RENDER, [[[name, (PACKAGES / path).read_text()] for name, path in REACT.items()], hook])
     assert tab.run("return mounts") == 2, "StrictMode mounts twice"

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from manual import block_with
 from node_tests import run_node_tests
 from trilogue.actors.release import RELEASE
 
@@ -24,6 +25,5 @@ def test_the_npm_package_has_the_version_of_the_release() -> None:
 
 
 def test_the_manual_shows_the_tested_sqlite_storage() -> None:
-    assert (ROOT / "tests/support/javascript/sqlite_storage.mjs").read_text() in (
-        ROOT / "docs/guides/web/javascript.md"
-    ).read_text()
+    shown = block_with("export function sqliteStorage(", language="js")
+    assert shown == (ROOT / "tests/support/javascript/sqlite_storage.mjs").read_text()

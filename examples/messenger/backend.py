@@ -98,7 +98,7 @@ def delete_account() -> tuple[str, int]:
         time.sleep(0.1)
     time.sleep(5)  # until every gateway refuses its messages
     for chat in chats:
-        starts = {chat: found.first_seq - 1 for found in client().sessions(glob.escape(chat))}
+        starts = {found.session: found.first_seq - 1 for found in client().sessions(glob.escape(chat))}
         for message in client().sync(starts):
             if message.sender == member and message.edit != "erased":
                 client().erase(chat, message.seq)

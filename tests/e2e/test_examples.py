@@ -105,7 +105,11 @@ def test_the_excerpts_in_a_guide_stand_in_its_program(page, files):
 def test_the_chat_continues_in_a_second_run(checkout):
     lines = ["1. alice: who wants tea?", "2. bob: me, please", "3. alice: who wants tea?", "4. bob: me, please"]
     for earlier, new in ([], lines[:2]), (lines[:2], lines[2:]):
-        expected = [*(f"earlier: {one}" for one in earlier), f"bob sees: {new[0]}", *(f"carol catches up: {one}" for one in new)]
+        expected = [
+            *(f"earlier: {one}" for one in earlier),
+            f"bob sees: {new[0]}",
+            *(f"carol catches up: {one}" for one in new),
+        ]
         assert checkout.example("chat.py").finish().splitlines() == expected
 
 
@@ -200,7 +204,9 @@ def agent_page(checkout, tmp_path) -> Iterator[Page]:
         "app.start()": "app.start(workers=2)",
         "if __name__ ==": GATED_WORDS.replace("GATES", repr(str(tmp_path))) + "if __name__ ==",
     }
-    (checkout.folder / "examples/agent.py").write_text(source_with("agent.py", changes).replace("8000", str(checkout.ports[8000])))
+    (checkout.folder / "examples/agent.py").write_text(
+        source_with("agent.py", changes).replace("8000", str(checkout.ports[8000]))
+    )
     with sync_playwright() as playwright, playwright.chromium.launch(**chromium()) as browser:
         program = checkout.serving("agent.py", 8000)
         expect.set_options(timeout=180_000)
@@ -223,9 +229,7 @@ def test_on_ray_the_agent_streams_asks_for_approval_and_stops_in_a_browser(agent
         page.press("#say", "Enter")
 
     def shows(text: str, worker: str = r"\d+") -> None:
-        expect(answer).to_have_text(
-            re.compile("^" + " ".join(f"{re.escape(one)}~{worker}" for one in text.split()) + " ?$")
-        )
+        expect(answer).to_have_text(re.compile("^" + " ".join(f"{re.escape(one)}~{worker}" for one in text.split()) + " ?$"))
 
     (first_gate := tmp_path / "me").touch()
     (second_gate := tmp_path / "that").touch()

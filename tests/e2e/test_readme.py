@@ -141,7 +141,9 @@ def test_the_http_example_stores_a_message_and_follows_it(newcomer: Newcomer) ->
     assert '{"text":"the roses are out"}' in output
 
 
-@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.long] * (name != "chat-data")) for name in EXPECTED_OUTPUT])
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.long] * (name != "chat-data")) for name in EXPECTED_OUTPUT]
+)
 def test_each_documented_program_runs_unchanged(newcomer: Newcomer, name: str) -> None:
     if "import serve" in (program := launching(name)):
         pytest.importorskip("ray.serve", exc_type=ImportError)

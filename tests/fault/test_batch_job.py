@@ -1,4 +1,4 @@
-"""The example's batch job processes each document once, within its limit, although a worker and the limit's table are killed."""
+"""The batch job processes each document once, within its limit, although a worker and the limit's table are killed."""
 
 import pytest
 

@@ -30,8 +30,8 @@ GUARD_TARGET: Final = f"{RESERVED}upgrade-the-workers"
 GUARD: Final = f"{GUARD_TARGET}~0", 0, 2, [b""]
 NO_SKIP: Final[Any] = ""
 _STORED_FIELDS: Final = HandlerCommit._fields.index("signals")
-_COMMON_FIELDS: Final = HandlerCommit._fields.index("headers")
-RARE_DEFAULTS: Final = HandlerCommit(0)[_COMMON_FIELDS:]
+COMMON_FIELDS: Final = HandlerCommit._fields.index("headers")
+RARE_DEFAULTS: Final = HandlerCommit(0)[COMMON_FIELDS:]
 _NESTED: Final[list[tuple[int, Any]]] = [
     (HandlerCommit._fields.index("parked"), Parked),
     (HandlerCommit._fields.index("claim"), Claim),
@@ -42,8 +42,8 @@ def pack_commit(commit: HandlerCommit) -> bytes:
     """Serialize a commit. Its record logs must be up to date (`LogsWrite`)."""
     if commit.sends or commit.parked is not None:
         commit = _with_grant_numbers(commit, +1)
-    elif commit[_COMMON_FIELDS:] == RARE_DEFAULTS:  # Missing fields get their defaults.
-        common: bytes = pack(commit[:_COMMON_FIELDS])
+    elif commit[COMMON_FIELDS:] == RARE_DEFAULTS:  # Missing fields get their defaults.
+        common: bytes = pack(commit[:COMMON_FIELDS])
         return common
     if commit.logs is not None or commit.signals or commit.suspension is not None:
         commit = _guarded(commit)

@@ -118,6 +118,7 @@ from trilogue.durable.workers.rules.next_commits import (
     commit_after,
     has_run_cancelled,
     passing_deleted,
+    plain_commit_after,
     starting_after,
     with_callers,
 )
@@ -776,8 +777,19 @@ class Dispatcher:
             if handled.is_active:
                 self.scheduler.starting.add(handled)
         if result is not None:
+            if handled.phase is READY and not handled.delay_ms and self._commit_if_plain(handled, result):
+                return
             handled.results.append(result)
         self._advance(handled)
+
+    def _commit_if_plain(self, handled: HandledSession, result: CallResult) -> bool:
+        """Write the commit of a call that has only changed a small state and returned. Return False for any other call."""
+        last = handled.commit
+        if last is None or handled.stored is not None or (plain := plain_commit_after(last, result, handled)) is None:
+            return False
+        handled.tries, handled.timed_out = 0, _NO_TIMEOUTS
+        self._write_commit(handled, plain, None)
+        return True
 
     def _take_result(self, handled: HandledSession, result: CallResult) -> None:
         last = handled.commit

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import MISSING, fields
+from operator import attrgetter
 
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
-from trilogue.client.commits.commit_codec import RARE_DEFAULTS
+from trilogue.client.commits.commit_codec import COMMON_FIELDS, RARE_DEFAULTS
 from trilogue.client.commits.commits import (
     NO_LOGS,
     Claim,
@@ -14,13 +16,18 @@ from trilogue.client.commits.commits import (
     listed_seqs,
 )
 from trilogue.client.commits.signals import remaining
+from trilogue.client.commits.state_log import INLINE_BYTES_MAX
 from trilogue.client.commits.trails import with_timer
 from trilogue.durable.workers.rules.effects import (
     CallResult,
+    HandledSession,
     PendingRun,
 )
 from trilogue.durable.workers.rules.long_calls import with_signals
 
+_OPTIONAL_FIELDS = [one for one in fields(CallResult) if one.default is not MISSING]
+_optional_fields_of = attrgetter(*(one.name for one in _OPTIONAL_FIELDS))
+_DEFAULTS = tuple(one.default for one in _OPTIONAL_FIELDS)
 _new = tuple.__new__  # Much faster than a `NamedTuple`'s constructor, but it needs all fields.
 
 
@@ -50,6 +57,25 @@ def commit_after(
     if result.forgets:
         commit = commit._replace(state=b"", timers={}, trail=None, is_forgotten=True)
     return commit
+
+
+def plain_commit_after(last: HandlerCommit, result: CallResult, handled: HandledSession) -> HandlerCommit | None:
+    """Return the finished next commit if a client's call has only changed a small state and returned, or else None."""
+    if _optional_fields_of(result) != _DEFAULTS:
+        return None
+    if result.timers or type(result.timers) is not dict or result.steps or result.steps_timer or result.sends:
+        return None
+    if last[COMMON_FIELDS:] != RARE_DEFAULTS or last.parked is not None:
+        return None
+    cursor, state = result.cursor, result.state
+    if type(state) is not bytes or len(state) > INLINE_BYTES_MAX or not last.cursor < cursor <= handled.head:
+        return None
+    if not result.results or len(handled.waiting) != 1 or handled.waiting[0].sender_id[0] == "@":  # See `with_callers`.
+        return None
+    results, archive = last.next_results(result.results, handled.number + 1)
+    trail = last.trail if last.state else (last.cursor,)
+    first = cursor, state, result.timers, 0, result.steps, "", (), last.identity, last.next_n, None, None
+    return _new(HandlerCommit, (*first, results, archive, trail, *RARE_DEFAULTS))
 
 
 def with_callers(commit: HandlerCommit, last: HandlerCommit, runs: Sequence[PendingRun], number: int) -> HandlerCommit:

@@ -20,6 +20,7 @@ from trilogue.actors.protocol.ids import partition_of
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.durable.workers import worker
+from trilogue.durable.workers.rules import dispatcher
 
 app = App("twins")
 variable = ContextVar("variable", default=0)
@@ -54,20 +55,27 @@ class Twin:
     def long(self, ctx: Context, action: str) -> Any:
         return self.short(action)
 
+    def look(self) -> Any:
+        return self.count, len(self.value or ""), len(self.items), variable.get(), decimal.getcontext().prec
+
+
+@app.actor
+@dataclass
+class Tally:
+    count: int = 0
+    text: str = ""
+
     def add(self, amount: int, text: str = "") -> str:
         self.count += 100 // amount
-        self.items.append(text.encode())
+        self.text = text
         return text * amount
 
     async def remind(self, ctx: Context, other: str) -> str:
         ctx.actor(self).add.schedule(at=datetime(2200, 1, 1, tzinfo=UTC), name="later")(1)
-        return await ctx.actor(Twin, other).add(2, "awaited")
+        return await ctx.actor(Tally, other).add(2, "awaited")
 
     def unschedule(self, ctx: Context) -> None:
         ctx.actor(self).add.unschedule()
-
-    def look(self) -> Any:
-        return self.count, len(self.value or ""), len(self.items), variable.get(), decimal.getcontext().prec
 
 
 @pytest.mark.parametrize("action", ACTIONS)
@@ -88,17 +96,17 @@ async def test_the_outcome_and_the_state_are_the_same_and_the_method_runs_once(s
 
 
 async def commits_of_random_calls(system, seed, prefix):
-    """Return the finished commits of two actors that get calls of all kinds, from a client and from each other."""
-    dice, names = random.Random(seed), [f"{prefix}-a", f"{prefix}-b"]
+    """Return the finished commits of six actors that get calls of all kinds, from a client and from each other."""
+    dice, names = random.Random(seed), [f"{prefix}-{letter}" for letter in "abcdef"]
     for _ in range(60):
         name, other = dice.sample(names, 2)
-        twin, kind = system.client.actor(Twin, name), dice.random()
+        tally, kind = system.client.actor(Tally, name), dice.random()
         with contextlib.suppress(CallFailed):
             if kind < 0.8:
-                await twin.add(dice.randrange(5), "x" * dice.choice([0, 10, 700, 20_000]))
+                await tally.add(dice.randrange(5), "x" * dice.choice([0, 10, 700, 20_000]))
             else:
-                await (twin.remind(other) if kind < 0.87 else twin.unschedule())
-    sessions = [f"Twin/{name}" for name in names]
+                await (tally.remind(other) if kind < 0.87 else tally.unschedule())
+    sessions = [f"Tally/{name}" for name in names]
     listed = [GroupSessionNames("twins", partition_of(one, PARTITIONS), PARTITIONS).commits(one) for one in sessions]
     messages = [one for name in listed for one in await system.client.history(name, last=1_000)]
     bodies = (re.sub(rb"~\d", b"~0", one.body.replace(prefix.encode(), b"???")) for one in messages)  # Only names may differ.
@@ -106,14 +114,15 @@ async def commits_of_random_calls(system, seed, prefix):
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(("module", "name"), [(worker, "run_if_simple"), (dispatcher, "plain_commit_after")])
 @in_system
-async def test_random_calls_write_the_same_commits_with_and_without_the_short_path(system, seed):
-    short, taken = worker.run_if_simple, []
+async def test_random_calls_write_the_same_commits_with_and_without_a_short_path(system, module, name, seed):
+    short, taken = getattr(module, name), []
     async with system.working(app):
-        with mock.patch.object(worker, "run_if_simple", lambda *call: taken.append(short(*call)) or taken[-1]):
+        with mock.patch.object(module, name, lambda *call: taken.append(short(*call)) or taken[-1]):
             with_it = await commits_of_random_calls(system, seed, "yes")
-        with mock.patch.object(worker, "run_if_simple", return_value=None):
+        with mock.patch.object(module, name, return_value=None):
             without_it = await commits_of_random_calls(system, seed, "not")
-    assert sum(one is not None for one in taken) > 10
+    assert sum(one is not None for one in taken) > 5
     assert len(with_it) > 10
     assert with_it == without_it

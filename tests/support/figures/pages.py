@@ -13,7 +13,7 @@ from pathlib import Path
 from figures.runs import ROOT, NoResult, Results
 from figures.tables import BLOCKS
 
-PAGES = ("README.md", "docs/reference/benchmarks.md")
+PAGES = ("README.md", "docs/reference/benchmarks.md", "docs/operate/sizing.md")
 MARKED = re.compile(r"(<!--figures:([\w-]+)-->\n).*?(<!--/figures-->)", re.DOTALL)
 
 
@@ -52,6 +52,7 @@ def write_pages(results: Results, target: Path) -> None:
         if run.has_plot and results.has(name):
             shutil.copy(results.path(name, ".png"), pictures)
     for name, page in pages.items():
+        (target / name).parent.mkdir(exist_ok=True)
         (target / name).write_text(page)
         print(f"wrote {target / name}")
     if len(blocks) < len(BLOCKS):

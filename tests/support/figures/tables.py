@@ -14,9 +14,33 @@ Json = Mapping[str, Any]
 BLOCKS: dict[str, Callable[[Results], Paragraphs]] = {}
 NAMES = {"nats": "NATS", "kafka": "Kafka", "redis": "Redis"}
 SCALED = {"sends": "Waiting sends", "calls": "Actor calls", "pipelined": "Pipelined sends"}
+SCALED_COSTS = (
+    "Processor µs per waiting send: client, SessionActors, stores",
+    "Processor µs per call: client, workers, SessionActors, stores",
+    "Processor µs per pipelined send: client, SessionActors, stores",
+)
 ROLES = {"client": "Client", "worker": "Worker", "session": "SessionActor", "store": "Store"}
-CPU = "Processor µs"
-PEER_RATES = ("callers", "new-sessions", "history", "cold-reads", "pipelined")
+SEND_CPU = "Processor µs each: client, SessionActors, stores"
+CALL_CPU = "Processor µs each: client, worker, SessionActors, stores"
+PEER_RATES = {
+    "callers": "Sends/s, 64 callers",
+    "new-sessions": "Sends/s, 10,000 sessions",
+    "history": "Sends with a read/s, 64 sessions",
+    "cold-reads": "Sends with a read/s, 10,000 sessions",
+    "pipelined": "Sends/s, pipelined",
+}
+COUNTER_ROWS = {
+    "lone": "1 caller, median latency",
+    "callers": "64 callers",
+    "read-only": "64 callers of a read-only method",
+    "new-actors": "256 callers of 10,000 actors",
+}
+CHAT_ROWS = {
+    "lone": "1 caller sends",
+    "callers": "64 callers send",
+    "new-sessions": "256 callers send to 10,000 sessions",
+    "history": "64 callers send, and read the last 20",
+}
 SEND_ROWS = {
     "lone": "Send, 1 caller (median latency)",
     "callers": "Send, 64 callers",
@@ -110,24 +134,24 @@ def peers(results: Results) -> Paragraphs:
 
     systems = results["peers"]["systems"]
     yield commands(results, "peers", more=beside(systems))
-    yield table(("System", "`lone`, p50", *(f"`{name}`" for name in PEER_RATES), "Stall"), map(row, systems))
+    yield table(("System", "One send, median", *PEER_RATES.values(), "Stall after a kill"), map(row, systems))
 
 
 @block
 def calls(results: Results) -> Paragraphs:
     def row(name: str) -> list[str]:
         values = [one[name]["latency_ms"]["p50"] if name == "lone" else one[name]["operations_per_s"] for one in found]
-        label, unit = ("`lone`, p50", "ms") if name == "lone" else (f"`{name}`", "")
+        label, unit = f"{COUNTER_ROWS[name]} (`{name}`)", "ms" if name == "lone" else "calls/s"
         return [label, *(number(value, unit) for value in values), cpu(found[0][name]["cpu_us_per_operation"])]
 
     systems = results["calls"]["systems"]
     found = [*map(workloads, systems)]
     yield commands(results, "calls", more=beside(systems))
-    yield table(("Workload", *(one["system"] for one in systems), CPU), map(row, COUNTER_WORKLOADS))
+    yield table(("Workload", *(one["system"] for one in systems), CALL_CPU), map(row, COUNTER_WORKLOADS))
     chats = results["growing-chat"]["growing_chat"]
     rows = [
-        ("A call to an empty chat", *(percentiles(one["empty_latency_ms"]) for one in chats)),
-        (f"A call at {chats[0]['turns']:,} turns", *(percentiles(one["grown_latency_ms"]) for one in chats)),
+        ("A call to an empty chat, p50 / p99", *(percentiles(one["empty_latency_ms"]) for one in chats)),
+        (f"A call at {chats[0]['turns']:,} turns, p50 / p99", *(percentiles(one["grown_latency_ms"]) for one in chats)),
         ("Loading those after a kill, p50", *(number((one["load_ms"] or {}).get("p50"), "ms") for one in chats)),
     ]
     yield commands(results, "growing-chat")
@@ -138,14 +162,14 @@ def calls(results: Results) -> Paragraphs:
 def workflows(results: Results) -> Paragraphs:
     def row(name: str) -> list[str]:
         ours = found[0][name]
-        rates = (number(one.get(name, {}).get("operations_per_s")) for one in found)
-        return [f"`{name}`", ours["unit"].capitalize(), *rates, cpu(ours["cpu_us_per_operation"])]
+        rates = (number(one.get(name, {}).get("operations_per_s"), f"{ours['unit']}/s") for one in found)
+        return [f"{CALL_ROWS[name]} (`{name}`)", *rates, cpu(ours["cpu_us_per_operation"])]
 
     result = results["calls"]
     systems = [one for one in (*result["systems"], result["ray_tasks"]) if one]
     found = [*map(workloads, systems)]
     yield commands(results, "calls", more=beside(result["systems"]))
-    yield table(("Workload", "Operations", *(one["system"] for one in systems), CPU), map(row, WORKFLOW_WORKLOADS))
+    yield table(("Workload", *(one["system"] for one in systems), CALL_CPU), map(row, WORKFLOW_WORKLOADS))
 
 
 @block
@@ -159,7 +183,7 @@ def long_calls(results: Results) -> Paragraphs:
         for one in results["long-calls"]["workloads"]
     ]
     yield commands(results, "long-calls")
-    yield table(("Workload", "Written MB", "Processor seconds"), rows)
+    yield table(("Workload", "Written MB (× a tenth of the size)", "Processor seconds (× a tenth of the size)"), rows)
 
 
 @block
@@ -177,12 +201,15 @@ def sleeping_calls(results: Results) -> Paragraphs:
 @block
 def chat(results: Results) -> Paragraphs:
     def row(one: Json) -> list[str]:
-        name = f"`{one['workload']}`" + (f", {one['percent']} %" if "percent" in one else "")
+        label = f"Open loop at {one['percent']} % of `callers`" if "percent" in one else CHAT_ROWS[one["workload"]]
+        name = f"{label} (`{one['workload']}`)"
         return [name, number(one["operations_per_s"]), percentiles(one["latency_ms"]), cpu(one["cpu_us_per_operation"])]
 
     result = results["chat"]
     yield commands(results, "chat")
-    yield table(("Workload", "Rate", "Latency", CPU), map(row, result["workloads"] + result["open_loop"]))
+    yield table(
+        ("Workload", "Operations/s", "Latency, p50 / p99", SEND_CPU), map(row, result["workloads"] + result["open_loop"])
+    )
 
 
 @block
@@ -192,14 +219,14 @@ def pipelining(results: Results) -> Paragraphs:
         p50 = number(one["latency_ms"]["p50"], "ms")
         return options(results, name), number(one["messages_per_s"]), cpu(one["cpu_us_per_message"]), p50
 
-    yield table(("`trilogue bench …`", "Rate", CPU, "p50"), map(row, ("throughput", "throughput-wide")))
+    yield table(("`trilogue bench …`", "Messages/s", SEND_CPU, "Median latency"), map(row, ("throughput", "throughput-wide")))
 
 
 @block
 def failover(results: Results) -> Paragraphs:
     stalls = {options(results, name): results[name]["stall_ms"] for name in ("failover", "failover-store")}
     rows = [(name, number(one["p50"], "ms"), number(one["max"], "ms")) for name, one in stalls.items()]
-    yield table(("`trilogue bench …`", "p50", "Longest"), rows)
+    yield table(("`trilogue bench …`", "Median stall", "Longest stall"), rows)
 
 
 @block
@@ -209,24 +236,26 @@ def neighbours(results: Results) -> Paragraphs:
         return [f"`{one['load']}`", *latencies, number(one["heavy_per_s"])]
 
     yield commands(results, "neighbours")
-    yield table(("Beside", "Send, ms", "Read, ms", "Call, ms", "Heavy rate"), map(row, results["neighbours"]["neighbours"]))
+    yield table(
+        ("Heavy user", "Send, p50 / p99 in ms", "Read, p50 / p99 in ms", "Call, p50 / p99 in ms", "Heavy operations/s"),
+        map(row, results["neighbours"]["neighbours"]),
+    )
 
 
 @block
 def scale(results: Results) -> Paragraphs:
-    def cell(point: Json) -> str:
-        return f"{number(point['operations_per_s']['median'])} ({cpu(point['cpu_us_per_operation'])})"
-
     result = results["scale"]
-    sizes = [*zip(*(result["scaling"][name] for name in SCALED), strict=True)]
+    by_size = {points[0]["machines"]: points for points in zip(*(result["scaling"][name] for name in SCALED), strict=True)}
     control = [result["control"][name] for name in SCALED]
-    rows = [(points[0]["machines"], *map(cell, points)) for points in sizes]
-    rows.append((f"{control[0]['systems']} systems of {rows[0][0]}", *map(cell, control)))
-    rows.append(("Efficiency", *(f"{one['efficiency']:.2f}" for one in control)))
-    failovers = [point["failovers"] for points in (*sizes, control) for point in points]
+    by_size[f"{control[0]['systems']} systems of {min(by_size)}"] = control
+    rates = [(size, *(number(one["operations_per_s"]["median"]) for one in points)) for size, points in by_size.items()]
+    rates.append(("Efficiency", *(f"{one['efficiency']:.2f}" for one in control)))
+    costs = [(size, *(cpu(one["cpu_us_per_operation"]) for one in points)) for size, points in by_size.items()]
+    failovers = [point["failovers"] for points in by_size.values() for point in points]
     cap = f"{result['cores_each']:g} cores for each machine" if result["cores_each"] else "machines that are **not capped**"
     yield commands(results, "scale", more=f", with {cap}, and {'unknown' if None in failovers else sum(failovers)} failovers")
-    yield table(("Machines", *SCALED.values()), rows)
+    yield table(("Machines", *(f"{title}/s" for title in SCALED.values())), rates)
+    yield table(("Machines", *SCALED_COSTS), costs)
 
 
 @block
@@ -244,7 +273,7 @@ def efficiency(results: Results) -> Paragraphs:
 def ceilings(results: Results) -> Paragraphs:
     costs_us = [results["scale"]["scaling"][name][-1]["cpu_us_per_operation"] for name in SCALED]
     rows = [(title, *(number(1e6 / one[role] if one[role] else None) for one in costs_us)) for role, title in ROLES.items()]
-    yield table(("One process", *SCALED.values()), rows)
+    yield table(("One process", *(f"{title}/s" for title in SCALED.values())), rows)
 
 
 @block
@@ -253,7 +282,7 @@ def partitions(results: Results) -> Paragraphs:
     rates = numbers(one["messages_per_s"] for one in (first, last))
     costs_us = numbers(sum(one["cpu_us_per_message"].values()) for one in (first, last))
     counts = f"{first['partitions']} and {last['partitions']} partitions"
-    yield f"{commands(results, 'partitions')} with {counts}, the rate is {rates}, at {costs_us} processor µs."
+    yield f"{commands(results, 'partitions')} with {counts}, the rate is {rates} messages/s, at {costs_us} processor µs each."
 
 
 @block
@@ -292,7 +321,7 @@ def sessions(results: Results) -> Paragraphs:
     yield commands(results, "sessions", "idle")
     yield table(("Measure", "Empty", f"{result['sessions']:,} idle sessions"), rows)
     rate = number(result["messages_per_s"], "messages/s")
-    yield f"Filling them stored {rate}, with acks after {percentiles(result['latency_ms'])}."
+    yield f"Filling them stored {rate}, with acks after {percentiles(result['latency_ms'])} (p50 / p99)."
 
 
 @block
@@ -338,12 +367,15 @@ def gateway(results: Results) -> Paragraphs:
     kib = numbers(sum(messenger["kib_per_member"][key].values()) for key in ("connected", "stored"))
     yield commands(results, "gateway", "messenger")
     yield measures(
-        ("A POST and a plain `send`, alternating", f"{percentiles(one['latency_ms'])} and {percentiles(one['send_ms'])}"),
+        (
+            "A POST and a plain `send`, alternating, p50 / p99",
+            f"{percentiles(one['latency_ms'])} and {percentiles(one['send_ms'])}",
+        ),
         (
             f"{sizes['idle']:,} idle streams",
             f"{number(one['idle_kib_each'])} KiB each, {one['idle_percent']:.1f} % of a core in total",
         ),
-        (f"From a POST to each of {sizes['readers']:,} readers", percentiles(one["crowd_ms"])),
+        (f"From a POST to each of {sizes['readers']:,} readers, p50 / p99", percentiles(one["crowd_ms"])),
         (f"`GET /v1/unread` of {sizes['sessions']:,} cached sessions, p50", number(one["unread_ms"]["p50"], "ms")),
         (
             f"Processor time per message, with {members // 10:,} and {members:,} members",
@@ -416,8 +448,16 @@ def large_values(results: Results) -> Paragraphs:
     ]
     loads = [(load["callers"], number(load["mb_per_s"]), " / ".join(map(number, load["light_ms"]))) for load in one["loads"]]
     yield commands(results, "large-values", more=f", with arrays of {one['size_mb']} MB, and {one['failovers']} failovers")
-    yield table(("Route", "MB/s", "Processor seconds", "Memory gained, in values"), routes)
-    yield table(("Callers with large arguments", "MB/s", "A light user's call, ms"), loads)
+    yield table(
+        (
+            "The array passes as",
+            "MB/s",
+            "Processor seconds (× a tenth of the size)",
+            "Copies in memory: client, worker, SessionActor, store",
+        ),
+        routes,
+    )
+    yield table(("Callers with large arguments", "MB/s", "A light user's call, p50 / p99 in ms"), loads)
     yield f"A call that leaves such a field unchanged takes {number(one['unchanged']['processor_s'])} processor seconds."
 
 

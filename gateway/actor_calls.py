@@ -1,4 +1,4 @@
-"""The routes that call durable actors (docs/guides/web/gateway.md#calling-actors). Rules:
+"""The routes that call durable actors (docs/guides/web/calling-actors.md). Rules:
 
 1. Rights are checked before the class is looked up, so a refusal does not reveal which classes exist. Arguments are checked
    before anything is stored.

@@ -1,4 +1,4 @@
-"""Streams a call's events as server-sent events (docs/guides/web/gateway.md#long-calls). Rules:
+"""Streams a call's events as server-sent events (docs/guides/web/calling-actors.md#long-calls). Rules:
 
 1. An event's id is its position, followed by the system's `restore_number` if it has one. Last-Event-ID overrides `after`.
 2. Only the stream of a call that has ended gets the event `end`. Any other stream just closes, also after an error, and its

@@ -1,4 +1,4 @@
-"""Decides whether a member may stop or signal a stored call (docs/operate/security.md#calls-to-actors). Rules:
+"""Decides whether a member may stop or signal a stored call (docs/reference/operations/rights.md#calls-to-actors). Rules:
 
 1. A member's *own* call is one whose message has the member as its sender. A nameless client's calls have no owner.
 2. With the right to write, a member may stop its own call, and send it the signals that `caller_may_signal` lists.

@@ -1,4 +1,4 @@
-"""The routes below a call's result, which follow, stop and signal the call (docs/guides/web/gateway.md#long-calls). Rules:
+"""The routes below a call's result, which follow, stop and signal the call (docs/guides/web/calling-actors.md). Rules:
 
 1. The rights for the session are checked first, and then those for the call (``call_rights``). A refusal stores nothing.
 2. An id may contain slashes, so a path is read from its end. A slash in a signal's name must be percent-encoded.

@@ -1,6 +1,7 @@
 """The value codec, which preserves values and their types. If an item cannot be stored, it raises a `BadValue` naming it.
 
-`ValueCodec` supports any type hint. It pickles nothing and imports nothing. docs/guides/actors/state.md lists the supported types.
+`ValueCodec` supports any type hint. It pickles nothing and imports nothing.
+docs/reference/actors/values.md lists the supported types.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The operator's console (docs/operate/console.md): the static files in `page/`, and the routes under `/console/api/` that feed them.
+"""The operator's console (docs/operate/console.md): the static files in `page/`, and the routes under `/console/api/`.
 
 Those routes are private to the page, which the same gateway serves, so they may change in any release.
 """

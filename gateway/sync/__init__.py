@@ -1,4 +1,4 @@
-"""`GET /v1/sync`: one event stream with all rooms of a member (docs/guides/web/gateway.md#one-stream-for-each-member).
+"""`GET /v1/sync`: one event stream with all rooms of a member (docs/guides/web/rooms.md#one-stream-for-each-member).
 
 ``hub`` owns what a gateway's streams share. ``subscriptions`` feeds each ``room`` and each member's ``positions``, ``loading``
 reads what a subscription does not deliver, and a ``stream`` passes the ``events`` to its ``output``.

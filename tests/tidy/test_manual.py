@@ -86,3 +86,12 @@ def test_every_command_in_the_manual_exists():
     listed = subprocess.check_output([sys.executable, "-c", program, "--help"], text=True)
     assert "tail" in named
     assert named - {*re.findall(r"^  ([a-z-]+) ", listed, re.MULTILINE)} == set()
+
+
+def test_every_page_and_heading_that_the_source_cites_exists():
+    texts = "".join(path.read_text() for path in [*MODULES, *ROOT.glob("deploy/*.*"), *ROOT.glob("deploy/kuberay/*")])
+    cited = set(re.findall(r"(docs/[\w/-]+\.md)(?:#([\w-]+))?", texts))
+    assert len(cited) > 10
+    for page, anchor in sorted(cited):
+        headings = re.findall(r"^#+ (.*)", (ROOT / page).read_text(), re.MULTILINE)
+        assert anchor in ["", *(heading.lower().replace(" ", "-") for heading in headings)], page

@@ -57,13 +57,14 @@ def examples() -> Iterator[tuple[str, str]]:
     """Yield the file name and the code of each example that uses trilogue."""
     for page in (ROOT / "README.md", *ROOT.glob("docs/**/*.md")):
         blocks = re.findall(r'^```python(?: title="(.+?)")?\n(.*?)^```', page.read_text(), re.MULTILINE | re.DOTALL)
-        if page == ROOT / "docs/guides/actors/testing.md":  # Its examples continue each other.
+        if page.match("guides/actors/testing*.md"):  # Its examples continue each other.
             blocks = [("", "\n".join(code for _, code in blocks))]
         if page == ROOT / "README.md":  # Its test imports the first program.
             blocks[0] = ("bank.py", blocks[0][1])
+        name = re.sub(r"\W", "_", page.relative_to(ROOT).with_suffix("").as_posix())
         for number, (title, code) in enumerate(blocks):
             if "trilogue" in code:
-                yield title or f"{page.stem.replace('-', '_')}_{number}.py", code
+                yield title or f"{name}_{number}.py", code
 
 
 def output_of(*command: str, cwd: Path) -> str:
@@ -80,7 +81,8 @@ def programs(tmp_path: Path) -> Path:
     undefined = json.loads(output_of("ruff", "check", "--isolated", "--select=F821", "--output-format=json", cwd=tmp_path))
     for fragment in {one["filename"] for one in undefined}:
         Path(fragment).unlink()
-    assert {"bank.py", "README_1.py", "shop.py", "test_shop.py", "testing_0.py"} <= {path.name for path in tmp_path.iterdir()}
+    expected = {"bank.py", "README_1.py", "shop.py", "test_shop.py", "docs_guides_actors_testing_0.py"}
+    assert expected <= {path.name for path in tmp_path.iterdir()}
     (tmp_path / "mistakes.py").write_text(MISTAKES)
     return tmp_path
 

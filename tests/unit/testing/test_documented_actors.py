@@ -18,8 +18,9 @@ import httpx
 import pytest
 
 from manual import ROOT, block_with
-from trilogue import App, CallTimeout, ConflictingKey, Context, SyncClient, launch
+from trilogue import App, CallTimeout, Context, SyncClient, launch
 from trilogue.cli import main as cli
+from trilogue.client import ConflictingKey
 from trilogue.cluster import DeadLetter, TerminalError
 from trilogue.testing import TestSystem, at_every_crash_point
 

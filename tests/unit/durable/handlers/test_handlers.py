@@ -1,4 +1,4 @@
-"""The guarantees of docs/guides/actors/handlers.md, with real workers on a virtual clock. The simulation covers crashes at every step."""
+"""The guarantees of handlers, with real workers on a virtual clock. The simulation covers crashes at every step."""
 
 from __future__ import annotations
 

@@ -181,6 +181,8 @@ def run_sample() -> None:
     with chdir(folder), launch(in_process=True, data="system"):
         try:
             run_job(Path("sample.parquet"), "http://127.0.0.1:8001", workers=0, stop_options=f" --data {folder}/system")
+        except KeyboardInterrupt:
+            sys.exit("The same command continues the job.")
         finally:
             print(f"The service got {MockService.requests} requests in this run.")
 

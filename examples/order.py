@@ -52,9 +52,9 @@ class Order:
 
 
 def main(client: SyncClient) -> None:
-    if unfinished := app.calls(client, Order):
-        number = unfinished[0].id
-        call = client.actor(Order, number).place.handle(unfinished[0].seq)  # Any process can get a handle of a call.
+    if unfinished := [(one.id, one.seq) for one in app.calls(client, Order) if one.seq]:
+        number, seq = unfinished[0]
+        call = client.actor(Order, number).place.handle(seq)  # Any process can get a handle of a call.
         print(f"order {number} is still open")
     else:
         number = str(len(app.ids(client, Order)) + 1)

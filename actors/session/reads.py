@@ -47,7 +47,7 @@ class Reads:
         match arguments:
             case [session, after, limit]:
                 size_bytes = self._limits.history_bytes_max
-            case [session, after, limit, size_bytes] if isinstance(size_bytes, int) and size_bytes > 0:
+            case [session, after, limit, size_bytes] if type(size_bytes) is int and size_bytes > 0:
                 pass
             case _:
                 raise UnknownShape

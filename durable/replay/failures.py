@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import FrozenInstanceError
 from typing import Any, Final
 
 from trilogue.client.calls.outcomes import error_of_failure, failure_behind, failure_in
@@ -45,3 +46,15 @@ def restore(record: list[Any]) -> Exception:
         restore_fields(error := error_of_failure(failure), fields)
         return error
     return rebuilt(names, text, args, fields, [*map(restore, members)])
+
+
+def thawed(error: Exception) -> Exception | None:
+    """Return a copy of a frozen exception that can pass a `contextmanager`, which assigns its traceback. Otherwise None."""
+    frozen: BaseException = error
+    if isinstance(error, FrozenInstanceError) and error.__context__ is not None and "__traceback__" in str(error):
+        frozen = error.__context__  # It has already met a `contextmanager`.
+    try:
+        frozen.__traceback__ = frozen.__traceback__
+    except Exception:
+        return restore(describe(frozen)).with_traceback(frozen.__traceback__)
+    return None

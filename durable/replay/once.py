@@ -14,7 +14,6 @@ import decimal
 import random
 from collections.abc import Awaitable, Callable, Container, Mapping
 from contextvars import ContextVar
-from dataclasses import FrozenInstanceError
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -27,7 +26,7 @@ from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.attempt_timeouts import attempt_timeout
 from trilogue.durable.replay.caught import OpenFailure
-from trilogue.durable.replay.failures import describe, restore
+from trilogue.durable.replay.failures import describe, thawed
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.inputs import Input, Inputs, are_same
 from trilogue.durable.replay.journal import LARGE_RESULT_BYTES, REQUESTED, RETURNED, CallTooLong, JournalEntry, Kind, StepResult
@@ -222,10 +221,10 @@ class Steps:
             self.listener.step_began(run)
         try:
             return await self._call(run, function)
-        except FrozenInstanceError as error:  # An exception that is a frozen dataclass cannot pass a `contextmanager`.
-            if error.__context__ is None or "__traceback__" not in str(error):
+        except Exception as error:
+            if (copy := thawed(error)) is None:
                 raise
-            raise restore(describe(error.__context__)).with_traceback(error.__context__.__traceback__) from None
+            raise copy from None
         finally:
             run.has_ended = True
             for wait in run.thread_waits:

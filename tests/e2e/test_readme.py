@@ -39,11 +39,13 @@ EXPECTED_OUTPUT = {
     "write-data": ["['refused', 'stored']\n"],
     "batch-data": ["3 of 5 could take 30\n[100, -30, -1, -30, -1, -30, -1]\n"],
     "news-data": ["the first available article is 4\n4 article 4\n5 article 5\n"],
+    "tickets-data": ["ticket 1\n"],
+    "words-data": ["9 words\n"],
     "diary-data": ["stored as number 1, copies: "],
     "agent-data": ["I remember 0 messages\nI remember 2 messages\n"],
 }
 """Parts of the output of the programs that launch their own system, by the name of their data directory."""
-USE_RAY = ("serve-data", "agent-data")
+USE_RAY = ("serve-data", "agent-data", "words-data")
 WITHOUT_LAUNCH = "import contextlib, trilogue.cluster; trilogue.cluster.launch = lambda **_: contextlib.nullcontext()\n"
 """Makes a program that would launch its own system use the one of `trilogue up`."""
 
@@ -72,6 +74,7 @@ class Newcomer:
 def new_user(tmp_path_factory: pytest.TempPathFactory) -> Newcomer:
     base = tmp_path_factory.mktemp("newcomer")
     kept = {key: value for key, value in os.environ.items() if not key.startswith(("RAY_", "TRILOGUE_", "XDG_"))}
+    kept["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # A Ray that a program starts itself then stays on loopback.
     path = f"{Path(sys.executable).parent}{os.pathsep}{kept.get('PATH', '')}"
     return Newcomer(
         base,

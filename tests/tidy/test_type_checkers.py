@@ -55,6 +55,8 @@ ignore_missing_imports = True
 
 def examples() -> Iterator[tuple[str, str]]:
     """Yield the file name and the code of each example that uses trilogue."""
+    for path in ROOT.glob("examples/*.py"):
+        yield f"example_{path.name}", path.read_text()
     for page in (ROOT / "README.md", *ROOT.glob("docs/**/*.md")):
         blocks = re.findall(r'^```python(?: title="(.+?)")?\n(.*?)^```', page.read_text(), re.MULTILINE | re.DOTALL)
         if page.match("guides/actors/testing*.md"):  # Its examples continue each other.

@@ -28,7 +28,7 @@ import pydantic
 import pytest
 import requests
 
-from trilogue import App, CallFailed, Context
+from trilogue import App, CallFailed, Context, RetryPolicy
 from trilogue.client.calls.outcomes import describe_error
 from trilogue.durable.replay.failures import describe
 from trilogue.testing import TestSystem
@@ -269,3 +269,39 @@ def test_the_url_of_a_stored_request_has_no_credentials():
 
 if __name__ == "__main__":
     check_standard_library()
+
+
+@dataclass(frozen=True, slots=True)
+class FrozenWithSlots(Exception):
+    code: int
+
+
+@pytest.mark.parametrize("options", [{}, {"retry": RetryPolicy(attempts=2, first_delay_s=0.001)}])
+@pytest.mark.parametrize("cls", [Frozen, FrozenWithSlots])
+def test_a_steps_frozen_exception_passes_a_context_manager_in_every_attempt(cls, options):
+    app, codes = App("frozen"), []
+
+    def decline():
+        raise cls(7)
+
+    @contextlib.contextmanager
+    def span():
+        yield
+
+    @app.actor
+    @dataclass
+    class Order:
+        async def pay(self, ctx: Context) -> None:
+            try:
+                with span():
+                    await ctx.once("pay", decline, **options)
+            except cls as error:
+                codes.append(error.code)
+            await ctx.sleep("later", 60)
+
+    with TestSystem(app) as system:
+        handle = system.client.actor(Order, "1").pay.start()
+        system.advance(minutes=2)
+        handle.result()
+    assert len(codes) > 1
+    assert set(codes) == {7}

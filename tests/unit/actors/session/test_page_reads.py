@@ -6,12 +6,13 @@ from collections import Counter
 import pytest
 
 from in_process_system import PARTITIONS, in_system
-from trilogue import HistoryTrimmed
+from trilogue import HistoryTrimmed, TrilogueError
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.protocol.errors import Corrupt, Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.session import page_reads
 from trilogue.actors.store.reader import StoreReader
+from trilogue.client.client import parts_of
 
 ROOMS = [f"room-{k}" for k in range(40)]
 
@@ -77,3 +78,11 @@ async def test_a_trimmed_or_damaged_session_fails_only_its_own_read(system):
         pages = await asyncio.gather(*(system.client.history(room, after=1, limit=5) for room in ROOMS), return_exceptions=True)
     assert {k: type(page) for k, page in enumerate(pages) if type(page) is not list} == {3: HistoryTrimmed, 5: Unavailable}
     assert all([message.seq for message in page] == [2, 3] for page in pages if type(page) is list)
+
+
+@in_system
+async def test_a_size_that_is_no_integer_is_refused_before_it_reaches_a_store(system, asked):
+    await system.client.send("room", b"hello")
+    with pytest.raises(TrilogueError):
+        await parts_of(system.client).links.link_of("room").connection.request(MessageType.HISTORY, "room", 0, 1, True)
+    assert asked[MessageType.PAGES] + asked[MessageType.RUNS] == 0

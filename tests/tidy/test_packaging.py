@@ -167,7 +167,7 @@ def test_links_in_a_document_point_to_existing_files_and_headings(document: Path
     for path, heading in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", prose):
         target = (document.parent / path) if path else document
         assert target.exists(), path
-        if target.parent.name == "reference" and heading.startswith("trilogue"):
+        if target.parent.name == "python" and heading.startswith("trilogue"):
             continue  # These headings are generated, so `make docs` checks the link.
         headings = re.findall(r"^#+ (.+)$", target.read_text(), re.MULTILINE) if heading else []
         assert not heading or heading in [re.sub(r"[^\w\- ]", "", one.lower()).replace(" ", "-") for one in headings], heading

@@ -41,7 +41,7 @@ class Order:
         # A step. When the method runs again, after a wait or a crash, it gets the stored result instead of calling `reserve`.
         await ctx.once("reserve", reserve, item, ctx.key)
 
-        # An event for whoever follows the call, and a wait for a signal. The call needs no running program while it waits.
+        # An event for the call's followers, and a wait for a signal. The call needs no running program while it waits.
         ctx.emit(f"Approve {price} EUR for the {item}?")
         if not await ctx.receive("approval", bool, timeout=timedelta(days=3)):  # None after the timeout
             await ctx.once("release", release, item, ctx.key)

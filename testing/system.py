@@ -126,6 +126,7 @@ class TestSystem:
         cleanup.callback(test_replacements.pop)
         self._thread = LoopThread("trilogue-test-workers", loop, partial(use_clock, self._clock))
         cleanup.callback(self._thread.close)
+        cleanup.callback(loop.call_soon_threadsafe, self._workers.end_calls)
         if self._timeout_s is not None:
             self._wait(self._workers.hint_at_blocked_calls(self._time_out_calls))
 

@@ -106,6 +106,11 @@ class WorkerRunner:
         for worker in self._workers.values():
             worker.crash()
 
+    def end_calls(self) -> None:
+        """End the running calls without an outcome, so that the cancellation of their tasks does not count as a failure."""
+        for partition in self._partitions():
+            partition.end()
+
     async def _keep_running(self, group: Group, resources: Resources, ready: asyncio.Future[None]) -> None:
         try:
             while True:

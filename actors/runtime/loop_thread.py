@@ -47,12 +47,7 @@ class LoopThread:
         self._thread.join(timeout_s)
 
     async def _end(self, last: Callable[[], Awaitable[None]] | None) -> None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(END_S):
-                while others := asyncio.all_tasks() - {asyncio.current_task()}:
-                    for task in others:
-                        task.cancel()
-                    await asyncio.wait(others)
+        await end_other_tasks()
         try:
             if last is not None:
                 await last()
@@ -67,6 +62,16 @@ class LoopThread:
                 # Keep the loop running if a task raises these exceptions. The task's waiters still receive them.
                 with contextlib.suppress(SystemExit, KeyboardInterrupt):
                     self.loop.run_forever()
+
+
+async def end_other_tasks() -> None:
+    """Cancel the loop's other tasks, and wait up to `END_S` for them. Python complains of each task that outlives its loop."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(END_S):
+            while others := asyncio.all_tasks() - {asyncio.current_task()}:
+                for task in others:
+                    task.cancel()
+                await asyncio.wait(others)
 
 
 def run_inline(loop: asyncio.AbstractEventLoop, function: Callable[..., T], *arguments: Any) -> asyncio.Future[T]:

@@ -83,6 +83,9 @@ class Steps:
         retry: RetryPolicy | None = None,
     ) -> Awaitable[Any]:
         """Implement `Context.once`."""
+        if not callable(function):
+            text = f"step {name!r} needs a function, but got a value of type {type(function).__name__}"
+            raise TypeError(f"{text}: write ctx.once({name!r}, work, argument), and not ctx.once({name!r}, work(argument))")
         work = partial(function, *arguments, **options)
         return self._run(name, work, retry, self._inputs.observe(work))
 

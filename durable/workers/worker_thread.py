@@ -19,6 +19,7 @@ from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.actors.protocol.errors import ClientClosed, ProofOfLoss
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.green_threads import require_real_threads
+from trilogue.actors.runtime.loop_thread import end_other_tasks
 from trilogue.client.client import Client, is_restored, parts_of, successor_of
 from trilogue.client.connection.restores import RESTORED
 from trilogue.client.sync import new_loop
@@ -84,7 +85,7 @@ class WorkerThread:
         self._worker.stop()
 
     def _run(self) -> None:
-        work = self._loop.create_task(self._work_through_restores())
+        work = self._loop.create_task(self._work_and_clean_up())
         try:
             with contextlib.closing(self._loop):
                 while not work.done():
@@ -102,6 +103,12 @@ class WorkerThread:
             if not self.ready.done():
                 self.ready.set_exception(ClientClosed("the worker was stopped before it had started"))
             self.ended.set_result(None)
+
+    async def _work_and_clean_up(self) -> None:
+        try:
+            await self._work_through_restores()
+        finally:
+            await end_other_tasks()  # A call's cancellation does not reach its tasks under `asyncio.wait` or `as_completed`.
 
     async def _work_through_restores(self) -> None:
         while True:

@@ -203,3 +203,31 @@ def test_data_whose_stores_are_on_several_machines_is_refused(tmp_path):
     path.write_text(json.dumps(record))
     with pytest.raises(SettingsDiffer, match="start that system on Ray"):
         start(tmp_path)
+
+
+def test_a_worker_that_stops_leaves_no_task_of_an_unfinished_call_behind(scripts):
+    body = """
+        import asyncio, gc, threading
+        from trilogue import Context
+
+        waits, is_waiting = [], threading.Event()
+
+        @app.actor
+        @dataclass
+        class Claim:
+            async def review(self, ctx: Context) -> list[bool]:
+                waits[:] = [asyncio.create_task(ctx.receive(name, bool)) for name in ("ann", "bob")]
+                is_waiting.set()
+                return [await one for one in asyncio.as_completed(waits)]
+
+        with cluster, SyncClient("ann") as client:
+            with app.start():
+                handle = client.actor(Claim, "a").review.start()
+                is_waiting.wait()
+            print([one.done() for one in waits])
+            with app.start():
+                handle.signal("ann", True)
+                handle.signal("bob", True)
+                print(handle.result())
+    """
+    assert scripts.start(PROGRAM, body).finish() == "[True, True]\n[True, True]\n"

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 
+from trilogue.client import CallFailed
 from trilogue.cluster import App, Context
 from trilogue.testing import TestSystem
 
@@ -96,3 +97,36 @@ def test_a_stored_signal_beats_a_timeout_that_is_not_yet_committed(system):
     assert handle.signal("approval", "just in time")
     may_continue.set()
     assert handle.result() == "just in time"
+
+
+def test_closing_the_system_does_not_fail_the_calls_that_still_have_a_task(caplog):
+    claims = App("claims")
+
+    @claims.actor
+    @dataclass
+    class Claim:
+        async def review(self, ctx: Context) -> list[bool]:
+            waits = [asyncio.create_task(ctx.receive(name, bool)) for name in ("ann", "bob")]
+            return [await one for one in asyncio.as_completed(waits)]
+
+    with TestSystem(claims) as system:
+        for k in range(20):
+            system.client.actor(Claim, k).review.start()
+        system.settle()
+    assert caplog.text == ""
+
+
+def test_a_step_that_is_given_a_result_instead_of_a_function_names_the_mistake():
+    prices = App("prices")
+
+    @prices.actor
+    @dataclass
+    class Quote:
+        async def price(self, ctx: Context) -> int:
+            return await ctx.once("look up", len("tea"))
+
+    with (
+        TestSystem(prices) as system,
+        pytest.raises(CallFailed, match="'look up' needs a function, but"),
+    ):
+        system.client.actor(Quote, 1).price()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
 from collections.abc import Sequence
@@ -17,6 +16,7 @@ from trilogue.cli.commands.options import Address, Data, Json, named_by
 from trilogue.cli.commands.output import PROBLEMS_SHOWN, end_with
 from trilogue.cli.console import OutputConsole
 from trilogue.cli.operations import handler_groups
+from trilogue.cli.operations.user_code import print_handler_logs
 from trilogue.cluster.app import start_workers
 from trilogue.cluster.health.groups import limit_in_words
 from trilogue.cluster.locate import check_system_responds, locate
@@ -55,7 +55,7 @@ def run_group(
     if workers > 0:
         join_system(system)  # Connect to the system's Ray cluster before the user's module can import Ray.
     group = handler_groups.load_group(target)
-    logging.getLogger("trilogue.client.handlers").addHandler(logging.StreamHandler())
+    print_handler_logs()
     with (
         reporting_interruption(f"running {group.name}", "its workers have stopped"),
         start_workers(group, system, workers, {}, waits=True) as running,

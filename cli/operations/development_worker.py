@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import logging
 import os
 import signal
 import socket
@@ -24,7 +23,7 @@ from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cli.operations.handler_groups import load_group
 from trilogue.cli.operations.source_watch import stamp_of
-from trilogue.cli.operations.user_code import importing_from_source, print_traceback
+from trilogue.cli.operations.user_code import importing_from_source, print_handler_logs, print_traceback
 from trilogue.client.connection import discovery
 from trilogue.client.connection.discovery import OwnSystem
 from trilogue.cluster.app import Workers, start_workers
@@ -127,7 +126,7 @@ def _work(data: str, target: str, descriptor: str) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent gets Ctrl-C too, and stops this worker before the system.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
     threading.Thread(target=_follow_parent, args=(parent, running), daemon=True).start()
-    logging.getLogger("trilogue.client.handlers").addHandler(logging.StreamHandler())
+    print_handler_logs()
     sys.path.insert(0, os.getcwd())
     with importing_from_source(lambda path: report([os.path.abspath(path), stamp_of(path)])):
         try:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import logging
 import os
+import sys
 import sysconfig
 import traceback
 from collections.abc import Callable, Iterator
@@ -77,6 +79,17 @@ def place_of(error: BaseException) -> str:
 def _frames(error: BaseException) -> Iterator[tuple[FrameType, int]]:
     """Skip the frame that has caught the error."""
     return islice(traceback.walk_tb(error.__traceback__), 1, None)
+
+
+def print_handler_logs() -> None:
+    """Print the workers' log records to stderr, except those that the user's own logging already prints."""
+    handler = logging.StreamHandler()
+    handler.addFilter(lambda record: not any(_prints(one, record) for one in logging.root.handlers))
+    logging.getLogger("trilogue.client.handlers").addHandler(handler)
+
+
+def _prints(handler: logging.Handler, record: logging.LogRecord) -> bool:
+    return getattr(handler, "stream", None) in (sys.stdout, sys.stderr) and record.levelno >= handler.level
 
 
 def print_traceback(error: BaseException) -> None:

@@ -97,6 +97,15 @@ def test_a_newcomers_mistakes_name_their_remedy_and_change_nothing(scripts):
     assert "run `trilogue dev`" in scripts.command("state", "Account", "ann").finish(1)
 
 
+@pytest.mark.parametrize("options", ["", "filename='bank.log'"])
+def test_a_failure_is_printed_once_if_the_app_configures_logging(scripts, options):
+    (scripts.folder / "rates.py").write_text(f"import logging; logging.basicConfig({options}); AMOUNT = None")
+    dev = scripts.command("dev", "bank:app", "--http", "off").until("bank:app runs")
+    scripts.command("call", "Account", "ann", "deposit").finish(1)
+    dev.process.send_signal(signal.SIGINT)
+    assert dev.finish().count("has failed at message 1") == 1
+
+
 def test_ctrl_c_does_not_interrupt_a_starting_worker(scripts):
     dev = scripts.command("dev", "bank:app", "--http", "off")
     [worker] = eventually(psutil.Process(dev.process.pid).children, DEADLINE_S, "the worker's process exists")

@@ -33,6 +33,7 @@ HAS_CHANGE_LOGS = "DurableList" in trilogue.client.__all__
 HAS_LONG_CALLS = hasattr(getattr(trilogue.cluster, "Context", None), "receive")
 HAS_LIMITS = HAS_HANDLERS and hasattr(trilogue.cluster.App, "limit")
 HAS_BUNDLES = (Path(trilogue.client.__file__).parents[1] / "actors/index/bundles.py").exists()
+HAS_LARGE_VALUES = (Path(trilogue.client.__file__).parent / "calls/large_calls.py").exists()
 FOLDED_WRITES = 2_000
 SMALL_SESSIONS = 120
 
@@ -272,6 +273,11 @@ class Scenario:
         """The start of a call, and an HTTP error, in a journal."""
         python(Path(__file__).with_name("golden_travel_scenario.py"), "payments", GOLDEN_WRITING="1")
 
+    def reports(self):
+        """Tables and large values in calls, results, steps, states, a schedule and an outbox."""
+        for part in ("run_workers", "call_offline"):
+            python(Path(__file__).with_name("golden_report_scenario.py"), part, self.root, GOLDEN_WRITING="1")
+
     def earlier_state(self):
         """The place keeps this state when `backup` adds to it."""
         self.facts["earlier state"] = json.loads(self.backup("--json"))["states"][-1]
@@ -393,6 +399,8 @@ def store(root):
                 scenario.add("repeated_backup", "travels")
             if HAS_LIMITS:
                 scenario.add("earlier_state", "payments")
+            if HAS_LARGE_VALUES:
+                scenario.add("reports")
             if HAS_BUNDLES:
                 scenario.until_bundled()
             if HAS_HANDLERS:

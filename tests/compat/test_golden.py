@@ -14,6 +14,7 @@ from datetime import UTC, date, datetime
 from decimal import Decimal
 from types import SimpleNamespace
 
+import pandas as pd
 import pyarrow.dataset
 import pytest
 
@@ -21,12 +22,14 @@ import golden
 import golden_actors
 import golden_app
 import golden_library
+import golden_reports
 import golden_travels
 import golden_values
 from golden_actors import Account, Alarm, Checkout, Overdrawn, Printer, Till, alarms, retired
 from golden_app import Basket, Invoice
 from golden_library import Card, Desk, Errand, Guestbook, Index, Shelf, Tally, Vault, books
 from golden_payments import Payment
+from golden_reports import Report, large, tables
 from golden_system import started
 from golden_travels import CROWD, LEGS, Calendar, Flight, Party, Passenger, Trip
 from golden_values import DECLARED, UNDECLARED, Line, ValueBox, exactly
@@ -861,3 +864,62 @@ def test_a_suspended_call_keeps_its_first_state_its_drawn_argument_and_its_http_
     with opened.worker("golden_payments:app"):
         assert method_of(opened, Payment, "refused", "settle").handle(1).signal("go")
         assert result(opened, Payment, "refused", "settle", 1) == [RELEASE, RELEASE, 429, "7", RELEASE]
+
+
+# ------------------------------------------------------------------ tables and large values
+
+
+def assert_tables_are_whole(found):
+    expected = tables(RELEASE)
+    assert {name: type(one) for name, one in found.items()} == {name: type(one) for name, one in expected.items()}
+    pd.testing.assert_frame_equal(found["pandas frame"], expected["pandas frame"])
+    assert found["pandas frame"].attrs == {"unit": "EUR"}
+    assert [name for name, one in expected.items() if not one.equals(found[name])] == []
+
+
+def report_of(opened, id, after=0):
+    return opened.state(golden_reports.app, f"Report/{id}", after)
+
+
+@pytest.fixture
+def reports(opened):
+    opened.keep_running("golden_reports:app")
+    return opened
+
+
+@stored("reports")
+def test_tables_are_whole_in_a_state_and_in_a_result(opened):
+    assert_tables_are_whole(report_of(opened, "tables").sheets)
+    assert_tables_are_whole(result(opened, Report, "tables", "tabulate", 1))
+
+
+@stored("reports")
+def test_a_large_result_is_fetched_by_its_key_and_a_large_state_continues(reports):
+    first = large("finished")
+    assert call(reports, Report, "finished", "add", first, key="first") == first
+    assert report_of(reports, "finished").latest == first
+    call(reports, Report, "finished", "add", b"today")
+    assert report_of(reports, "finished", 2).documents == [first, b"today"]
+
+
+@stored("reports")
+def test_a_suspended_call_keeps_its_tables_and_large_values_and_the_call_behind_it_its_arguments(reports):
+    assert method_of(reports, Report, "suspended", "review").handle(1).signal("go")
+    found = result(reports, Report, "suspended", "review", 1)
+    assert_tables_are_whole(found.pop("sheets"))
+    assert found == {"document": large("reviewed"), "rendered": large(RELEASE, 9), "filed": large("filed")}
+    assert result(reports, Report, "suspended", "add", 2) == large("queued")
+    assert len(report_of(reports, "archive").documents) == 1
+
+
+@stored("reports")
+def test_a_schedule_keeps_its_large_arguments(reports):
+    assert until(lambda: report_of(reports, "scheduled").documents, "the schedule has fired") == [large("scheduled")]
+
+
+@stored("reports")
+def test_an_outbox_file_sends_a_call_with_its_large_arguments(reports):
+    call(reports, Report, "ready", "add", b"")  # Large arguments need a connected worker.
+    with reports.connect("fay", outbox=reports.files.outbox.with_name("fay.db")) as fay:
+        fay.flush()
+    assert report_of(reports, "offline", 1).documents == [large("offline")]

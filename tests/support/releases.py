@@ -22,7 +22,9 @@ V0_5_WITHOUT_BUNDLES = "a61e637"
 """An ancestor of version 0.5.0 with index format 9, which has golden files of its own."""
 V0_5 = "da7c7e2"
 """Version 0.5.0, with index format 10."""
-LATEST = V0_5
+V0_6 = "5205400"
+"""Version 0.6.0."""
+LATEST = V0_6
 """The newest release before the current code, from which the upgrade tests start."""
 PROGRAMS = {
     FIRST: ("golden_scenario", "make_eventful_stores"),
@@ -66,6 +68,7 @@ PROGRAMS = {
 `tests/compat/test_release_programs.py` checks this, because an editable install supplies current modules that a release lacks.
 """
 PROGRAMS[V0_5] = PROGRAMS[V0_5_WITHOUT_BUNDLES] = (*PROGRAMS[V0_4], "golden_payments")
+PROGRAMS[V0_6] = (*PROGRAMS[V0_5], "golden_report_scenario")
 
 
 def git(*arguments: str) -> bytes:

@@ -25,7 +25,7 @@ run_tests() { # REPORT OPTIONS...
 check_python() {
     create "$name"
     $uv pip install --quiet --python "$environment" --constraints constraints.txt --build-constraints constraints.txt \
-        --editable . pytest pytest-timeout pytest-xdist hypothesis aiohttp httpx openai pandas polars requests
+        --editable . pytest pytest-timeout pytest-xdist hypothesis aiohttp django httpx openai pandas polars requests
     run_tests "python-$name" -p repeatable -n auto --dist worksteal -m "not long" \
         tests/unit/client/values tests/unit/client/calls/test_call_errors.py tests/unit/durable/lost_attributes \
         $(printf 'tests/unit/durable/handlers/test_%s.py ' actor_classes context_parameter steps) \

@@ -11,9 +11,11 @@ import pytest
 from local_system.scripts import DEADLINE_S
 from local_system.waiting import eventually
 from trilogue.cli import main as cli
+from trilogue.cli.commands import monitoring
 from trilogue.client import SyncClient
 from trilogue.cluster import App, RetryPolicy, launch
-from trilogue.cluster.health import groups
+from trilogue.cluster.health import doctor, groups
+from trilogue.cluster.status import gather_running
 from trilogue.durable.management import group_status
 
 
@@ -22,11 +24,15 @@ def trilogue(tmp_path, monkeypatch, capsys):
     """Start a system, and return a function that runs a command on it and returns its exit code and its output."""
     monkeypatch.setattr(group_status, "HUNG_S", 1)
     monkeypatch.setattr(groups, "LOOK_S_MAX", DEADLINE_S)
+    # The actors share this process, so a pause of 1.5 s makes the commands report that the system is down.
+    monkeypatch.setattr(monitoring, "gather", gather_running)
+    monkeypatch.setattr(doctor, "gather", gather_running)
 
     def run(*words):
         capsys.readouterr()
         code = cli.run([*words, "--data", str(tmp_path / "data")])
-        output = capsys.readouterr().out
+        output, errors = capsys.readouterr()
+        assert output, errors
         return code, json.loads(output) if "--json" in words else output
 
     with launch(data=tmp_path / "data", in_process=True, allow_tmpfs=True):

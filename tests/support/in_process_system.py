@@ -54,6 +54,11 @@ class System:
         self.store_address, self.known = actors.store_address, LocatedSystem(actors.addresses, TOKEN, None)
         self.session_actors = actors._actors[1:]
 
+    def close_files(self) -> None:
+        """Call this once the event loop has ended. Otherwise each test's journal would take 64 MiB until pytest exits."""
+        for store in self._actors._actors[:1]:
+            store.close()
+
     async def divide(self, partitions: int) -> None:
         """Take the steps of a division, as the Supervisor does. Return when the old logs are dropped."""
         actors = self._actors
@@ -131,14 +136,18 @@ def in_system(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
         for module in (worker, call_outcomes, group_start, amending, parked_list, *management):
             monkeypatch.setattr(module, "wall_us", lambda: (monotonic_ns() + ahead_ns) // 1000)
 
+        system = System()
+
         async def bounded() -> None:
-            system = System()
             async with asyncio.timeout(DEADLINE_S):
                 await system.start(tmp_path)
                 async with system.new_client() as system.client:
                     await test(system, **more)
 
-        asyncio.run(bounded())
+        try:
+            asyncio.run(bounded())
+        finally:
+            system.close_files()
         assert ends == []
 
     run.__signature__ = inspect.Signature([inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY) for name in names])

@@ -67,9 +67,7 @@ class Newcomer:
             timeout=DEADLINE_S, stdin=subprocess.DEVNULL,
         )  # fmt: skip
         assert done.returncode == 0, (command, done.stdout, done.stderr)
-        # Serve's controller runs none of our code. In Ray 2.52 it prints a traceback if its proxy takes over 5 s to start.
-        tracebacks = [line for line in done.stderr.splitlines() if "Traceback" in line and "(ServeController " not in line]
-        assert not tracebacks, done.stderr
+        assert "Traceback" not in done.stderr, done.stderr
         return done.stdout
 
 

@@ -11,11 +11,9 @@ import pytest
 from local_system.scripts import DEADLINE_S
 from local_system.waiting import eventually
 from trilogue.cli import main as cli
-from trilogue.cli.commands import monitoring
 from trilogue.client import SyncClient
 from trilogue.cluster import App, RetryPolicy, launch
-from trilogue.cluster.health import doctor, groups
-from trilogue.cluster.status import gather_running
+from trilogue.cluster.health import groups
 from trilogue.durable.management import group_status
 
 
@@ -24,9 +22,6 @@ def trilogue(tmp_path, monkeypatch, capsys):
     """Start a system, and return a function that runs a command on it and returns its exit code and its output."""
     monkeypatch.setattr(group_status, "HUNG_S", 1)
     monkeypatch.setattr(groups, "LOOK_S_MAX", DEADLINE_S)
-    # The actors share this process, so a pause of 1.5 s makes the commands report that the system is down.
-    monkeypatch.setattr(monitoring, "gather", gather_running)
-    monkeypatch.setattr(doctor, "gather", gather_running)
 
     def run(*words):
         capsys.readouterr()

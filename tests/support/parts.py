@@ -40,7 +40,8 @@ PARTS = {
         *files("model", "random_methods"),
         *files("simulation", "calls_simulation growth_simulation handlers_simulation long_calls_simulation"),
         *files("integration", "agent_streams agents durable_agents blocking_actor cancelling_blocked_calls stuck_sessions"),
-        *files("integration", "operating_sleeping_calls timeline_command stop_signal test_system recipe_bench bench_timer"),
+        *files("integration", "operating_sleeping_calls timeline_command stop_signal test_system"),
+        *files("integration", "recipe_bench catchup_bench bench_timer"),
         *files(
             "integration", "call_errors_in_ray handlers_on_ray launch manual_job ray_errors ray_jobs ray_start shipped_hints"
         ),

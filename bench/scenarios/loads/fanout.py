@@ -193,6 +193,7 @@ async def catch_up(parent: Parent, target: LoadTarget, workload: Workload, *, pe
     async with ClientLoad(parent, target, workload) as load:
         parent.enter("filling the session", workload.messages)
         await load.submit_all(workload.messages)
+        await asyncio.sleep(0)  # The callbacks of the last acks record their latencies, which belong to this phase.
         load.collect_acks()
         disable_gc()
         load.timed_every = 1
@@ -200,6 +201,7 @@ async def catch_up(parent: Parent, target: LoadTarget, workload: Workload, *, pe
         parent.enter("the writer alone")
         until = time.monotonic() + limits.ALONE_S
         await load.submit_paced(per_s, limits.MESSAGES_MAX, lambda: time.monotonic() > until)
+        await asyncio.sleep(0)  # The same holds for this phase.
         alone_ns = load.waits_ns
         behind = load.submitted
         most = behind + min(per_s * limits.CATCH_UP_S_MAX, limits.CATCH_UP_MESSAGES_MAX)

@@ -72,11 +72,17 @@ async def request_in_task(order: JobOrder, item: str, costs: dict[str, int]) -> 
 
 
 async def wait_beside_request(order: JobOrder, item: str) -> None:
+    async def work() -> None:
+        """Unlike `request`, this has no `finally`, which alone would make the call keep its permit."""
+        entry = arrive(order, item, {CAP: 1})
+        await asyncio.sleep(order.request_s)
+        entry.ended_s = now_s()
+
     async def wait() -> None:
         async with limits[order.limits[0]]():
             pass
 
-    await asyncio.gather(request(order, item, {}), wait())
+    await asyncio.gather(work(), wait())
 
 
 async def submit(order: JobOrder, item: str, costs: dict[str, int]) -> None:

@@ -105,7 +105,7 @@ BUGS = {
         "return commit.steps_timer, runs[:1]",
         "return commit.steps_timer or min(commit.timers, default=''), runs[:1]",
     ),
-    "a step is not stored": Bug(2, HandlerCall, "keep", "if not self.is_over:", "if False:"),
+    "a step is not stored": Bug(2, HandlerCall, "keep", "if not self.machine.is_over:", "if False:"),
     "sends of a failed event leave": Bug(
         1, HandlerCall, "_result", "= self._done_sends, []", "= self._done_sends + self.sends, []"
     ),
@@ -113,12 +113,12 @@ BUGS = {
     "a claim is ignored": Bug(44, Dispatcher, "_begin_next", "claim.token != self._token", "False"),
     "a step begins without a claim": Bug(80, HandlerCall, "check_newest", "if self.can_claim:", "if False:"),
     "a stored step ends the claim": Bug(
-        44, Dispatcher, "_take_result", "claim=claim)", "claim=claim if result.is_claim else None)"
+        44, Dispatcher, "_commit_progress", "parked, claim)", "parked, claim if result.is_claim else None)"
     ),
     "a claim never expires": Bug(40, dispatcher, "watch_claim", "expired=handled.number", ""),
     "a changed commit is not loaded": Bug(10, Dispatcher, "checked", "self._supersede(handled)", "pass"),
     "deaths are not counted": Bug(
-        77, Dispatcher, "_take_result", "deaths_of(handled, last) if result.is_claim else result.deaths", "0"
+        77, Dispatcher, "_commit_progress", "deaths_of(handled, last) if result.is_claim else result.deaths", "0"
     ),
     "suspect messages share a call": Bug(13, dispatcher, "guarded", "1 if is_suspect else ", ""),
     "a careful worker does not claim": Bug(13, dispatcher, "guarded", "is_suspect and not is_careful", "is_suspect"),

@@ -347,7 +347,9 @@ class Shell:
             case rules.SendEffect():
                 self.happen(dispatcher.sent, effect, await self._world.write(*effect[:4]))
             case rules.CallHandlerEffect():
-                self.happen(dispatcher.call_detached, effect)
+                # A real worker detaches a call as it takes the effect, so a cancellation cannot end the call before that.
+                if self.calls.get(effect.handled) is call:
+                    self.happen(dispatcher.call_detached, effect)
                 if effect.claiming is rules.Claiming.FIRST:
                     await call.claim()
                 self._end(call, None if call.is_over else await call.run())

@@ -14,7 +14,7 @@ from trilogue.durable.bookkeeping.checkpoints import Checkpoint
 from trilogue.durable.workers.rules import state_keeper
 from trilogue.durable.workers.rules.partition_progress import PartitionProgress
 
-SEEDS_MAX = 300  # The search ends at the first detection, and the bug in checkpoints shows in about one seed of 100.
+SEEDS_MAX = 300  # The search ends at the first detection, and few seeds detect the bug in checkpoints.
 
 
 def _trims_one_more(former: Any, manifest: Any) -> int:

@@ -3,7 +3,8 @@
 1. Each record is read and verified before it is copied, and the order is preserved. Frames may be compacted
    (``protocol.format.compacted_frame``); in other records, only the embedded location (segment and offset) changes.
 2. The new segment is completely written and read back before it atomically replaces the old one. Both segments have exactly the
-   same frames, in the same order, except that a GAP record replaces those of dropped logs.
+   same frames, in the same order, except that a GAP record replaces those of dropped logs, and those that precede the
+   release of their log.
 3. Compaction also repairs a damaged or missing segment: it replaces unreadable or misplaced records with a GAP record. After
    such a gap, it also drops each frame that the store has since replaced. The caller must ensure that nothing dropped is still
    needed.
@@ -118,8 +119,16 @@ class Compaction:
     """The compaction of one segment. Run `write` to its end, then commit with `take_place` or abort with `give_up`."""
 
     def __init__(
-        self, medium: Medium, number: int, identity: Identity, left_of: LeftOf, is_held: IsHeld, as_span: AsSpan
+        self,
+        medium: Medium,
+        number: int,
+        identity: Identity,
+        left_of: LeftOf,
+        is_held: IsHeld,
+        as_span: AsSpan,
+        release_offsets: dict[int, int],
     ) -> None:
+        """`release_offsets` has the offset of each partition's last release in the segment. `take_place` empties it."""
         self.number = number
         self.moves = Moves()
         self.spans: defaultdict[int, list[Link]] = defaultdict(list)
@@ -133,6 +142,7 @@ class Compaction:
         self._left_of = left_of
         self._is_held = is_held
         self._as_span = as_span
+        self._release_offsets = release_offsets
         self._merging: dict[int, _Merging] = {}
         self._draft: Draft | None = None
         self._at = 0  # The size of the new segment so far.
@@ -178,6 +188,7 @@ class Compaction:
         """
         assert self._draft is not None
         self._draft.take_place()
+        self._release_offsets.clear()  # Later frames may have moved below these offsets.
         with contextlib.suppress(OSError):
             summary_path(self._medium.directory, self.number).unlink()  # The summary describes the old segment.
 
@@ -268,7 +279,8 @@ class Compaction:
     def _copy_frame(self, place: Position, frame: bytes, *, is_fill: bool) -> None:
         header = header_of(frame, ANY_FRAME_BYTES)
         partition = header.partition
-        left = self._left_of(partition, header.index, place, frame)
+        is_released = place.offset < self._release_offsets.get(partition, 0)
+        left = b"" if is_released else self._left_of(partition, header.index, place, frame)
         if not left:
             # One GAP record for each segment makes a scan expect the dropped logs' chains to be broken.
             if not self._has_dropped:

@@ -8,7 +8,8 @@ The log is a sequence of segments. One thread appends; any thread may read. Rule
 4. Each segment starts with the fences in effect when it was created.
 5. The store may have lost acknowledged data if the log is damaged, or if the backend reports a loss. The store's incarnation is
    then raised on disk before any truncation or append.
-6. The release of a partition starts a new segment, so that its former frames are in closed segments, apart from later ones.
+6. An `append` with the release of a partition starts a new segment, so that the partition's former frames can be removed from
+   closed segments. Those that share the `append` lie before the release in the new segment.
 """
 
 from __future__ import annotations
@@ -71,6 +72,7 @@ class Journal:
         self.released_in = scanner.released_in
         """The segment of each partition's latest release. The partition's frames in earlier segments are obsolete."""
         self.reserve: Reserve | None = getattr(medium, "reserve", None)  # Only a running store's backend has one.
+        self._release_offsets = scanner.release_offsets
         self._medium = medium
         self._read_part: Callable[[int, int, int], bytes] = getattr(medium, "read_part", medium.read)  # `FilesMedium` only.
         self._fences = scanner.fences
@@ -180,8 +182,8 @@ class Journal:
         if total % ALIGNMENT:
             violated("only whole, padded frames are appended")
         in_force, joins = self._with(controls) if controls else (self._fences, self._joins)
-        released = [one.partition for one in controls if isinstance(one, JoinRecord) and one.is_release] if controls else ()
-        if released or self._must_roll or self._offset + total + CLOSED_BYTES > self._medium.capacity:
+        releases = _releases_among(entries) if controls else None
+        if releases or self._must_roll or self._offset + total + CLOSED_BYTES > self._medium.capacity:
             self._roll(total)
         buffers: Sequence[Any] = self._encoded(entries) if controls or are_copies else entries
         number = self._number
@@ -204,8 +206,9 @@ class Journal:
         self.full = False
         self._fences = in_force
         self._joins = joins
-        for partition in released:
-            self.released_in[partition] = number
+        if releases:
+            self._release_offsets[number] = {partition: positions[entry].offset for partition, entry in releases.items()}
+            self.released_in.update(dict.fromkeys(releases, number))
         return positions
 
     def _encoded(self, entries: Sequence[Copied]) -> list[Buffer]:
@@ -362,7 +365,8 @@ class Journal:
 
     def compaction(self, segment: int, left_of: LeftOf, is_held: IsHeld, as_span: AsSpan = lambda *_: None) -> Compaction:
         """Start compacting a closed segment (see ``compaction``)."""
-        return Compaction(self._medium, segment, self.identity, left_of, is_held, as_span)
+        release_offsets = self._release_offsets.get(segment, {})
+        return Compaction(self._medium, segment, self.identity, left_of, is_held, as_span, release_offsets)
 
     # ------------------------------------------------------------------ monitoring
 
@@ -412,6 +416,11 @@ def _begin(medium: Medium, identity: Identity, numbers: Sequence[int]) -> Identi
     except JournalFull:
         raise no_space(medium.name) from None
     return identity
+
+
+def _releases_among(entries: Sequence[Copied]) -> dict[int, int]:
+    """Return the index of each partition's last release in `entries`."""
+    return {one.partition: index for index, one in enumerate(entries) if isinstance(one, JoinRecord) and one.is_release}
 
 
 def _head(identity: Identity, number: int, previous_bytes: int, fences: Sequence[FenceRecord]) -> bytes:

@@ -151,6 +151,8 @@ class Scanner:
     summaries: bool = False  # Use summaries (``summary``) and replay frames in batches (``replay_batches``).
     fences: dict[int, FenceRecord] = field(default_factory=dict)
     released_in: dict[int, int] = field(default_factory=dict)  # See `Journal.released_in`.
+    # segment -> partition -> the offset of the partition's last release in that segment
+    release_offsets: dict[int, dict[int, int]] = field(default_factory=dict)
     incarnation: int = 0
     older_bytes: int = 0  # Total size of the records in all segments except the last.
     partitions: dict[int, PartitionState] = field(default_factory=dict)
@@ -449,6 +451,7 @@ class Scanner:
                 self._join(offset, header, record)
                 if record.is_release:
                     self.released_in[record.partition] = number
+                    self.release_offsets.setdefault(number, {})[record.partition] = offset
             case FillRecord():
                 self._fill(offset, header, record, number)
             case IncarnationRaised(incarnation):

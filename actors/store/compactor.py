@@ -14,8 +14,8 @@
    first. Erasures are collected for `erase_every_ms` and handled together, to avoid rewriting a whole segment for each one.
    Backfill can bring an erased body back into the journal, so backfilled frames are checked too. The messages of a deleted
    session count as erased, and so do those of a dropped log, whose frames are removed whole.
-5. The frames of a released log are removed in the same way, but only from the segments before the release, because the store
-   may have become a replica again.
+5. The frames of a released log are removed in the same way, but only those before the release, because the store may have
+   become a replica again.
 6. The records that a fold covers are counted from their index entries. Those entries are deleted once the counts are saved.
    Compaction then removes the records (``folded_records``), and merges the emptied frames into spans.
 7. While the store is full, a much smaller gain is worthwhile, and the last segment is closed for it if necessary. A compaction
@@ -160,9 +160,9 @@ class Compactor:
         self.forget_counts(log)
         self._erase_now(segments)
 
-    def release(self, log: int, segments: Iterable[int]) -> None:
-        """Remove the frames that the log had before its release, beginning now. They lie in `segments`."""
-        self._erase_now(segment for segment in segments if segment < self._journal.released_in[log])
+    def release(self, segments: Iterable[int]) -> None:
+        """Remove the frames that a log had before its release, beginning now. They lie in `segments`."""
+        self._erase_now(segments)
 
     def forget_counts(self, log: int) -> None:
         """Forget how far the log's trims were counted, because its index is deleted."""

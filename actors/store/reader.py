@@ -306,7 +306,7 @@ class StoreReader:
         """Have the compactor remove the frames of released logs, and delete their indexes."""
         while self._held.released:
             log, segments = self._held.released.popleft()
-            self.compactor.release(log, segments)
+            self.compactor.release(segments)
             self._ahead.pop(log, None)
             self._warm.discard(log)
             self._awaited.discard(log)

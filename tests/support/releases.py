@@ -22,7 +22,7 @@ V0_5_WITHOUT_BUNDLES = "a61e637"
 """An ancestor of version 0.5.0 with index format 9, which has golden files of its own."""
 V0_5 = "da7c7e2"
 """Version 0.5.0, with index format 10."""
-V0_6 = "f82383a"
+V0_6 = "e8dc598"
 """Version 0.6.0."""
 LATEST = V0_6
 """The newest release before the current code, from which the upgrade tests start."""

@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import contextvars
 import itertools
+import sys
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -119,6 +120,10 @@ class World:
     @property
     def emits(self):
         return bool({"emit", "stream"} & (self.method.kinds | self.compensation.kinds))
+
+    @property
+    def has_timeouts(self):
+        return bool({"timeout", "wait_for"} & (self.method.kinds | self.compensation.kinds))
 
     def require(self, holds, text):
         if not holds:
@@ -470,6 +475,10 @@ async def fallback_in_parent(attempt, part):
             group.create_task(attempt.risk(part.name))
     except* Declined:
         is_declined = True
+    # Before Python 3.13, a group that fails in `__aexit__` leaves its task's `cancelling()` raised, and a timeout around it then
+    # raises `CancelledError`. Methods without timeouts keep that count, because the worker must cope with it.
+    if sys.version_info < (3, 13) and group._parent_cancel_requested and attempt.world.has_timeouts:
+        asyncio.current_task().uncancel()
     await attempt.witness(part.name, [is_declined, *(task.cancelled() for task in tasks)])
 
 

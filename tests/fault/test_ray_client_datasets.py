@@ -38,7 +38,10 @@ for work in (
 @pytest.mark.long
 def test_datasets_work_in_tasks_and_are_refused_with_advice_in_the_program() -> None:
     with Machines(1) as machines:
+        # Ray's proxy forks a server for each client, and gRPC's fork handlers often kill that process before it has started.
+        machines.environment["GRPC_ENABLE_FORK_SUPPORT"] = "0"
         machines.start_ray(1, "--ray-client-server-port=10001")
+        del machines.environment["GRPC_ENABLE_FORK_SUPPORT"]
         machines.up(1, "--partitions", "1", "--copies", "1", "--stores", "1", "--spare-sessions", "0")
         done = machines.run(1, "-c", PROGRAM, f"ray://{machines.addresses[1]}:10001")
     assert done.returncode == 0, done.stderr

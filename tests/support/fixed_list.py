@@ -152,7 +152,16 @@ EMBEDDING = (
 )
 """The recipes of docs/guides/actors/embedding.md."""
 
-FIXED = frozenset(UPGRADES).union(FIRST_STEPS, EMBEDDING, *FAULTS.values())
+REGRESSIONS = (
+    *in_file("fault/test_ray_client_datasets", "test_datasets_work_in_tasks_and_are_refused_with_advice_in_the_program"),
+    *in_file(
+        "simulation/test_jobs_simulation",
+        "test_each_bug_planted_in_jobs_is_detected[concurrency: a working step lends its permit]",
+    ),
+)
+"""The long tests that have failed in exploration."""
+
+FIXED = frozenset(UPGRADES).union(FIRST_STEPS, EMBEDDING, REGRESSIONS, *FAULTS.values())
 
 
 def is_fixed(test_id: str) -> bool:

@@ -475,8 +475,8 @@ async def fallback_in_parent(attempt, part):
             group.create_task(attempt.risk(part.name))
     except* Declined:
         is_declined = True
-    # Before Python 3.13, a group that fails in `__aexit__` leaves its task's `cancelling()` raised, and a timeout around it then
-    # raises `CancelledError`. Methods without timeouts keep that count, because the worker must cope with it.
+    # Before Python 3.13, a group that fails in `__aexit__` leaves its task's `cancelling()` raised, and a timeout around it
+    # then raises `CancelledError`. Methods without timeouts keep that count, because the worker must cope with it.
     if sys.version_info < (3, 13) and group._parent_cancel_requested and attempt.world.has_timeouts:
         asyncio.current_task().uncancel()
     await attempt.witness(part.name, [is_declined, *(task.cancelled() for task in tasks)])

@@ -34,7 +34,6 @@ from trilogue import App, Context, SyncClient, read_only
 PROCESSOR_GROWTH_MAX = 15
 MEMORY_GAIN_MAX = 6
 CALLS = 3
-CALL_TIMEOUT_S = 300  # The last of 16 callers waits for 960 MB, which exceeds the default of 60 s on a slow machine.
 LIGHT_PAUSE_S = 0.02
 QUIET_S = 3
 
@@ -82,18 +81,14 @@ class Holder:
         return value
 
 
-def call(method: Any, *arguments: Any) -> Any:
-    return method.options(timeout_s=CALL_TIMEOUT_S)(*arguments)
-
-
 ROUTES: dict[str, Callable[..., int]] = {  # Each takes an actor, a seed and a size, and returns the CRC of what has arrived.
-    "argument": lambda actor, *value: call(actor.take, contents(*value)),
-    "result": lambda actor, *value: zlib.crc32(call(actor.make, *value)),
-    "step": lambda actor, *value: call(actor.step, *value),
-    "state": lambda actor, *value: call(actor.keep, *value),
-    "read-only": lambda actor, *value: zlib.crc32(call(actor.look, *value)),
-    "between-actors": lambda actor, *value: call(actor.forward, *value),
-    "argument+state+result": lambda actor, *value: zlib.crc32(call(actor.swap, contents(*value))),
+    "argument": lambda actor, *value: actor.take(contents(*value)),
+    "result": lambda actor, *value: zlib.crc32(actor.make(*value)),
+    "step": lambda actor, *value: actor.step(*value),
+    "state": lambda actor, *value: actor.keep(*value),
+    "read-only": lambda actor, *value: zlib.crc32(actor.look(*value)),
+    "between-actors": lambda actor, *value: actor.forward(*value),
+    "argument+state+result": lambda actor, *value: zlib.crc32(actor.swap(contents(*value))),
 }
 
 

@@ -17,6 +17,7 @@ from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.client.commits.chunked_log import is_manifest
 from trilogue.client.values.collections.references import Attacher, Separator, SplitState, State, data_of, root_of
 from trilogue.client.values.large_fields import split_in_place
+from trilogue.client.values.names import without_names
 from trilogue.client.values.value_format import BadValue, Memory, UnknownFields, join, pack_exact, split
 
 if TYPE_CHECKING:
@@ -68,7 +69,7 @@ class StateCodec:
                 if kind is dict:
                     return data
                 state = _shortcut_of(kind).load(data)
-            elif packed and kind is not dict and _shortcut_of(kind).unset is not None:
+            elif packed and kind is not dict and _shortcut_of(kind).marker is not None:
                 state = _shortcut_of(kind).decode(*split(packed))
         except Exception:
             pass  # Fall back to the full codec, which also reports errors.
@@ -99,14 +100,14 @@ class StateCodec:
                 packed = _pack_plain(state)
                 return packed, _unpack(packed, strict_map_key=False)
             elif not self._unknown:
-                dump, load, unset = shortcut = _shortcut_of(self._kind)
-                if unset is None:
+                dump, load, marker = shortcut = _shortcut_of(self._kind)
+                if marker is None:
                     packed = pack_exact(dump(state))
                     if is_last and self._watch is None:
                         return packed, None
                     saved = packed, load(_unpack(packed, strict_map_key=False))
                 else:
-                    packed = join(dump(state), mark := unset.mark_of(state))
+                    packed = join(dump(state), mark := marker.mark_of(state))
                     saved = packed, shortcut.decode(_unpack(packed, strict_map_key=False), mark)
                 if self._watch is None:
                     return saved
@@ -138,9 +139,9 @@ class StateCodec:
         return self._unknown
 
     def _save_quickly(self, state: Any) -> tuple[State, Any]:
-        dump, _, unset = _shortcut_of(self._kind)
+        dump, _, marker = _shortcut_of(self._kind)
         separator = Separator(self._base)
-        packed = separator.state(join(dump(state), unset and unset.mark_of(state), pack=separator.pack), STATE_BYTES_MAX)
+        packed = separator.state(join(dump(state), marker and marker.mark_of(state), pack=separator.pack), STATE_BYTES_MAX)
         return packed, self._load_quickly(packed)
 
     def _save(self, state: Any) -> tuple[State, Any]:
@@ -223,7 +224,7 @@ def _has_many_items(data: Any) -> bool:
 def are_same(kind: type, one: State, other: State) -> bool:
     """Return whether two serialized states have the same contents, wherever their collections are stored."""
     if isinstance(one, bytes) and isinstance(other, bytes):
-        return one == other
+        return one in (other, without_names(other)) or without_names(one) == other
     try:
         return pack_exact(data_of(one)) == pack_exact(data_of(other)) and in_full(kind, one) == in_full(kind, other)
     except UsageError:

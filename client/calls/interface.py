@@ -11,6 +11,7 @@ from trilogue.actors.protocol.errors import Forbidden, InvalidArguments, UsageEr
 from trilogue.client.calls.call_messages import Arguments, CallMessage
 from trilogue.client.calls.outcomes import JSON, VALUE, error_of_failure, failure_in, unsent_call
 from trilogue.client.values.annotations import UNRESOLVED, adopt_hints, is_importable, method_hints, signature_of
+from trilogue.client.values.names import without_names
 
 if TYPE_CHECKING:
     from trilogue.client.values.parameters import Parameter
@@ -159,7 +160,7 @@ class MethodInterface:
 
         defaults = {name: one.default for name, one in self.signature.parameters.items()}
         # Equal encodings need no comparison, which a default or a validator that reads a clock would fail.
-        names = [name for name in defaults if first.arguments.get(name) != second.arguments.get(name)]
+        names = [name for name in defaults if not _is_same_encoding(first.arguments.get(name), second.arguments.get(name))]
         try:
             ours, theirs = (defaults | self.decode(call.arguments, call.is_json) for call in (first, second))
             return all(are_equal(ours[name], theirs[name]) for name in names)
@@ -229,6 +230,13 @@ class ActorInterface:
             ):
                 return found
         return None
+
+
+def _is_same_encoding(one: bytes | str | None, other: bytes | str | None) -> bool:
+    """Whether two arguments have equal bytes, apart from the names that only one release has written."""
+    if isinstance(one, bytes) and isinstance(other, bytes):
+        return one == other or without_names(one) == other or one == without_names(other)
+    return one == other
 
 
 def static_advice(cls: type, names: Iterable[str]) -> str:

@@ -8,6 +8,7 @@ and the caller takes these steps:
    differ at most in the fields that the catalogue has declared for them (``json_marks``).
 2. If the arguments are equal, the caller sends the original's body with the same key. The SessionActor then recognizes it as a
    duplicate. Because only the SessionActor makes that decision, the call counts once even if the caller's read was outdated.
+3. If the caller cannot read the original, it sends its own body as release 0.6.0 would have encoded it, if that differs.
 """
 
 from __future__ import annotations
@@ -18,10 +19,11 @@ from collections.abc import Awaitable, Callable
 from trilogue.actors.protocol.errors import CallTimeout, ConflictingKey, Forbidden, HistoryTrimmed, MessageTooLarge, Unavailable
 from trilogue.client.calls.call_messages import Arguments, CallMessage, pack_call, pack_comparison, unpack_call
 from trilogue.client.calls.interface import MethodInterface
-from trilogue.client.calls.large_calls import LargeCalls, detached, whole_call
+from trilogue.client.calls.large_calls import DetachedBody, LargeCalls, detached, whole_call
 from trilogue.client.calls.outcomes import ARE_EQUAL
 from trilogue.client.connection.queries import History
 from trilogue.client.values.json_marks import without_marks
+from trilogue.client.values.names import without_names
 
 Query = Callable[[bytes], Awaitable[bytes]]
 """Sends a body to the actor's worker, without a timeout, and returns the outcome."""
@@ -47,11 +49,18 @@ async def original_body(
                 original = stored if large is None else await large.resolved(session, stored)
                 if original is not None and await _is_repeat(original, whole_call(body), judge):
                     return found[0].body if original is stored else detached(original)
+                if original is not None:
+                    raise conflict
     except (Forbidden, HistoryTrimmed, MessageTooLarge):
-        pass  # The arguments cannot be compared, so the conflict stands.
+        pass  # The arguments cannot be compared.
     except (TimeoutError, Unavailable):
         why = "could not be compared with this one in time, and may still run: is a worker running?"
         raise CallTimeout(f"the earlier call to {session!r} with this key {why}") from None
+    if (call := whole_call(body)) is not None:
+        arguments = {name: without_names(one) if isinstance(one, bytes) else one for name, one in call.arguments.items()}
+        if arguments != call.arguments:
+            earlier = call._replace(arguments=arguments)
+            return detached(earlier) if isinstance(body, DetachedBody) else pack_call(*earlier)
     raise conflict
 
 

@@ -20,9 +20,12 @@ from pydantic import ValidationError
 from trilogue.client.values.conversion import mismatch_of, validated, validated_argument
 from trilogue.client.values.decoder import Decoder
 from trilogue.client.values.encoder import Encoder, record_for, serialized
+from trilogue.client.values.held_names import check_converted
 from trilogue.client.values.hints import ANY, CLASSES_CACHED_MAX, Hint, Option, is_record
 from trilogue.client.values.models import RecordSchema, hints_within
+from trilogue.client.values.names import bare_mark
 from trilogue.client.values.overlay import overlay_of
+from trilogue.client.values.plain_data import migrated_plain
 from trilogue.client.values.value_format import INPUT, UNEXPECTED_FIELD, BadValue, Mark, Memory, Mismatch, Raw
 
 
@@ -59,8 +62,9 @@ class ArgumentDecoder(Decoder):
         try:
             value = self.decode(data, mark[1], ANY) if mark and mark[0] == INPUT else self.decode(data, mark, hint)
         except Mismatch:  # The caller has declared another type. Perhaps the validators accept its plain data.
-            value = self._validated(copy.deepcopy(data), hint)
-            self._keep_unknown(value, data, None, hint)
+            value = self._validated(copy.deepcopy(plain := migrated_plain(data, hint)), hint)
+            check_converted(value, data, mark)
+            self._keep_unknown(value, plain, None, hint)
             return value
         finally:
             self._defers = outer
@@ -74,6 +78,7 @@ class ArgumentDecoder(Decoder):
             output = serialized(value, hint) if overlay_of(value) is None else None
             return value if output is None else output[0]
         if _holds_dicts(data):
+            data = migrated_plain(data, hint)
             self._keep_unknown(validated(copy.deepcopy(data), hint), data, None, hint)
         return data
 
@@ -111,13 +116,12 @@ class ArgumentDecoder(Decoder):
         if not record.is_required(name):  # pydantic does not validate a default.
             with contextlib.suppress(BadValue, KeyError):  # A factory may need the other fields.
                 default = record.default_of(name, {})
-                if Encoder(self._memory).encode(default, hint) == (data, mark):
+                default_data, default_mark = Encoder(self._memory).encode(default, hint)
+                if default_data == data and mark in (default_mark, bare_mark(data, default_mark)):
                     return default
         return self.decode_root(data, mark, hint)
 
     def _derived(self, cls: Any, data: Any, detail: dict[str, Any], marks: Any, option: Option) -> Any:
-        if hasattr(cls, "_fields") and type(data) is list and len(data) > len(cls._fields):
-            raise unexpected_field(len(cls._fields), cls.__qualname__)
         outer = self._defers
         # pydantic does not validate the items of the user's own collection classes.
         self._defers &= hasattr(cls, "_fields") or option.cls.__module__.partition(".")[0] in ("builtins", "collections")
@@ -125,6 +129,9 @@ class ArgumentDecoder(Decoder):
             return super()._derived(cls, data, detail, marks, option)
         finally:
             self._defers = outer
+
+    def _check_unknown_item(self, cls: type, field: object) -> None:
+        raise unexpected_field(field, cls.__qualname__)
 
     def _check_unknown(self, unknown: dict[str, Raw], unset: Iterable[str], record: RecordSchema) -> None:
         for name, (data, _) in unknown.items():
@@ -154,8 +161,11 @@ class UntypedArgumentDecoder(ArgumentDecoder):
         declared = [one for part in hints_within(hint, enters_records=True) for one in part.by_class]
         self._memory.classes |= {f"{one.__module__}:{one.__qualname__}": one for one in declared}
         adapter = record.whole.adapter
+        given = self.decode(data, mark, ANY)
+        if (migrated := migrated_plain(given, record.whole, is_input=True)) is not given:
+            data = migrated
         try:
-            value = adapter.validate_python(copy.deepcopy(self.decode(data, mark, ANY)), by_alias=True, by_name=True)
+            value = adapter.validate_python(copy.deepcopy(migrated), by_alias=True, by_name=True)
         except ValidationError as error:  # As in `_validated`.
             refusal = mismatch_of(error)
             raise BadValue(refusal.args[0]).within(refusal.path) from None

@@ -11,7 +11,7 @@ import copy
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import MISSING
-from enum import Enum, Flag
+from enum import Enum
 from functools import partial
 from itertools import repeat
 from typing import Any, Final
@@ -30,11 +30,11 @@ from trilogue.client.values.encoder import (
     URLS,
     Encoder,
     check,
-    enum_data,
     item_hints,
     record_for,
 )
 from trilogue.client.values.equality import are_equal
+from trilogue.client.values.held_names import check_converted, check_held
 from trilogue.client.values.hints import (
     ANY,
     COLLECTIONS,
@@ -47,10 +47,13 @@ from trilogue.client.values.hints import (
     members_of,
 )
 from trilogue.client.values.library_values import as_declared
-from trilogue.client.values.migrations import VALIDATED, Fields, copy_of_data, migrated, supplied
-from trilogue.client.values.models import RecordSchema, hints_within
+from trilogue.client.values.members import member_of
+from trilogue.client.values.migrations import Fields, Migration, copy_of_data, supplied
+from trilogue.client.values.models import RecordSchema, hints_within, record_of
+from trilogue.client.values.names import FIELDS, HELD_KEY, MEMBER, bare_mark, is_named_tuple, is_root_model, spellings_in
 from trilogue.client.values.overlay import with_overlay
 from trilogue.client.values.pandas_scalars import load_scalar
+from trilogue.client.values.plain_data import migrated_plain
 from trilogue.client.values.scalars import SCALARS
 from trilogue.client.values.upgrades import former_upgrades, unseen_upgrades
 from trilogue.client.values.value_format import (
@@ -62,6 +65,7 @@ from trilogue.client.values.value_format import (
     PANDAS,
     PRIMITIVES,
     TABLE,
+    VALIDATED,
     BadValue,
     Mark,
     Memory,
@@ -109,10 +113,14 @@ class Decoder:
             if type(data) in DURABLE_CLASSES:
                 return self._attached(data, hint)
             if hint.is_custom:
+                data = migrated_plain(data, hint)
                 self._keep_unknown(value := validated(data, hint), data, None, hint)
                 return value
         elif mark[0] in _WRAPPING_TAGS:
-            return self._unwrapped(data, mark[0], mark[1], hint)
+            return self._unwrapped(data, mark, hint)
+        elif hint.is_custom and mark[0] is None and bare_mark(data, mark) is None:  # The hint has got its serializer since.
+            check_converted(value := Decoder.decode(self, data, None, hint), data, mark)
+            return value
         try:
             return self._exactly(data, mark, hint)
         except Mismatch as mismatch:
@@ -122,6 +130,7 @@ class Decoder:
                 value = converted(data, hint)
             except Mismatch:
                 raise mismatch from None
+            check_converted(value, data, mark)
             self._has_converted = True
             return value
 
@@ -130,7 +139,7 @@ class Decoder:
         if (hint.durable or detail) and (found := _durable_option(data, tag, detail, hint)) is not None:
             return self._collection(data, detail, marks, found)
         try:
-            cls = hint.implied.get(type(data)) if tag is None else self._class(tag, hint)
+            cls = (hint.implied.get(type(data)) or _enum_for(detail, hint)) if tag is None else self._class(tag, hint)
         except BadValue:
             if not _declares_only_base(hint, type(data)):
                 raise
@@ -139,10 +148,13 @@ class Decoder:
         if cls is None or option is None:
             declared = " | ".join(one.__qualname__ for one in hint.by_class)
             raise Mismatch(f"the stored value is a {tag or type(data).__name__}, but {declared} is declared")
-        if mark is None and hint.is_ambiguous and cls in COLLECTIONS:
+        if hint.is_ambiguous and tag is None and cls in COLLECTIONS and bare_mark(data, mark) is None:
             for convert in (converted, validated):
                 with contextlib.suppress(Mismatch):  # Only pydantic can choose between list[int] and list[date].
-                    return convert(data, hint)
+                    check_converted(value := convert(migrated_plain(data, hint), hint), data, mark)
+                    return value
+        if marks and "root" in marks and is_root_model(data, marks) and not issubclass(cls, pydantic.RootModel):
+            return self.decode(data, marks["root"], hint)
         value = self._build(cls, data, detail, marks, option)
         if hint.checks or hint.literals:
             check(value, hint, option)
@@ -166,13 +178,14 @@ class Decoder:
         self._memory.draws += view._fill_all()  # It is stored as a whole, so it gets its defaults as a plain one does.
         return view
 
-    def _unwrapped(self, data: Any, tag: str, detail: Any, hint: Hint) -> Any:
+    def _unwrapped(self, data: Any, mark: Mark, hint: Hint) -> Any:
         """Decode a value whose tag names no class. A mismatch is final, because pydantic must not see its raw data."""
+        tag, detail, _ = mark
         if tag == VALIDATED:
             with self._already_validated():
                 return self.decode(data, detail, hint)
         if tag in (TABLE, PANDAS):
-            return self._library_value(data, tag, detail, hint)
+            return self._library_value(data, mark, hint)
         if tag == ARRAY:
             value = load_array(data, detail)
         elif tag == INPUT:
@@ -190,15 +203,11 @@ class Decoder:
         except Mismatch as mismatch:
             raise BadValue(mismatch.args[0]) from None
 
-    def _library_value(self, data: Any, tag: str, detail: Any, hint: Hint) -> Any:
+    def _library_value(self, data: Any, mark: Mark, hint: Hint) -> Any:
         """Decode a table or a scalar of pandas. If it was encoded for another hint, it is converted as the encoder would."""
+        tag, detail, marks = mark
         try:
-            if tag == TABLE:
-                from trilogue.client.values.tables.table_codec import load_table
-
-                value = load_table(data, detail, lambda part: self.decode(part[0], part[1], ANY))
-            else:
-                value = as_declared(load_scalar(detail), hint)
+            value = self._table(data, detail, marks) if tag == TABLE else as_declared(load_scalar(detail), hint)
             if (option := hint.option_for(type(value))) is not None:
                 check(value, hint, option)
                 return value
@@ -206,6 +215,20 @@ class Decoder:
             return load_scalar(mark[1]) if mark and mark[0] == PANDAS else self.decode(data, mark, hint)
         except Mismatch as mismatch:
             raise BadValue(mismatch.args[0]).within(mismatch.path) from None
+
+    def _table(self, data: Any, kind: Any, marks: Any) -> Any:
+        from trilogue.client.values.tables.table_codec import load_table
+
+        parts: list[Any] = []
+
+        def decode(part: Any) -> Any:
+            parts.append(self.decode(part[0], part[1], ANY))
+            return parts[-1]
+
+        table = load_table(data, kind, decode)
+        if marks:
+            check_held(parts, marks)
+        return table
 
     @contextlib.contextmanager
     def _already_validated(self) -> Iterator[None]:
@@ -224,7 +247,7 @@ class Decoder:
             return known
         if module == "numpy":
             load_numpy()
-        cls, package = class_named(tag), self._memory.package
+        cls, package = class_named(tag, _is_storable), self._memory.package
         if package is not None and not _is_expected(cls, hint, package):
             advice = "declare it in the type hint, or convert the value to a built-in type"
             raise BadValue(f"the class {cls.__module__}.{qualname} is not accepted here: {advice}")
@@ -244,9 +267,12 @@ class Decoder:
         if cls in PRIMITIVES:
             return _primitive(cls, data)
         if cls not in TAGS and is_record(cls):
-            return self._record(data, detail or {}, marks or {}, record_for(cls, option))
+            record = record_for(cls, option)
+            if record.is_root or type(marks) is list:
+                detail, marks = _as_fields(data, detail, marks, record)
+            return self._record(data, detail or {}, marks or {}, record)
         if issubclass(cls, Enum):
-            return _member(cls, data)
+            return member_of(cls, data, detail)
         if cls in SECRETS or cls in URLS or is_numpy_scalar(cls):
             _expect(data, *PRIMITIVES)
             return cls(data)
@@ -264,11 +290,10 @@ class Decoder:
         elif base in (list, set, deque):
             value = base.__new__(cls)
             base.__init__(value, self._items(data, marks, option, cls), *([detail.get("maxlen")] if base is deque else []))
+        elif base is tuple and is_named_tuple(cls):
+            value = base.__new__(cls, self._tuple_fields(cls, data, detail.get(FIELDS), marks, option))
         elif base in COLLECTIONS:
-            items = self._items(data, marks, option, cls)
-            if len(items) != len(getattr(cls, "_fields", items)):
-                raise Mismatch(f"the stored tuple has {len(items)} items, but {cls.__qualname__} has {len(cls._fields)}")
-            value = base.__new__(cls, items)
+            value = base.__new__(cls, self._items(data, marks, option, cls))
         else:
             _expect(data, base)
             value = base.__new__(cls, data)
@@ -280,6 +305,40 @@ class Decoder:
             object.__setattr__(value, "__dict__", value)
         set_attributes(value, self._attributes(detail) or {})
         return value
+
+    def _tuple_fields(self, cls: Any, data: Any, names: Any, marks: Any, option: Option) -> Any:
+        """Return the items of a named tuple, in the order that its fields have now. `names` are the stored fields, if known."""
+        _expect(data, list)
+        fields, migrate = cls._fields, getattr(cls, "__migrate__", None)
+        if names is None and len(data) != len(fields):
+            if len(data) > len(fields):
+                self._check_unknown_item(cls, len(fields))
+            raise Mismatch(f"the stored tuple has {len(data)} items, but {cls.__qualname__} has {len(fields)}")
+        if migrate is None and (names is None or tuple(names) == fields) and len(data) == len(fields):
+            return self._items(data, marks, option, cls)
+        names, own_hints = names or fields, members_of(cls)
+        data, marks = dict(zip(names, data, strict=True)), {names[at]: mark for at, mark in (marks or {}).items()}
+        if migrate is not None:  # Its mark does not say whether it was stored with its hints.
+            migration = self._migration(own_hints, is_declared=option.cls is cls, was_undeclared=True)
+            data, marks = migration.run(migrate, (data, marks))
+        if removed := [name for name in data if name not in fields]:
+            self._check_unknown_item(cls, removed[0])
+            remedy = f"add it again, or rename or drop it in `{cls.__qualname__}.__migrate__`"
+            raise BadValue(f"{cls.__qualname__} no longer has the stored field {removed[0]!r:.100}: {remedy}")
+        items = []
+        for name, hint in zip(fields, item_hints(cls, option, len(fields)), strict=False):
+            if name not in data and name not in cls._field_defaults:
+                remedy = f"give it a default, or set it in `{cls.__qualname__}.__migrate__`"
+                raise BadValue(f"the stored {cls.__qualname__} lacks the field {name!r}: {remedy}")
+            hint = own_hints[name] if _is_new(mark := marks.get(name)) else hint
+            try:
+                items.append(self.decode(data[name], mark, hint) if name in data else cls._field_defaults[name])
+            except BadValue as error:
+                raise error.within(f".{name}") from None
+        return items
+
+    def _check_unknown_item(self, cls: type, field: object) -> None:
+        """Called before a stored item that a named tuple lacks is refused. A subclass may refuse it in its own words."""
 
     def _attributes(self, detail: dict[str, Any]) -> dict[str, Any] | None:
         if "attributes" not in detail:
@@ -314,6 +373,8 @@ class Decoder:
             is_unmarked = not (marks or members)
             if is_unmarked and key_hint.exact.issuperset(map(type, keys)) and hint.exact.issuperset(map(type, items)):
                 return data
+        if type(marks) is dict:  # An instance was stored here.
+            marks = None, dict(enumerate(map(marks.get, keys)))
         key_marks, item_marks = marks or (None, None)
         keys = self._each(keys, key_marks, repeat(key_hint))
         hints = (members.get(key, hint) for key in keys) if members else repeat(hint)
@@ -324,6 +385,10 @@ class Decoder:
             value = self._deserialized(data, marks, record)
         else:
             value = self._assembled({"root": data} if record.is_root else data, detail, marks, record)
+        if not marks:
+            return value
+        if HELD_KEY in marks:
+            check_held(value, marks)
         return with_overlay(value, marks[OVERLAY][1]) if OVERLAY in marks else value
 
     def _assembled(self, data: Any, detail: dict[str, Any], marks: dict[str, Mark], record: RecordSchema) -> Any:
@@ -369,7 +434,9 @@ class Decoder:
     def _upgraded(self, stored: Fields, detail: dict[str, Any], record: RecordSchema) -> Fields:
         """Apply `__migrate__`, and the "before" validators that have not seen the data. The others may only supply fields."""
         if record.migrate is not None:
-            stored = self._migrated(stored, record, [record.migrate])
+            hints = record.hints if record.is_declared else _declared(record).hints
+            migration = self._migration(hints, is_declared=record.is_declared, was_undeclared="undeclared" in detail)
+            stored = migration.run(record.migrate, stored)
         if record.is_root or self._is_validated or not record.upgrades:
             return stored
         unseen = unseen_upgrades(record, detail)
@@ -379,10 +446,12 @@ class Decoder:
         return supplied(stored, record, lambda fields: self._migrated(fields, record, _without_info(record.upgrades.values())))
 
     def _migrated(self, stored: Fields, record: RecordSchema, functions: list[Callable[[Any], Any]]) -> Fields:
-        decode = partial(Decoder(self._memory).decode, hint=ANY)
         for function in functions:
-            stored = migrated(stored, record, function, decode, self._memory)
+            stored = self._migration(record.hints).run(function, stored)
         return stored
+
+    def _migration(self, hints: dict[str, Hint], **options: bool) -> Migration:
+        return Migration(hints, partial(Decoder(self._memory).decode, hint=ANY), self._memory, **options)
 
     def _fields(self, data: dict[str, Any], marks: dict[str, Mark], record: RecordSchema) -> dict[str, Any]:
         """Decode the stored fields of the class. If a field's declared type has changed, pydantic converts its value."""
@@ -399,6 +468,8 @@ class Decoder:
 
     def _field(self, name: str, data: dict[str, Any], mark: Mark, record: RecordSchema) -> Any:
         if not record.is_declared:
+            if _is_new(mark):
+                return self._or_validated(data[name], mark, _declared(record).hints[name], None)
             return self.decode(data[name], mark, ANY)
         if name in record.unresolved:
             with contextlib.suppress(BadValue):  # A value that was stored without its hint need not fit that.
@@ -421,31 +492,36 @@ class Decoder:
             if hint.is_any or (field is None and hint.is_custom and mark is None):
                 raise
             try:
-                value = _revalidated(data, hint, field)
+                value = _revalidated(plain := migrated_plain(data, hint), hint, field)
             except Mismatch:
                 raise mismatch from None
-            self._keep_unknown(value, data, None, hint)
+            check_converted(value, data, mark)
+            self._keep_unknown(value, plain, None, hint)
             return value
         finally:
             self._has_converted = outer
         if has_converted and (field is not None or any(one.takes_input for one in hints_within(hint, enters_records=False))):
             with contextlib.suppress(Exception):  # The validators need not expect this input.
-                found = _revalidated(copy_of_data(data), hint, field)
+                found = _revalidated(copy_of_data(plain := migrated_plain(data, hint)), hint, field)
                 if are_equal(found, _revalidated(copy.deepcopy(found), hint, field)):
-                    self._keep_unknown(value := found, data, None, hint)
+                    self._keep_unknown(value := found, plain, None, hint)
+            check_converted(value, data, mark)
         return value
 
-    def _deserialized(self, data: Any, marks: dict[str, Mark], record: RecordSchema) -> Any:
+    def _deserialized(self, data: Any, marks: dict[Any, Mark], record: RecordSchema) -> Any:
         """Load data that the class's custom serializers wrote. Only the class's validators can parse such data."""
         if record.migrate is not None and type(data) is dict:
             data, marks = self._migrated((data, marks), record, [record.migrate])
         forbids_extra = record.is_model and record.cls.model_config.get("extra") == "forbid" and type(data) is dict
-        known = {name: one for name, one in data.items() if name in record.hints} if forbids_extra else data
+        plain = _with_migrated_fields(data, record)
+        known = {name: one for name, one in plain.items() if name in record.hints} if forbids_extra else plain
         value = validated(copy_of_data(known) if record.has_validators else known, record.whole)
+        if marks and HELD_KEY not in marks:  # The class has got its serializers since.
+            check_converted(value, data, [None, None, marks])
         self._memory.has_attributes = True
         if type(data) is dict and not record.is_root:
             self._undo_validators(value, data, marks, record)
-        self._keep_unknown(value, data, marks, record.whole)
+        self._keep_unknown(value, plain, marks, record.whole)
         return value
 
     def _undo_validators(self, value: Any, data: dict[str, Any], marks: dict[str, Mark], record: RecordSchema) -> None:
@@ -496,6 +572,48 @@ class Decoder:
             set_attributes(value, {name: Decoder(self._memory).decode(*encoded, record.hints[name])})
 
 
+def _is_storable(cls: type) -> bool:
+    return issubclass(cls, (Enum, *BASES)) or has_own_schema(cls)
+
+
+def _declared(record: RecordSchema) -> RecordSchema:
+    return record_of(record.cls, record.cls, True)
+
+
+def _is_new(mark: Mark) -> bool:
+    """Whether a migration has set this field. It may have used the stored form, which only the field's hint can convert."""
+    return mark is not None and bool(mark[0] == VALIDATED)
+
+
+def _enum_for(detail: Any, hint: Hint) -> type | None:
+    """Return the only enum of a union that has the stored member. The hint was no union when the member was stored."""
+    if type(detail) is not dict or MEMBER not in detail:
+        return None
+    name, *_ = spellings_in(detail[MEMBER])
+    found = [cls for cls in hint.by_class if issubclass(cls, Enum) and name in cls.__members__]
+    return found[0] if len(found) == 1 else None
+
+
+def _as_fields(data: Any, detail: Any, marks: Any, record: RecordSchema) -> tuple[Any, Any]:
+    """Return the detail and the marks of an instance's fields, even if its hint was a dict, or the `RootModel`'s own type."""
+    if record.is_root:
+        mark = [None, detail, marks]
+        is_unwrapped = not (type(marks) is dict and marks.keys() & {"root", HELD_KEY}) and bare_mark(data, mark) is None
+        return (None, {"root": mark}) if (detail or marks) and is_unwrapped else (detail, marks)
+    _expect(data, dict)
+    _, by_position = marks
+    return detail, {name: by_position[at] for at, name in enumerate(data) if at in (by_position or ())}
+
+
+def _with_migrated_fields(data: Any, record: RecordSchema) -> Any:
+    """Migrate the instances within the output of a class's serializers."""
+    if record.is_root:
+        return migrated_plain(data, record.hints["root"])
+    if type(data) is not dict:
+        return data
+    return {name: migrated_plain(one, record.hints.get(name, ANY)) for name, one in data.items()}
+
+
 def _declares_only_base(hint: Hint, base: type) -> bool:
     """Whether the hint declares this primitive type, and no class of the user that may be stored as one."""
     others = (one for one in hint.by_class if one not in TAGS)
@@ -539,15 +657,3 @@ def _primitive(cls: type, data: Any) -> Any:
     if cls is str and type(data) is bytes:
         return data.decode(errors="surrogatepass")
     return float(data) if cls is float else data
-
-
-def _member(cls: type[Enum], data: Any) -> Enum:
-    with contextlib.suppress(KeyError, TypeError):
-        return cls._value2member_map_[data]
-    for member in cls.__members__.values():
-        if enum_data(member) == data:
-            return member
-    if issubclass(cls, Flag) and type(data) is int:
-        with contextlib.suppress(ValueError):
-            return cls(data)
-    raise Mismatch(f"{cls.__qualname__} has no member with the value {data!r}")

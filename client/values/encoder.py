@@ -20,6 +20,7 @@ from trilogue.client.values.classes import attributes_of, name_of
 from trilogue.client.values.collections.references import DURABLE, DURABLE_CLASSES
 from trilogue.client.values.conversion import as_numpy, converted, validated
 from trilogue.client.values.equality import are_equal
+from trilogue.client.values.held_names import declares_names, held_marks
 from trilogue.client.values.hints import (
     ANY,
     CLASSES_CACHED_MAX,
@@ -35,6 +36,7 @@ from trilogue.client.values.hints import (
 )
 from trilogue.client.values.library_values import as_declared, plain_form
 from trilogue.client.values.models import RecordSchema, hints_within, record_of
+from trilogue.client.values.names import FIELDS, bare_mark, is_named_tuple, may_have_names, names_of
 from trilogue.client.values.overlay import overlay_of
 from trilogue.client.values.pandas_scalars import is_pandas_scalar, scalar_detail, scalar_json
 from trilogue.client.values.placeholders import Placeholders, placeholder_for
@@ -268,12 +270,20 @@ class Encoder:
         if hint.option_for(type(value)) is None:
             return self.encode(_converted(value, hint), hint)
         self.is_msgpack = False
+        named: list[Any] = []
+
+        def encode(part: Any) -> list[Any]:
+            data, mark = self.encode(part, ANY)
+            if may_have_names(mark):  # This mark is part of the table's data, by whose digest a replay recognizes a call.
+                named.append(part)
+            return [data, bare_mark(data, mark)]
+
         outer, self._tuples_as_lists = self._tuples_as_lists, False
         try:
-            data = dump_table(value, lambda part: [*self.encode(part, ANY)], self._bytes_of)
+            data = dump_table(value, encode, self._bytes_of)
         finally:
             self._tuples_as_lists = outer
-        return data, [TABLE, kind_of(type(value)), None]
+        return data, [TABLE, kind_of(type(value)), held_marks(named) or None]
 
     def _pandas_scalar(self, value: Any, hint: Hint) -> Encoded:
         if (plain := as_declared(value, hint)) is not value:
@@ -330,7 +340,7 @@ class Encoder:
             if cls not in TAGS and is_record(cls):
                 return self._record(value, record_for(cls, option))
             if isinstance(value, Enum):
-                return enum_data(value), None, None
+                return enum_data(value), names_of(value), None
             if cls in SECRETS or cls in URLS:
                 return value.get_secret_value() if cls in SECRETS else str(value), None, None
             if is_numpy_scalar(cls):
@@ -370,6 +380,8 @@ class Encoder:
         if base is defaultdict:
             detail["factory"] = _factory_name(value.default_factory)
         if cls not in TAGS:
+            if base is tuple and is_named_tuple(cls):
+                detail[FIELDS] = [*value._fields]
             attributes = attributes_of(value)
             if base is defaultdict:
                 del attributes["default_factory"]
@@ -465,6 +477,8 @@ class Encoder:
         if self.needs_overlay and (overlay := overlay_of(value)) is not None:
             marks[OVERLAY] = [None, overlay, None]
         self.needs_overlay = outer
+        if (output is not None or record.custom_fields) and (names := _serialized_names(record, output is not None)):
+            marks |= held_marks(value, names)
         if record.is_root and output is None:
             return data["root"], detail or None, marks
         if (unknown := self._memory.unknown.get(id(value))) and type(data) is dict:
@@ -536,6 +550,13 @@ def _untagged(hint: Hint) -> tuple[Hint, bool]:
     untagged = copy.copy(hint)
     untagged.is_tagged = False
     return untagged, any(one.is_custom for one in hints_within(hint, enters_records=True))
+
+
+@lru_cache(CLASSES_CACHED_MAX)
+def _serialized_names(record: RecordSchema, is_whole: bool) -> list[str]:
+    """Return the fields in which a custom serializer may write an enum's member or a named tuple."""
+    fields = record.hints if is_whole else record.custom_fields
+    return [name for name in fields if declares_names(record.hints[name])]
 
 
 def _converted(value: Any, hint: Hint) -> Any:

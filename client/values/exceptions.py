@@ -52,8 +52,12 @@ def loaded_classes(lineage: Iterable[str]) -> Iterator[type[Exception]]:
     """Yield those exception classes of a lineage that this process has loaded."""
     for name in lineage:
         with contextlib.suppress(BadValue):
-            if not _is_mixture(name) and Exception in (cls := class_named(name)).__mro__:
+            if not _is_mixture(name) and Exception in (cls := class_named(name, _is_exception)).__mro__:
                 yield cls
+
+
+def _is_exception(cls: type) -> bool:
+    return issubclass(cls, Exception)
 
 
 def stand_ins(lineage: Iterable[str]) -> list[type[Exception]]:

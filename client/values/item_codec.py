@@ -51,8 +51,8 @@ class HintedItemCodec:
                 packed = pack_exact(value)
                 return packed
             if not memory.unknown:
-                dump, _, unset = self._shortcut
-                return join(dump(value), unset and unset.mark_of(value))
+                dump, _, marker = self._shortcut
+                return join(dump(value), marker and marker.mark_of(value))
         except Exception:
             pass  # Fall back to the full codec, which also reports errors.
         packed = self._codec.dump(value, memory)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import copy
 import sys
 from datetime import datetime, timedelta
-from enum import Enum
 from itertools import repeat
 from operator import is_
 from typing import Any, Final
@@ -27,14 +26,12 @@ from trilogue.client.values.hints import (
     COLLECTIONS,
     UNDECLARED,
     Hint,
-    Option,
-    has_own_schema,
-    is_always_tagged,
     is_record,
     members_of,
 )
 from trilogue.client.values.models import RecordSchema, hints_within
 from trilogue.client.values.pandas_scalars import is_pandas_scalar, scalar_from_text, scalar_json
+from trilogue.client.values.plain_data import BASE_TYPES, is_foreign, probable_option
 from trilogue.client.values.tables.kinds import FRAME_KINDS, kind_of
 from trilogue.client.values.value_format import PRIMITIVES, BadValue, Mark, Memory
 
@@ -48,7 +45,6 @@ _SCALAR_TYPES: Final = {
     "datetime64": "string",
 }
 """The JSON type of each of numpy's scalar types."""
-_BASE_TYPES: Final = {int: "integer", float: "number", str: "string", bytes: "string", bytearray: "string"}
 
 
 class JsonSchemas(GenerateJsonSchema):
@@ -56,23 +52,18 @@ class JsonSchemas(GenerateJsonSchema):
 
     def is_instance_schema(self, schema: Any) -> dict[str, Any]:
         cls = schema["cls"]
-        if not (isinstance(cls, type) and _is_foreign(cls)):
+        if not (isinstance(cls, type) and is_foreign(cls)):
             return super().is_instance_schema(schema)
         if kind := kind_of(cls):
             return {"type": "array", "items": {"type": "object"} if kind in FRAME_KINDS else {}}
         if is_pandas_scalar(cls):
             return {"type": "string"}
         if not is_numpy(cls):
-            return {"type": next(kind for base, kind in _BASE_TYPES.items() if issubclass(cls, base))}
+            return {"type": next(kind for base, kind in BASE_TYPES.items() if issubclass(cls, base))}
         if is_array(cls):
             return {"type": "array", "items": {}}
         kinds = [kind for name, kind in _SCALAR_TYPES.items() if issubclass(cls, getattr(load_numpy(), name))]
         return {"type": kinds[0]} if kinds else {}
-
-
-def _is_foreign(cls: type) -> bool:
-    is_derived = issubclass(cls, tuple(_BASE_TYPES)) and cls not in PRIMITIVES and not issubclass(cls, Enum)
-    return is_numpy(cls) or is_always_tagged(cls) or (is_derived and not has_own_schema(cls))
 
 
 def json_form(value: Any) -> Any:
@@ -112,7 +103,7 @@ def with_exact_times(value: Any) -> Any:
 def has_foreign_types(hint: Hint) -> bool:
     """Whether the hint declares a foreign type at any depth, and no validator creates its instances."""
     hints = hints_within(hint, enters_records=True)
-    return any(_is_foreign(option.cls) for one in hints if not one.takes_input for option in one.options)
+    return any(is_foreign(option.cls) for one in hints if not one.takes_input for option in one.options)
 
 
 def has_conversions(hint: Hint) -> bool:
@@ -128,7 +119,7 @@ def with_foreign_types(data: Any, hint: Hint) -> Any:
     """Convert the parts of parsed JSON that are declared as foreign types. The result is input for pydantic."""
     if data is None or hint.takes_input or type(data) in hint.by_class.keys() - {list, dict}:
         return data
-    option = _option_for(data, hint)
+    option = probable_option(data, hint)
     if option is None:
         return data
     if is_numpy(option.cls):
@@ -139,7 +130,7 @@ def with_foreign_types(data: Any, hint: Hint) -> Any:
         return from_rows(data, option.cls)
     if is_pandas_scalar(option.cls):
         return scalar_from_text(option.cls, data)
-    if _is_foreign(option.cls):
+    if is_foreign(option.cls):
         return option.cls(data.encode() if issubclass(option.cls, bytes | bytearray) else data)
     if is_record(option.cls):
         record = record_for(option.cls, option)
@@ -163,35 +154,6 @@ def _part(data: Any, hint: Hint, path: str) -> Any:
         raise error.within(path) from None
 
 
-def _option_for(data: Any, hint: Hint) -> Option | None:
-    """Return the member of a union that parsed JSON most probably has."""
-
-    def fit(option: Option) -> tuple[bool, int]:
-        if is_record(option.cls) and not (record := record_for(option.cls, option)).is_root:
-            return (True, _fitting_fields(data, record)) if type(data) is dict else (False, 0)
-        if is_numpy(option.cls):
-            return type(data) is not dict and is_array(option.cls) == (type(data) is list), 0
-        if is_always_tagged(option.cls):
-            return type(data) is (list if kind_of(option.cls) else str), -1
-        if _is_foreign(option.cls):
-            bases = {int: (int, float), float: (float,), str: (str, bytes, bytearray)}.get(type(data), ())
-            return issubclass(option.cls, bases), 0
-        has_items = bool(option.parts) or option.cls is type(data) or is_record(option.cls) or hasattr(option.cls, "_fields")
-        return has_items and (is_record(option.cls) or hasattr(option.cls, "keys") == (type(data) is dict)), 0
-
-    best = max(hint.options, key=fit, default=None)
-    return best if best is not None and fit(best)[0] else None
-
-
-def _fitting_fields(data: dict[str, Any], record: RecordSchema) -> int:
-    """Rate how well a class fits an object: by its literals first, and then by the fields that only one of the two has."""
-    given = {record.names_by_alias.get(key, key): one for key, one in data.items()}
-    literals = [(given[name], hint.literals) for name, hint in record.hints.items() if hint.literals and name in given]
-    if any(one not in [getattr(literal, "value", literal) for literal in allowed] for one, allowed in literals):
-        return -len(given) - len(record.hints) - 1
-    return -len(given.keys() ^ record.hints.keys())
-
-
 class JsonDecoder(Decoder):
     """Rebuilds a value from the JSON that pydantic wrote for it, without running its validators again."""
 
@@ -202,7 +164,7 @@ class JsonDecoder(Decoder):
         self._is_validated = True
 
     def _exactly(self, data: Any, mark: Mark, hint: Hint) -> Any:
-        option = _option_for(data, hint) if type(data) is dict else None
+        option = probable_option(data, hint) if type(data) is dict else None
         if option is None or not is_record(option.cls) or (record := record_for(option.cls, option)).is_root:
             return super()._exactly(data, mark, hint)
         return self._record({record.names_by_alias.get(key, key): one for key, one in data.items()}, {}, {}, record)

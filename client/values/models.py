@@ -34,7 +34,8 @@ class RecordSchema:
     """Describes a dataclass or a pydantic model.
 
     `is_declared` is true if a type hint names the class, and false if only the stored data does. The class's own code and hints
-    are used only if it is declared, because stored data alone must not decide which code runs.
+    are used only if it is declared, because stored data alone must not decide which code runs. The exception is `__migrate__`,
+    which a class defines for nothing but its stored data.
     """
 
     def __init__(self, cls: Any, source: Any, is_declared: bool) -> None:
@@ -59,7 +60,7 @@ class RecordSchema:
         decorators = getattr(cls, "__pydantic_decorators__", None) if is_declared else None
         validators = [*decorators.model_validators.values()] if decorators else []
         self.has_serializers = bool(decorators and (decorators.field_serializers or decorators.model_serializers))
-        self.migrate: Callable[[Any], Any] | None = getattr(cls, "__migrate__", None) if is_declared else None
+        self.migrate: Callable[[Any], Any] | None = getattr(cls, "__migrate__", None)
         self.has_validators = bool(decorators and (validators or decorators.field_validators or decorators.validators))
         self.upgrades = {
             one.cls_var_name: one.func for one in reversed(validators) if one.info.mode == "before" and self.is_model
@@ -129,6 +130,12 @@ class RecordSchema:
         if field.is_required():
             return dataclasses.MISSING
         return field.get_default(call_default_factory=True, validated_data=others if self.is_declared else {})
+
+    @cached_property
+    def custom_fields(self) -> list[str]:
+        """The fields whose hints have a custom serializer."""
+        hints = self.hints.items()
+        return [name for name, hint in hints if any(one.is_custom for one in hints_within(hint, enters_records=False))]
 
     @cached_property
     def varying(self) -> frozenset[str]:

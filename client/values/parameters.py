@@ -28,6 +28,8 @@ from trilogue.client.values.json_fields import UnknownJsonFields
 from trilogue.client.values.json_marks import may_have_marks, parse_marked
 from trilogue.client.values.json_values import JsonSchemas
 from trilogue.client.values.models import hints_within, record_of
+from trilogue.client.values.names import without_names
+from trilogue.client.values.plain_data import migrated_plain
 from trilogue.client.values.scalars import SCALARS
 from trilogue.client.values.shortcuts import Shortcut, shortcut_for
 from trilogue.client.values.typed_value import TypedValue
@@ -77,7 +79,8 @@ class Parameter(TypedValue):
         """Decode and validate JSON. A field that only newer code declares is refused."""
         if may_have_marks(text) and (schema := self._schema) is not None:
             with self._codec.naming():
-                if (name := UnknownJsonFields(schema).first(parse_marked(text), schema)) is not None:
+                data = migrated_plain(parse_marked(text), self.hint, is_input=True)
+                if (name := UnknownJsonFields(schema).first(data, schema)) is not None:
                     raise unexpected_field(name)
         return super().load_json(text)
 
@@ -105,7 +108,7 @@ class Parameter(TypedValue):
     def has_drawn(self, value: Any, encoded: bytes | str) -> bool:
         """Return whether a factory may have completed the decoded value, because the caller's class lacked a field."""
         try:
-            return self.has_factories and self.dump(value) != encoded
+            return self.has_factories and encoded not in (packed := self.dump(value), without_names(packed))
         except BadValue:
             return True
 

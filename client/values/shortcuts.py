@@ -1,4 +1,4 @@
-"""A fast path for encoding and decoding common dataclasses and models, whose only marks are the unset fields of models.
+"""A fast path for encoding and decoding common dataclasses and models, whose only marks are unset fields and members' names.
 
 A `Shortcut` gives the same result as ``encoder`` or ``decoder``. If it cannot, it raises an exception, and the caller falls
 back to those modules.
@@ -14,6 +14,7 @@ from trilogue.client.values.classes import attributes_of
 from trilogue.client.values.collections.references import DURABLE_CLASSES, Declared
 from trilogue.client.values.hints import Hint, Option, is_record
 from trilogue.client.values.models import RecordSchema, record_of
+from trilogue.client.values.names import names_of
 from trilogue.client.values.scalars import SCALARS
 from trilogue.client.values.value_format import PRIMITIVES, Mark
 
@@ -21,7 +22,7 @@ Convert = Callable[[Any], Any]
 _DEPTH_MAX: Final = 6
 
 
-class UnsetFields(NamedTuple):
+class Marker(NamedTuple):
     """`mark_of` returns the mark of a value that a shortcut has dumped. `restore` applies a mark to one that it has loaded."""
 
     mark_of: Callable[[Any], Mark]
@@ -31,20 +32,20 @@ class UnsetFields(NamedTuple):
 class Shortcut(NamedTuple):
     """A fast encoder and decoder for one hint. `dump` relies on msgpack to reject wrong types. `load` may modify its input.
 
-    `unset` is None if the hint has no models, and so needs no mark.
+    `marker` is None if the hint has no models and no members with ``names``, and so needs no mark.
     """
 
     dump: Convert
     load: Convert
-    unset: UnsetFields | None = None
+    marker: Marker | None = None
 
     def decode(self, data: Any, mark: Mark) -> Any:
-        """Like `load`, but for data that may have a mark. Raises an exception unless it only names unset fields."""
+        """Like `load`, but for data that may have a mark. Raises an exception if that mark needs the decoder."""
         if mark is None:
             return self.load(data)
-        if self.unset is None:
+        if self.marker is None:
             raise TypeError
-        self.unset.restore(value := self.load(data), mark)
+        self.marker.restore(value := self.load(data), mark)
         return value
 
 
@@ -95,15 +96,26 @@ def _scalar(cls: type) -> Shortcut:
 
 def _enum(cls: type[Enum]) -> Shortcut:
     members = {one.value: one for one in cls if type(one.value) in (int, str)}
+    marks = {value: (names := names_of(one)) and [None, names, None] for value, one in members.items()}
+
+    def restore(member: Any, mark: Mark) -> None:
+        if mark != marks[member._value_]:  # The stored value has meant another member.
+            raise TypeError
+
     return Shortcut(
-        lambda value: value._value_ if type(value) is cls and value._value_ in members else _miss(value), members.__getitem__
+        lambda value: value._value_ if type(value) is cls and value._value_ in members else _miss(value),
+        members.__getitem__,
+        Marker(lambda member: marks[member._value_], restore) if any(marks.values()) else None,
     )
 
 
 def _collection(option: Option, depth: int) -> Shortcut:
     exact, items = option.part(0).exact, shortcut_for(option.part(0), depth + 1)
-    if items.unset is not None and option.cls is not list:  # Marks refer to positions, which a set does not keep.
-        return _NONE
+    marker = items.marker and _marker_of_items(items.marker, False)
+    if marker is not None and option.cls is not list:  # Marks refer to positions, which a set does not keep.
+        if not all(issubclass(cls, Enum) for cls in option.part(0).by_class):
+            return _NONE
+        marker = _marker_of_members(marker)
 
     def converter(source: Any, target: Any, convert: Convert) -> Convert:
         def run(value: Any) -> Any:
@@ -116,11 +128,7 @@ def _collection(option: Option, depth: int) -> Shortcut:
 
         return run
 
-    return Shortcut(
-        converter(option.cls, list, items.dump),
-        converter(list, option.cls, items.load),
-        items.unset and _unset_in_items(items.unset, False),
-    )
+    return Shortcut(converter(option.cls, list, items.dump), converter(list, option.cls, items.load), marker)
 
 
 def _durable(option: Option) -> Shortcut:
@@ -150,7 +158,7 @@ def _dict(option: Option, depth: int) -> Shortcut:
 
         return run
 
-    return Shortcut(converter(items.dump), converter(items.load), items.unset and _unset_in_items(items.unset, True))
+    return Shortcut(converter(items.dump), converter(items.load), items.marker and _marker_of_items(items.marker, True))
 
 
 def _record(option: Option, depth: int) -> Shortcut:
@@ -160,7 +168,7 @@ def _record(option: Option, depth: int) -> Shortcut:
         return _NONE
     shortcuts = {name: shortcut_for(hint, depth + 1) for name, hint in record.hints.items()}
     fields = [(name, record.hints[name].exact, one.dump, one.load) for name, one in shortcuts.items()]
-    nested = {name: one.unset for name, one in shortcuts.items() if one.unset is not None}
+    nested = {name: one.marker for name, one in shortcuts.items() if one.marker is not None}
     count = len(fields)
     build = record.build
     has_slots = record.has_slots
@@ -183,18 +191,19 @@ def _record(option: Option, depth: int) -> Shortcut:
                 data[name] = convert(data[name])
         return build(data)
 
-    return Shortcut(dump, load, _unset_in_record(record, nested) if record.is_model or nested else None)
+    return Shortcut(dump, load, _marker_of_record(record, nested) if record.is_model or nested else None)
 
 
-def _unset_in_record(record: RecordSchema, nested: dict[str, UnsetFields]) -> UnsetFields:
+def _marker_of_record(record: RecordSchema, nested: dict[str, Marker]) -> Marker:
     unset_in = record.unset_in
+    is_model = record.is_model
 
     def mark_of(value: Any) -> Mark:
         marks = {}
         for name, inner in nested.items():
             if type(one := getattr(value, name)) not in PRIMITIVES and (mark := inner.mark_of(one)) is not None:
                 marks[name] = mark
-        unset = unset_in(value)
+        unset = is_model and unset_in(value)
         return [None, {"unset": unset} if unset else None, marks or None] if unset or marks else None
 
     def restore(value: Any, mark: Mark) -> None:
@@ -207,10 +216,22 @@ def _unset_in_record(record: RecordSchema, nested: dict[str, UnsetFields]) -> Un
             for name, one in marks.items():
                 nested[name].restore(getattr(value, name), one)
 
-    return UnsetFields(mark_of, restore)
+    return Marker(mark_of, restore)
 
 
-def _unset_in_items(inner: UnsetFields, is_dict: bool) -> UnsetFields:
+def _marker_of_members(of_list: Marker) -> Marker:
+    """Return the marker of a set of members, which must have the stored names in any order."""
+
+    def restore(value: Any, mark: Mark) -> None:
+        tag, detail, marks = mark
+        _, _, current = of_list.mark_of(value)
+        if tag or detail or sorted(map(repr, marks.values())) != sorted(map(repr, current.values())):
+            raise TypeError
+
+    return Marker(of_list.mark_of, restore)
+
+
+def _marker_of_items(inner: Marker, is_dict: bool) -> Marker:
     def mark_of(value: Any) -> Mark:
         items: Iterable[Any] = value.values() if is_dict else value
         marks = {at: mark for at, one in enumerate(items) if type(one) not in PRIMITIVES and (mark := inner.mark_of(one))}
@@ -225,4 +246,4 @@ def _unset_in_items(inner: UnsetFields, is_dict: bool) -> UnsetFields:
         for at, one in marks.items():
             inner.restore(items[at], one)
 
-    return UnsetFields(mark_of, restore)
+    return Marker(mark_of, restore)

@@ -24,6 +24,7 @@ from trilogue.client.values.json_values import (
     with_foreign_types,
 )
 from trilogue.client.values.models import hints_within
+from trilogue.client.values.plain_data import has_migrations, migrated_plain
 from trilogue.client.values.value_format import BadValue, Memory, pack_exact, pack_small
 
 # An encoded map, array or type-annotated value starts with one of these bytes.
@@ -87,11 +88,15 @@ class TypedValue:
     def load_json(self, text: str) -> Any:
         """Decode and validate JSON, with pydantic's rules."""
         try:
-            if not self._has_foreign_types:
+            if not (self._has_foreign_types or self._has_migrations):
                 return self.json_adapter.validate_json(text)
             with self._codec.naming():
-                data = with_foreign_types(from_json(text), self.hint)
-            return self.json_adapter.validate_python(data, strict=False)
+                data = migrated_plain(given := from_json(text), self.hint, is_input=True)
+                by_name = None if data is given else True  # A migration returns names, and not aliases.
+                data = with_foreign_types(data, self.hint) if self._has_foreign_types else data
+            if not (self._has_foreign_types or by_name):
+                return self.json_adapter.validate_json(text)
+            return self.json_adapter.validate_python(data, strict=False, by_name=by_name)
         except pydantic.ValidationError as error:
             raise mismatch_of(error).within(self._name) from None
 
@@ -113,6 +118,10 @@ class TypedValue:
     @cached_property
     def _has_foreign_types(self) -> bool:
         return has_foreign_types(self.hint)
+
+    @cached_property
+    def _has_migrations(self) -> bool:
+        return has_migrations(self.hint)
 
     @cached_property
     def _has_serializers(self) -> bool:

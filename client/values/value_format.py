@@ -12,6 +12,8 @@ There are three layouts:
 A durable collection (``collections``) that is stored within a value has the form of a list or a dict. If its hint does not
 declare its class, its detail has the key "durable", which release 0.2.0 ignores.
 
+The detail of an enum's member and of a named tuple has their ``names``, even if the hint implies the class.
+
 These tags name no class. A release that does not know one of them refuses the value:
 
     ndarray     a numpy array (``arrays``)
@@ -40,6 +42,11 @@ TABLE: Final = "table"
 PANDAS: Final = "pandas"
 DECLARED: Final = "declared"
 INPUT: Final = "input"
+VALIDATED: Final = "validated"
+"""The tag of a migrated field whose models have lost their marks, but have passed their validators. It is never stored.
+
+Its detail is the field's own mark.
+"""
 OVERLAY: Final = -1
 """The key of the ``overlay`` among the marks of a class's fields."""
 FORMER: Final = ""

@@ -20,8 +20,9 @@ from trilogue.client.calls.outcomes import JSON
 from trilogue.client.calls.schedules import NAME_CHARACTERS_MAX, UNSET, schedule_of
 from trilogue.client.values.arrays import as_lists, load_array
 from trilogue.client.values.collections.references import DURABLE_CLASSES, State, unpack_state
+from trilogue.client.values.names import is_root_model
 from trilogue.client.values.shortening import shortened
-from trilogue.client.values.value_format import ARRAY, DECLARED, INPUT, MARKED_STARTS, OVERLAY, TABLE, Mark, pack_exact, split
+from trilogue.client.values.value_format import ARRAY, DECLARED, INPUT, MARKED_STARTS, TABLE, Mark, pack_exact, split
 
 WHOLE_ARRAY_BYTES_MAX: Final = 4 << 10
 _NO_MARK: Final[Mark] = (None, None, None)
@@ -105,8 +106,7 @@ def _readable(data: Any, mark: Mark, shortens: bool) -> Any:
         return stored_rows(data, detail, lambda part: _readable(part[0], part[1], shortens), shortens)
     if tag in (DECLARED, INPUT):
         return _readable(data, detail[1] if tag == DECLARED else detail, shortens)
-    is_root_model = type(marks) is dict and marks.keys() - {OVERLAY} == {"root"} and not (kind is dict and "root" in data)
-    if is_root_model:
+    if is_root_model(data, marks):
         return _readable(data, marks["root"], shortens)
     if kind is list and type(detail) is dict and "pairs" in detail:
         return _mapping(data[0], data[1], marks, shortens)

@@ -127,7 +127,10 @@ def _print_backed_up(report: dict[str, Any]) -> None:
     print_lines(f"to restore, run `{shell_command_line('restore', report['to'], '--data', 'DIR')}`")
 
 
-@app.command(help="Check a backup, and restore it into a new data directory. `trilogue up` then starts the system.")
+@app.command(
+    help="Check a backup, and restore it into a new data directory. `trilogue up` then starts the system. Its workers repeat "
+    "the steps and the scheduled calls that have run since the backup."
+)
 def restore(
     source: Annotated[str, typer.Argument(metavar="FROM", help="The backup: a directory or a URL.", parser=_named_place)],
     data: Annotated[Path, option("DIR", "An empty or new directory for the data.", "--data", parser=named_path)],
@@ -150,6 +153,7 @@ def _print_restored(report: dict[str, Any]) -> None:
     made = f" of {report['made_at']}" if report["made_at"] else ""
     print_lines(f"the backup{made} ({size(report['bytes'])}) is restored in {report['data']}")
     print_lines("it has whatever was erased, deleted or forgotten since that backup: erase that again")
+    print_lines("its workers will repeat the steps and the scheduled calls that have run since that backup")
     up = shell_command_line("up", "--data", report["data"])
     print_lines(f"to replace the original system, stop it, then run `{up}`")
     first = "its token, and apps.json, whose apps would repeat their work" if report["has_apps"] else "its token"

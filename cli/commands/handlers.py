@@ -13,7 +13,7 @@ from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.actors.runtime.process import rare_collections
 from trilogue.cli.commands.declaring import Commands
 from trilogue.cli.commands.options import Address, Data, Json, named_by
-from trilogue.cli.commands.output import PROBLEMS_SHOWN, end_with
+from trilogue.cli.commands.output import PROBLEMS_SHOWN, end_with, print_lines
 from trilogue.cli.console import OutputConsole
 from trilogue.cli.operations import handler_groups
 from trilogue.cli.operations.user_code import print_handler_logs
@@ -35,7 +35,11 @@ ORDERS: Final[dict[operator_commands.Order, tuple[str, str, str]]] = {
     "retry": ("Retry parked or retrying sessions now, or replay their suspended calls.", "is being retried", "is not parked"),
     "skip": ("Skip the failed, hung or suspended event of each session, and continue.", "has resumed", "is not parked"),
     "pause": ("Stop handling these sessions until `resume`. Messages are still stored.", "is paused", "is already waiting"),
-    "resume": ("Resume paused sessions.", "has resumed", "is not paused"),
+    "resume": (
+        "Resume paused sessions. An actor that an import has paused runs its imported calls again, with their steps.",
+        "has resumed",
+        "is not paused",
+    ),
 }
 """For each command: its help text, its output for a changed session, and its output for an unchanged session."""
 
@@ -152,17 +156,26 @@ def stop(group: GroupName, address: Address = None, data: Data = None, json: Jso
     end_with({"group": group, "stopped": stopped}, json, summary)
 
 
-@app.command(help="Delete the states and timers of a stopped group. Messages are kept, so the group can start over.")
+@app.command(
+    help="Delete the states and timers of a stopped group. Messages are kept, so the next app with its classes or patterns "
+    'runs all stored calls and messages again, with their steps and sends. A new App with begin="now" skips them.'
+)
 def remove(group: GroupName, address: Address = None, data: Data = None, json: Json = False) -> None:
+    warning = (
+        f"once {group} is removed, an app with its classes or patterns runs all their stored calls and messages "
+        'again, with their steps and sends. To skip them, define that app with begin="now" before its first start'
+    )
+    if not json:  # A script may parse both streams as one.
+        print_lines(f"warning: {warning}", stderr=True)
     with reporting_interruption("deleting the states", "some states are deleted: repeat the command before the group starts"):
         sessions = run(handler_groups.remove(locate(address, data), group))
     summary = f"{group} is removed, with the states of {counted(sessions, 'session')}"
-    end_with({"group": group, "sessions": sessions}, json, summary)
+    end_with({"group": group, "sessions": sessions, "warnings": [warning]}, json, summary)
 
 
 @app.command(
-    help="Replace states by replaying their messages through the App's code; nothing is sent again. "
-    "Exit code 1: a session cannot be replayed, and keeps its state."
+    help="Replace states by replaying their messages through the App's code. Nothing is sent again and no step runs, but "
+    "side effects outside of steps are repeated. Exit code 1: a session cannot be replayed, and keeps its state."
 )
 def rebuild(
     target: Target,

@@ -12,17 +12,18 @@ from collections.abc import Sequence
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
 
-from trilogue.actors.protocol.errors import LaunchError, Unavailable, UsageError
+from trilogue.actors.protocol.errors import LaunchError, Unavailable, UsageError, counted
 from trilogue.cli.operations.user_code import describe_failure, importing_from_source, print_traceback
 from trilogue.client import Client
 from trilogue.client.connection.discovery import own_namespace
 from trilogue.cluster.app import App
 from trilogue.cluster.locate import LocatedSystem, client_of, stop_workers
 from trilogue.cluster.on_ray.worker_homes import join_system
-from trilogue.cluster.terminal import run
+from trilogue.cluster.terminal import run, write_lines
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.management import group_status, listing, operator_commands, rebuilding
 from trilogue.durable.management.rebuilding import RebuildReport
+from trilogue.durable.workers.rules.imports import IMPORTED
 
 
 def check_module(target: str) -> None:
@@ -82,7 +83,11 @@ async def order(system: LocatedSystem, group: str, sessions: Sequence[str], what
         await _groups(client, group)
         if not sessions:
             parked = (await group_status.status(client, group))["parked"]
-            sessions = [one["session"] for one in parked if one["paused"] == (what == "resume")]
+            eligible = [one for one in parked if one["paused"] == (what == "resume")]
+            sessions = [one["session"] for one in eligible]
+            if imported := sum(one["reason"].startswith(IMPORTED) for one in eligible):
+                text = f"warning: the imported calls of {counted(imported, 'actor')} now run again, with their steps"
+                write_lines(text, stderr=True)
         done = {session: await operator_commands.order(client, group, session, what) for session in dict.fromkeys(sessions)}
         await operator_commands.forget_unparked(client, group)
         return done

@@ -75,7 +75,8 @@ async def publish_classes(client: Client, group: Group) -> None:
                 logger.warning("%s cannot be called with JSON: %s", name, _NO_ROOM)
                 entries[name] = [group.name, brief.compressed()]
         if len(pack(entries)) > CATALOGUE_BYTES_MAX:
-            raise UsageError(f"{group.name} cannot start, because the system has too many actor classes: remove unused groups")
+            advice = "remove the groups that will never run again, because a removed group repeats its stored calls"
+            raise UsageError(f"{group.name} cannot start, because the system has too many actor classes: {advice}")
         return entries
 
     await _change(client, changed)
@@ -95,8 +96,10 @@ def _check_names(entries: Entries, group: str, names: Iterable[str]) -> None:
         if name in entries and (owner := owner_of(entries[name])) != group:
             raise UsageError(
                 f"{group} cannot start, because the actor class {name} belongs to the app {owner}, and both would run every "
-                f"call: give this class another name with @app.actor(name=…). To move the name instead, run `trilogue handlers "
-                f"stop {owner}` and `trilogue handlers remove {owner}`, which deletes all states of {owner}"
+                f'call. If you have renamed the app, keep App("{owner}"), which keeps its states. Otherwise give this class '
+                f"another name with @app.actor(name=…). To move the name instead, run `trilogue handlers stop {owner}` and "
+                f"`trilogue handlers remove {owner}`, which deletes all states of {owner}. {group} then runs all stored calls "
+                'again, with their steps, unless it has never run and is defined with begin="now"'
             )
 
 

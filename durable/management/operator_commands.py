@@ -58,7 +58,10 @@ async def groups(client: Client) -> list[str]:
 
 
 async def remove(client: Client, group: str) -> int:
-    """Delete the group's states, results and timers, and count its sessions. Raises `UsageError` if it has workers."""
+    """Delete the group's states, results and timers, and count its sessions. Raises `UsageError` if it has workers.
+
+    The messages stay, so a later group with the same classes or patterns handles them again, unless it begins "now".
+    """
     return await with_all_partitions(parts_of(client), group, partial(_remove, client, group))
 
 

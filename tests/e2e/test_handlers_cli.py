@@ -57,7 +57,10 @@ def test_handlers_commands_manage_a_group_from_its_start_to_its_removal() -> Non
             eventually(lambda: "sum=8" in output_of("tail", "sums"), COMMAND_TIMEOUT_S, "order-1 has resumed")
             assert output_of("handlers", "stop", "billing") == "billing: 1 worker stopped\n"
             assert here.wait(COMMAND_TIMEOUT_S) == 0
-            assert json.loads(output_of("handlers", "remove", "billing", "--json"))["sessions"] == 1
+            removed = json.loads(output_of("handlers", "remove", "billing", "--json"))
+            assert removed["sessions"] == 1
+            assert "again, with their steps" in removed["warnings"][0]
+            assert "again, with their steps" in output_of("handlers", "remove", "billing", code=2)
             interrupted = run("--workers", "1")
             eventually(lambda: output_of("tail", "sums").count("sum=3") == 2, COMMAND_TIMEOUT_S, "the group has started over")
             interrupted.send_signal(signal.SIGINT)

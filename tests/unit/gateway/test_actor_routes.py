@@ -399,7 +399,7 @@ async def test_a_class_name_belongs_to_one_group_until_that_group_is_removed(sys
     assert sorted(type(one).__name__ for one in outcomes) == ["NoneType", "UsageError"]
     owner = "ab"[outcomes.index(None)]
     await deploy(system, app_with_counter(owner, class_name="Renamed"))
-    with pytest.raises(UsageError, match=f"Counter belongs to the app {owner}.*handlers remove {owner}"):
+    with pytest.raises(UsageError, match=f"Counter belongs to the app {owner}.*handlers remove {owner}.*again.*begin="):
         await deploy(system, app_with_counter("c"))
     assert "c" not in await operator_commands.groups(system.client)
     await operator_commands.remove(system.client, owner)

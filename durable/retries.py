@@ -19,11 +19,18 @@ SECONDS_MAX: Final = 365 * 86_400
 MISTAKE_ATTEMPTS_MAX: Final = 3
 LETTER_START: Final = b'{"app": '
 """How the body of a `DeadLetter` begins."""
+AWAITS_CODE: Final = "A fix or a rollback continues the call, because each worker that starts tries it again."
+"""How the reason ends if an event waits for other code."""
 _LACKS: Final = re.compile(
-    r"has no public method|got an unexpected (argument|field)"
+    rf"{re.escape(AWAITS_CODE)}$"
+    r"|has no public method|got an unexpected (argument|field)"
     r"|state: the stored bytes cannot be read \(FormatError"  # Release 0.2.0 says this about a state in a change log.
     rf"|{re.escape(GUARD_TARGET)}|{re.escape(GRANTS)}.*~[0-9]"
 )
+
+
+class CannotContinue(UsageError):
+    """This code cannot continue a call that has begun. The call is parked with its journal."""
 
 
 @keeps_former_path
@@ -97,7 +104,7 @@ def is_expected(error: BaseException) -> bool:
 
 
 def needs_newer_code(reason: str) -> bool:
-    """Return whether a call has failed because its worker lacks a method, a parameter, a field or the format of the state.
+    """Return whether a call waits for other code, because its worker cannot read or continue what is stored.
 
     This reads the error's text, because that is all that a parked session keeps.
     """

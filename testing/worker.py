@@ -179,6 +179,7 @@ class ProbedPartition(_PartitionWorker):
     _dispatcher: _VirtualDispatcher
     _dispatcher_class = _VirtualDispatcher
     _steps_class = _ProbedSteps
+    _has_retried = False
     suspensions = SuspensionPolicy(linger_s_per_entry=0, brief_wait_us=0)
 
     def __init__(self, worker: ProbedWorker, access: PartitionAccess) -> None:
@@ -206,6 +207,7 @@ class ProbedPartition(_PartitionWorker):
             self._has_ended
             or self._is_scheduled
             or self._later_calls
+            or not self._has_retried
             or not dispatcher.progress.has_seen(0)
             or dispatcher.progress.due_us <= self.now_us()
         ):
@@ -298,6 +300,10 @@ class ProbedPartition(_PartitionWorker):
             + (f"waits at\n{stacks[handled]}" if handled in stacks else "is busy")
             for handled in [*self._dispatcher.busy.values()]
         ]
+
+    async def _retry_parked(self) -> None:
+        await super()._retry_parked()
+        self._has_retried = True
 
     def _run_effects(self) -> None:
         try:

@@ -130,11 +130,12 @@ async def announce_stop(access: PartitionAccess, names: GroupSessionNames, sessi
 
 def _with_stops(commit: HandlerCommit, seqs: Collection[int]) -> HandlerCommit:
     """Return the commit with stops for these calls. If the first has failed, its next attempt is due at once."""
-    if not (new := [stop for stop in map(stop_of, seqs) if stop not in commit.signals]):
-        return commit
-    parked = commit.parked
-    if parked is not None and parked.attempts and not parked.timer and parked.seq in seqs and commit.claim is None:
+    new, parked = [stop for stop in map(stop_of, seqs) if stop not in commit.signals], commit.parked
+    has_failed = parked is not None and parked.attempts and not parked.timer and parked.seq in seqs and commit.claim is None
+    if parked is not None and has_failed and (new or commit.needs_operator):
         parked = parked._replace(retry_us=SIGNALLED)
+    elif not new:
+        return commit
     return commit._replace(signals=[*commit.signals, *new], parked=parked)
 
 

@@ -1,12 +1,12 @@
 """Maps classes to stored names and back. A name is looked up among the already loaded classes; nothing is imported.
 
 A class has *moved* if its stored module is gone or no longer defines it. It is then the only loaded class with its qualified
-name. The classes of other libraries do not count, because names such as `Status` or `TimeoutError` are common there.
+name. Names such as `Status` are common in libraries, so a class in another package counts only if that package defines a
+handler, or if such a package has imported the class by its name.
 """
 
 from __future__ import annotations
 
-import re
 import sys
 from collections.abc import Callable, Iterator
 from importlib.machinery import PathFinder
@@ -18,7 +18,7 @@ from trilogue.client.values.annotations import is_importable
 from trilogue.client.values.value_format import BadValue
 
 NAMES_CACHED_MAX: Final = 65_536  # A caller can invent any number of former modules for a class.
-_INSTALLED: Final = re.compile(r"[/\\](?:site|dist)-packages[/\\]")
+_handler_packages: set[str] = set()
 _known: WeakValueDictionary[str, type] = WeakValueDictionary()
 _once_importable: WeakSet[type] = WeakSet()
 
@@ -31,6 +31,11 @@ def name_of(cls: type) -> str:
     return name
 
 
+def note_handler_in(module: str) -> None:
+    """Note a module that defines a handler or an actor class. Its package is the user's own."""
+    _handler_packages.add(module.partition(".")[0])
+
+
 def class_named(name: str, fits: Callable[[type], bool] = lambda _: True) -> type:
     """Return the loaded class with this name, or raise `BadValue`. Only a class that `fits` can be the one that has moved."""
     module, _, qualname = name.partition(":")
@@ -40,7 +45,10 @@ def class_named(name: str, fits: Callable[[type], bool] = lambda _: True) -> typ
     if not isinstance(found, type):
         found = _known.get(name)
         if found is None or _is_replaced(found):
-            found = _search(module, qualname, fits)
+            is_removed = found is not None and module != "__main__" and module in sys.modules  # By a later release.
+            found = _search(
+                module, qualname, lambda cls: fits(cls) and not (is_removed and cls.__module__ == module), is_removed
+            )
             _remember(name, found)
     if hasattr(found, "__del__"):
         raise BadValue(f"{qualname} has a finalizer, so it cannot be stored")
@@ -60,20 +68,24 @@ def _is_replaced(cls: type) -> bool:
     return cls in _once_importable and not is_importable(cls)
 
 
-def _search(module: str, qualname: str, fits: Callable[[type], bool]) -> type:
+def _search(module: str, qualname: str, fits: Callable[[type], bool], is_removed: bool) -> type:
     """Search all loaded classes for one that is not an attribute of its stored module, or raise `BadValue`.
 
     The class may be defined in a function, pickled by value by Ray, or defined in a script that is also imported.
     """
     namesakes = [cls for cls in _all_classes() if type.__getattribute__(cls, "__qualname__") == qualname]
-    exact = [cls for cls in namesakes if cls.__module__ == module]
+    exact = [cls for cls in namesakes if cls.__module__ == module and not is_removed]
     if exact and not _is_replaced(exact[0]):
         return exact[0]
     if not exact and len(in_script := [cls for cls in namesakes if "__main__" in (module, cls.__module__)]) == 1:
         return in_script[0]
-    others = [cls for cls in namesakes if _may_move(module, str(cls.__module__)) and fits(cls) and not _is_replaced(cls)]
+    others = [cls for cls in namesakes if _may_have_left(cls, module) and fits(cls) and not _is_replaced(cls)]
     moved = {cls.__module__: cls for cls in (*reversed(others), *filter(is_importable, others))}  # The best of each module.
-    if moved and not _may_define(module, qualname):
+    if moved and _is_only_unimported(module):
+        raise BadValue(
+            f"the class {module}.{qualname} is not loaded: import {module} where the handler is defined, or delete it"
+        )
+    if moved:
         if len(moved) == 1:
             return moved.popitem()[1]
         text = f"the class {module}.{qualname} has moved, and {' and '.join(sorted(moved))} each have a class of that name"
@@ -84,34 +96,34 @@ def _search(module: str, qualname: str, fits: Callable[[type], bool]) -> type:
     raise BadValue(f"the class {module}.{qualname} is not loaded: {advice}")
 
 
-def _may_move(source: str, target: str) -> bool:
-    """Whether a class may have moved from one module to the other: within a package, or to the user's own code."""
-    packages = {source.partition(".")[0], target.partition(".")[0]}
-    if "trilogue" in packages or packages & sys.stdlib_module_names:
+def _may_have_left(cls: type, former_module: str) -> bool:
+    """Whether a class may have moved here from that module."""
+    former, package = former_module.partition(".")[0], str(cls.__module__).partition(".")[0]
+    if "trilogue" in (former, package) or {former, package} & sys.stdlib_module_names:
         return False
-    return len(packages) == 1 or not _INSTALLED.search(str(getattr(sys.modules.get(target), "__dict__", {}).get("__file__")))
+    if package == former or package in _handler_packages or "__path__" not in _names_in(package):
+        return True
+    own = (module for module in [*sys.modules] if module.partition(".")[0] in _handler_packages)
+    return any(one is cls for module in own for one in [*_names_in(module).values()])
 
 
-def _may_define(module: str, qualname: str) -> bool:
-    """Whether the module is only not imported yet, and seems to define the class. This runs none of its code."""
+def _names_in(module: str) -> dict[str, Any]:
+    return getattr(sys.modules.get(module), "__dict__", {})
+
+
+def _is_only_unimported(module: str) -> bool:
+    """Whether the module is not loaded but could be, so that it may still define the class. This runs none of its code."""
     if module in sys.modules:
         return False
     spec, path, parts = None, None, module.split(".")
     for count, part in enumerate(parts, 1):
-        if (loaded := getattr(sys.modules.get(".".join(parts[:count])), "__dict__", {}).get("__path__")) is not None:
+        if (loaded := _names_in(".".join(parts[:count])).get("__path__")) is not None:
             path = [*loaded]
         elif part.isidentifier() and (spec := PathFinder.find_spec(part, path)) is not None:
             path = [*(spec.submodule_search_locations or ())]
         else:
             return False
-    if spec is None or spec.loader is None or not spec.origin:
-        return False
-    try:
-        source = cast(Any, spec.loader).get_source(spec.name)
-    except Exception:  # The loader need not be that of a readable file.
-        return True
-    name = re.escape(re.split(r"[.\[]", qualname)[0])
-    return source is None or re.search(rf"^\s*(?:(?:class|def)\s+{name}\b|{name}\s*=)", source, re.MULTILINE) is not None
+    return spec is not None and bool(spec.origin)  # A folder that only has cached bytecode left has no origin.
 
 
 def _all_classes() -> Iterator[type]:

@@ -19,6 +19,7 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.durable.agents.openai_descriptions import details_of, setup_of, text_of
 from trilogue.durable.agents.openai_models import StepProvider, in_steps
 from trilogue.durable.agents.openai_tools import durable_guardrails, durable_tool
+from trilogue.durable.agents.run_ids import RunInputs
 from trilogue.durable.agents.runs import AgentRun, Mistake, RunPart, current_part
 from trilogue.durable.handlers.context import Context
 
@@ -31,10 +32,7 @@ async def run(
         raise UsageError(f"run_agent takes a Context and then an Agent, not {type(agent).__name__}")
     if not isinstance(runner := get_default_agent_runner(), _DurableRunner):
         set_default_agent_runner(_DurableRunner(runner))
-    if name is None:
-        begun = _begin(ctx, agent, input, options, streams=streams)
-    else:
-        begun = AgentRun.begin(ctx, _parent_name() + name, "", "", streams=streams, is_named=True)
+    begun = _begin(ctx, agent, input, options, name, streams=streams)
     error: BaseException
     try:
         with RunPart(begun).entered():
@@ -55,9 +53,12 @@ class _Begun:
     agent: Agent[Any]
 
 
-def _begin(ctx: Context, agent: Agent[Any], input: Any, options: dict[str, Any], *, streams: bool) -> AgentRun:
-    prompt = text_of([_parent_name(), agent.name, input])
-    return AgentRun.begin(ctx, prompt, details_of(agent, options), setup_of(agent, options), streams=streams)
+def _begin(
+    ctx: Context, agent: Agent[Any], input: Any, options: dict[str, Any], name: str | None, *, streams: bool
+) -> AgentRun:
+    parent = _parent_name()
+    inputs = RunInputs(agent.name, text_of([parent, agent.name, input]), details_of(agent, options), setup_of(agent, options))
+    return AgentRun.begin(ctx, inputs, None if name is None else parent + name, streams=streams)
 
 
 def _parent_name() -> str:
@@ -102,7 +103,7 @@ class _DurableRunner(AgentRunner):
 
 
 def _nested(outer: RunPart, agent: Agent[Any], input: Any, options: dict[str, Any]) -> RunPart:
-    nested = _begin(outer.run.ctx, agent, input, options, streams=False)
+    nested = _begin(outer.run.ctx, agent, input, options, None, streams=False)
     nested.calls = outer.run.calls
     return RunPart(nested)
 

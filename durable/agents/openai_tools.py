@@ -67,6 +67,7 @@ async def _own_code(part: RunPart, work: Callable[[], Any]) -> Any:
     assert task is not None
     part.run.calls.add(task)
     try:
+        await part.run.claim.settle()
         with part.entered():
             return await result_of(work())
     except UsageError as error:

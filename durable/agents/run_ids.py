@@ -1,35 +1,36 @@
-"""Gives each agent run of a handler an id that is equal in all attempts, and that ends the names of its steps. Pure.
+"""Gives each agent run of a handler an id that is equal in all attempts, and that ends the names of its steps.
 
-An id has a digest of the run's *inputs*, and one of its *place*: its branch, its prompt without dates and times, and the number
-of such runs that the branch has begun before. Each recorded id is taken once. A run takes the first of these that exists:
+An id has a digest of the run's *inputs*, and one of its *turn*: its branch, its prompt without dates and times, and the number
+of such runs that the branch has begun before. A run finds its recorded id as an awaited call finds its record (``matching``),
+so its prompt may change. The steps of runs are no landmarks for that. A named run takes only the id with its name, or the one
+that it would have without a name.
 
-1. The recorded id with its inputs and its place.
-2. A recorded id with its inputs, because a pool or a set moves work between branches.
-3. The recorded id with its place, because a prompt may contain the time. If a later run has the inputs of that id, the answers
-   have gone to the wrong run, which is an error.
-4. A new id.
-
-A run reserves the first kind of id when it begins, but takes one only at its first step. So a run that raises before that, and
-therefore has no record, leaves the other runs' records alone.
+A run takes an id only at its first step. So a run that raises before that, and therefore has no record, leaves the other runs'
+records alone.
 
 A run's *setup* is its model, its tools, its session and so on. It is not part of the id, because a deploy may change it, but it
 is recorded with the first response. If a run gets the record of another setup, and a run of that setup with the same inputs
-gets none of its own, the answers have gone to the wrong run. That is an error too.
+gets none of its own, the answers have gone to the wrong run. This code then cannot continue the call.
 """
 
 from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Awaitable
 from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
-from trilogue.actors.protocol.errors import UsageError
+from trilogue.durable.replay.attempt import Attempt
+from trilogue.durable.replay.journal import REQUESTED, RETURNED, CallRecord, Subject
+from trilogue.durable.replay.matching.matcher import Matcher
+from trilogue.durable.replay.matching.records import Record, Seeker
+from trilogue.durable.replay.matching.review import Occasion
 
 LABEL_CHARACTERS_MAX: Final = 200  # A step's name has at most 255.
 _ID_AT_END: Final = re.compile(r" \[([0-9a-f]{16})-([0-9a-f]{16})\]$")
+_HISTORY_STEP: Final = re.compile(r"history \w+ \d+ of [0-9a-f]{16}")  # See ``thread_steps``.
 _DATES_AND_TIMES: Final = re.compile(r"\d{4}-\d\d-\d\d|\d\d?:\d\d(?::\d\d(?:\.\d+)?)?|\b(?:1[6-9]|2\d)\d{8}(?:\.\d+)?\b")
 
 
@@ -42,13 +43,22 @@ class RunId(NamedTuple):
     """Two digests."""
 
     inputs: str
-    place: str
+    turn: str
 
     def step_name(self, label: str) -> str:
         """Return the name of the run's step with this label."""
         if len(label) > LABEL_CHARACTERS_MAX:
             label = label[:LABEL_CHARACTERS_MAX] + digest(label)
-        return f"{label} [{self.inputs}-{self.place}]"
+        return f"{label} [{self.inputs}-{self.turn}]"
+
+
+class RunInputs(NamedTuple):
+    """The descriptions of a run. `details` tell runs with equal prompts apart, and may vary between attempts."""
+
+    agent: str
+    prompt: str
+    details: str
+    setup: str
 
 
 @dataclass(eq=False)
@@ -56,16 +66,16 @@ class RunClaim:
     """One run's claim to an id."""
 
     ids: RunIds
-    own: RunId  # The id with the run's inputs and its place.
+    own: RunId  # The id with the run's inputs and its turn.
+    label: str  # For errors.
     topic: str  # A digest of its inputs without dates and times.
     setup: str  # A digest.
+    unnamed: RunClaim | None = None  # Set if the run has a name: what it would claim without one.
     taken: RunId | None = None
 
-    def settle(self) -> RunId:
-        """Return the run's id. Raises `UsageError`."""
-        if self.taken is None:
-            self.taken = self.ids.take(self)
-        return self.taken
+    def settle(self) -> Awaitable[None]:
+        """See `RunIds.settle`."""
+        return self.ids.settle(self)
 
     def check_setup(self, recorded: str | None) -> None:
         """Note the setup of the run's first recorded response, or None if there is no such response. Raises `UsageError`."""
@@ -79,43 +89,97 @@ class RunClaim:
 
 
 class RunIds:
-    """The ids of one attempt's runs. `step_names` are those that earlier attempts have recorded."""
+    """The ids of one attempt's runs."""
 
-    def __init__(self, step_names: Iterable[str]) -> None:
-        self._recorded = dict.fromkeys(RunId(*found.groups()) for found in map(_ID_AT_END.search, step_names) if found)
-        self._by_inputs: dict[str, list[RunId]] = {}
-        for one in self._recorded:
-            self._by_inputs.setdefault(one.inputs, []).append(one)
-        self._by_place = {one.place: one for one in self._recorded}
-        self._holders: dict[RunId, RunClaim] = {}  # Of the reserved and the taken ids.
-        self._guessed: set[str] = set()
+    def __init__(self, attempt: Attempt) -> None:
+        self._attempt = attempt
+        self._bounds = attempt.landmarks.bounds_without(_is_part_of_run)
+        self._recorded: dict[RunId, Record] = {}
+        for entry in attempt.journal.entries:
+            name = entry.subject
+            if (
+                entry.kind in (REQUESTED, RETURNED)
+                and isinstance(name, str)
+                and (id := _id_in(name))
+                and id not in self._recorded
+            ):
+                self._recorded[id] = self._record_of(id, name)
+        self._by_turn = {id.turn: record for id, record in self._recorded.items()}
+        self._matcher = Matcher(self._recorded.values(), attempt.journal, attempt.landmarks, attempt.own_findings())
+        attempt.reviews.append(self._matcher.review)
+        self._taken: set[RunId] = set()
         self._counts = Counter[str]()
         # By topic: the setups whose record went to a run of another setup, and those with a run that got no record of its own.
         self._given_away = defaultdict[str, set[str]](set)
         self._deprived = defaultdict[str, set[str]](set)
 
-    def claim(self, branch: bytes, prompt: str, details: str, setup: str) -> RunClaim:
-        """Note that a run begins. `details` tell runs with equal prompts apart, and may vary between attempts."""
-        undated = _DATES_AND_TIMES.sub("", prompt)
-        series = digest(branch, undated)
-        self._counts[series] += 1
-        own = RunId(digest(prompt, details), digest(series, self._counts[series]))
-        claim = RunClaim(self, own, digest(undated, _DATES_AND_TIMES.sub("", details)), digest(setup))
-        if own in self._recorded:
-            self._holders.setdefault(own, claim)
+    def _record_of(self, id: RunId, first_step: str) -> Record:
+        origin, position = self._attempt.journal.origin_of(first_step), self._attempt.landmarks.positions.get(first_step, 1)
+        call = _as_call(id, origin.branch, f"the agent run with step {first_step!r}")
+        return Record(first_step, call, self._bounds.section_at(position, is_inserted=origin.is_inserted))
+
+    def claim(self, branch: bytes, inputs: RunInputs, name: str | None) -> RunClaim:
+        """Note that a run begins."""
+        if name is None:
+            return self._claim(inputs, digest(branch, _DATES_AND_TIMES.sub("", inputs.prompt)))
+        series = digest(name.encode(errors="surrogatepass"), _DATES_AND_TIMES.sub("", name))
+        claim = self._claim(RunInputs(inputs.agent, name, "", ""), series)
+        claim.unnamed = self._claim(inputs, "")
         return claim
 
+    def _claim(self, inputs: RunInputs, series: str) -> RunClaim:
+        self._counts[series] += 1
+        own = RunId(digest(inputs.prompt, inputs.details), digest(series, self._counts[series]))
+        topic = digest(_DATES_AND_TIMES.sub("", inputs.prompt), _DATES_AND_TIMES.sub("", inputs.details))
+        return RunClaim(self, own, f"the run of the agent {inputs.agent!r}", topic, digest(inputs.setup))
+
+    async def settle(self, claim: RunClaim) -> None:
+        """Give a run its id. If that needs a choice, wait until the other branches have theirs. Raises `UsageError`."""
+        if claim.taken is None and self._recorded:
+            if (record := self._matcher.at_once(self._seeker_of(claim))) is not None:
+                self._give(claim, record)
+            else:
+                with self._attempt.request() as request:
+                    await self._attempt.defer(request)
+                    self.take(claim)
+        self.take(claim)
+
     def take(self, claim: RunClaim) -> RunId:
-        """Return the id of a run that makes its first step. Raises `UsageError`."""
-        chosen = claim.own if self._holders.get(claim.own) is claim else self._free_id(claim.own)
+        """Return the run's id, and choose it now if it has none. Raises `UsageError`."""
+        if claim.taken is not None:
+            return claim.taken
+        if not self._recorded:
+            return self._give(claim, None)
+        attempt, seeker = self._attempt, self._seeker_of(claim)
+        branch = attempt.branches.current()
+        record = attempt.match_at_last(branch, self._matcher, seeker)
+        if record is None and claim.unnamed is not None:
+            seeker.call = seeker.call._replace(digest=claim.unnamed.own.inputs.encode())
+            if (record := attempt.match_at_last(branch, self._matcher, seeker)) is not None:
+                claim.topic, claim.setup = claim.unnamed.topic, claim.unnamed.setup
+        if record is not None and record.is_contested:
+            attempt.review(Occasion.WORK)  # Two runs must not share their steps, so the restart is due at once.
+        return self._give(claim, record)
+
+    def _seeker_of(self, claim: RunClaim) -> Seeker:
+        """A run's first step may be that of any of its tasks, so the turn says better than the branch whose a record is."""
+        branch, likely = self._attempt.branches.current(), self._recorded.get(claim.own) or self._by_turn.get(claim.own.turn)
+        call = _as_call(claim.own, branch.id if likely is None else likely.call.branch, claim.label)
+        return Seeker(call, self._bounds.among(branch.passed), is_unique=True, is_named=claim.unnamed is not None)
+
+    def _give(self, claim: RunClaim, record: Record | None) -> RunId:
+        id = claim.own if record is None else _id_in(record.subject)
+        assert id is not None
+        while record is None and (id in self._taken or id in self._recorded):
+            id = id._replace(turn=digest(id.turn))
         self._check_setups(claim.topic)
-        self._holders[chosen] = claim
-        return chosen
+        self._taken.add(id)
+        claim.taken = id
+        return id
 
     def release(self, claim: RunClaim) -> None:
         """Note that a run has ended without a step. A repetition of the run may then continue its record."""
-        if self._holders.get(claim.own) is claim:
-            del self._holders[claim.own]
+        if claim.own in self._recorded and claim.own not in self._taken:
             self._deprived[claim.topic].add(claim.setup)
 
     def mismatched(self, claim: RunClaim, recorded_setup: str | None) -> None:
@@ -125,24 +189,22 @@ class RunIds:
         self._deprived[claim.topic].add(claim.setup)
         self._check_setups(claim.topic)
 
-    def _free_id(self, own: RunId) -> RunId:
-        equal = [one for one in self._by_inputs.get(own.inputs, ()) if one not in self._holders]
-        if equal:
-            return own if own in equal else equal[0]
-        if own.inputs in self._guessed:
-            raise _mix_up("whose input differs only in times or in its context")
-        if (placed := self._by_place.get(own.place)) is not None and placed not in self._holders:
-            self._guessed.add(placed.inputs)
-            return placed
-        while own in self._holders:
-            own = own._replace(place=digest(own.place))
-        return own
-
     def _check_setups(self, topic: str) -> None:
         if self._given_away[topic] & self._deprived[topic]:
-            raise _mix_up("which has the same input, but another model, session or configuration")
+            text = "an agent run got the recorded answers of another one with the same input"
+            advice = "restore the order of these runs. To let it vary, pass a `name` to each `run_agent` from the start"
+            raise self._attempt.cannot_continue(f"{text}, but another model, session or configuration: {advice}")
 
 
-def _mix_up(difference: str) -> UsageError:
-    text = f"an agent run got the recorded answers of another one, {difference}"
-    return UsageError(f"{text}: keep the order of the runs, or pass a `name` to each `run_agent`")
+def _id_in(subject: Subject) -> RunId | None:
+    """Return the id of the run to which a step or a sleep belongs."""
+    found = _ID_AT_END.search(subject.decode(errors="replace") if isinstance(subject, bytes) else str(subject))
+    return None if found is None else RunId(*found.groups())
+
+
+def _is_part_of_run(subject: Subject) -> bool:
+    return _id_in(subject) is not None or (isinstance(subject, str) and _HISTORY_STEP.fullmatch(subject) is not None)
+
+
+def _as_call(id: RunId, branch: bytes | None, label: str) -> CallRecord:
+    return CallRecord("", "", id.inputs.encode(), branch, id.turn.encode(), preview=label)

@@ -17,7 +17,7 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.call_messages import check_name
 from trilogue.client.calls.schedules import Duration
 from trilogue.client.values.annotations import signature_of, written_hints
-from trilogue.durable.agents.run_ids import RunClaim, RunId, RunIds, digest
+from trilogue.durable.agents.run_ids import RunClaim, RunId, RunIds, RunInputs, digest
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.replay.once import Steps, in_step
 from trilogue.durable.retries import RetryPolicy
@@ -81,24 +81,24 @@ class AgentRun:
     _counts: Counter[str] = field(default_factory=Counter)
 
     @classmethod
-    def begin(cls, ctx: Context, prompt: str, details: str, setup: str, *, streams: bool, is_named: bool = False) -> AgentRun:
-        """Begin a run in the running branch. A named run's `prompt` is its name, and it matches no other."""
+    def begin(cls, ctx: Context, inputs: RunInputs, name: str | None, *, streams: bool) -> AgentRun:
+        """Begin a run in the running branch."""
         if isinstance(ctx, _PartContext):
             ctx = ctx._part.run.ctx
         steps = ctx._call.steps()
         if steps not in _ids:
-            _ids[steps] = RunIds(steps.names())
-        branch = prompt.encode(errors="surrogatepass") if is_named else ctx._call.drawing_branch().id
-        return cls(ctx, _ids[steps].claim(branch, prompt, details, setup), streams)
+            _ids[steps] = RunIds(steps.attempt)
+        return cls(ctx, _ids[steps].claim(ctx._call.drawing_branch().id, inputs, name), streams)
 
     @property
     def id(self) -> RunId:
         """The run's id. Its first use settles which record the run continues, and may raise `UsageError`."""
-        return self.claim.settle()
+        return self.claim.ids.take(self.claim)
 
-    def step(self, label: str, work: Callable[[], Any], retry: RetryPolicy | None = None) -> Awaitable[Any]:
+    async def step(self, label: str, work: Callable[[], Any], retry: RetryPolicy | None = None) -> Any:
         """Run `work` as a step. `label` must be unique within the run."""
-        return step(self.ctx, self.id.step_name(label), work, retry)
+        await self.claim.settle()
+        return await step(self.ctx, self.id.step_name(label), work, retry)
 
     def numbered(self, label: str) -> str:
         """Return the label with the number of its use."""

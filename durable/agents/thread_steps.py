@@ -82,7 +82,8 @@ class SteppedThread:
         """Return whether this is a replay whose next replacing append is recorded, so that its value does not matter."""
         if (ctx := running_context()) is None:
             return False
-        return self._name("replace", self._progress_in(ctx).counts["replace"] + 1) in ctx._call.steps().names()
+        steps: Steps = ctx._call.steps()
+        return steps.has_begun(self._name("replace", self._progress_in(ctx).counts["replace"] + 1))
 
     async def _read_at(self, seq: int | None, take: Take[T]) -> tuple[T, ThreadHead]:
         return await run_on(self._client, lambda client: self._thread(client).read_at(seq, take))

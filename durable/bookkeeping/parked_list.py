@@ -12,7 +12,7 @@ from trilogue.actors.protocol.errors import HistoryTrimmed
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.commits.amending import CommitConflict, NumberedCommit, amend_commit
 from trilogue.client.commits.commit_codec import commit_of
-from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, Parked
+from trilogue.client.commits.commits import SIGNALLED, GroupSessionNames, HandlerCommit, Parked
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange
 
@@ -97,7 +97,7 @@ async def retry_parked(access: PartitionAccess, names: GroupSessionNames, is_wan
     """Resume the failed sessions whose reason `is_wanted`, as `trilogue handlers retry` does."""
     noted = [*await noted_as_parked(access, names)]
     for session, parked in (await _parked_among(access, names, noted)).items():
-        if is_wanted(parked.reason):
+        if is_wanted(parked.reason) and parked.retry_us != SIGNALLED:  # A stop has made that attempt due already.
             with suppress(CommitConflict):
                 await amend_commit(access, names, session, partial(_retried, parked))
 

@@ -165,7 +165,7 @@ class Context:
         send = session, content
         call.sends.append(send)
         if call.scope is not None and (branches := call.scope.branches) is not None:
-            branches.senders[id(send)] = branches.current().id
+            branches.note_send(send)
         call.sends_bytes += len(session.encode()) + len(content) + SEND_OVERHEAD_BYTES
         if type(content) is HeadedBody:  # The commit stores the target's name a second time, with the headers.
             call.sends_bytes += len(session.encode()) + SEND_OVERHEAD_BYTES

@@ -12,6 +12,7 @@ from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.pattern_relations import covers
 from trilogue.client.commits.commits import check_group
 from trilogue.client.values.annotations import adopt_hints
+from trilogue.client.values.classes import note_handler_in
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.handlers.event import Event
 from trilogue.durable.handlers.resources import SetUp, check_set_up
@@ -35,6 +36,12 @@ class Handler(NamedTuple):
     is_async: bool
     retry: RetryPolicy = DEFAULT_RETRY
     runner: MethodRunner | None = None
+
+    @property
+    def module(self) -> str:
+        """The name of the module that defines the function or the actor class."""
+        defined = self.function if self.runner is None else self.state
+        return str(getattr(getattr(defined, "func", defined), "__module__", ""))
 
     def __reduce__(self) -> tuple[type[Handler], tuple[object, ...]]:
         """Omit fields that have their default values. An older worker that lacks those fields can then unpickle the handler."""
@@ -94,6 +101,7 @@ class Group:
 
     def put(self, handler: Handler) -> None:
         """Add a validated handler, replacing any with the same pattern."""
+        note_handler_in(handler.module)
         if (mistake := self._unreachable(handler)) is not None:
             self.warn(mistake)
         by_pattern = {one.pattern: one for one in (*self.handlers, handler)}

@@ -54,6 +54,7 @@ from trilogue.client.values.collections.references import State
 from trilogue.client.values.value_format import PRIMITIVES
 from trilogue.durable.handlers import scheduled_calls
 from trilogue.durable.handlers.call_start import (
+    NO_START,
     CallStart,
     restored_arguments,
     varying_parameters,
@@ -64,7 +65,7 @@ from trilogue.durable.handlers.context import EPOCH, Context
 from trilogue.durable.handlers.event import Event, EventWithHeaders
 from trilogue.durable.handlers.group import is_async_function
 from trilogue.durable.handlers.resources import Resources, resource_in
-from trilogue.durable.handlers.running_call import FailureAnswer, RunningCall
+from trilogue.durable.handlers.running_call import FailureAnswer, RunningCall, Unreadable
 from trilogue.durable.handlers.tracebacks import traceback_of
 from trilogue.durable.replay.attempt_timeouts import attempt_timeout
 from trilogue.durable.replay.call_values import check_arguments
@@ -135,9 +136,9 @@ class ActorRunner:
         methods = self.interface.methods.items()
         return {name: one for name, one in methods if not (one.takes_context or one.is_read_only or name in self.async_methods)}
 
-    def run_simple(self, actor: object, method: MethodInterface, call: CallMessage) -> bytes:
-        """Run an unrestricted call of one of the `simple_methods`, and return its outcome."""
-        value = getattr(actor, method.name)(**method.decode(call.arguments, call.is_json))
+    def run_simple(self, actor: object, method: MethodInterface, call: CallMessage, arguments: dict[str, Any]) -> bytes:
+        """Run an unrestricted call of one of the `simple_methods` with its decoded arguments, and return its outcome."""
+        value = getattr(actor, method.name)(**arguments)
         if type(value) not in PRIMITIVES:
             self._check_value(method, value)
         return method.outcome_of(value, call.is_json)
@@ -217,12 +218,14 @@ class ActorRunner:
     def _decode(
         self, running: RunningCall, call: CallMessage, restricted: bool
     ) -> tuple[CallMessage, MethodInterface, dict[str, Any]]:
+        whole = None
         try:
             method = self.interface.methods.get(call.method) or self.interface.method(call.method)
             if restricted:
                 _check_restricted(method, running.event.sender)
-            whole = call
-            if LARGE_ARGUMENTS in call.arguments:
+            if LARGE_ARGUMENTS not in call.arguments:
+                whole = call
+            else:
                 if restricted:
                     raise Forbidden(f"{method.label}: only actors and the system's own token may pass large arguments")
                 whole = running.large_values().whole(call)
@@ -233,8 +236,22 @@ class ActorRunner:
             return call, method, method.decode(whole.arguments, call.is_json)
         except Exception as error:
             running.is_refused = restricted
-            running.is_outdated = isinstance(error, UsageError) and needs_newer_code(str(error))
+            if is_handler_id(running.sender_id):
+                is_newer = call.method not in self.interface.methods or (whole is not None and not self._has_types_of(whole))
+            else:
+                is_newer = isinstance(error, UsageError) and needs_newer_code(str(error))
+            running.unreadable = Unreadable.NEWER_CALL if is_newer else Unreadable.CALL
             raise
+
+    def _has_types_of(self, call: CallMessage) -> bool:
+        """Return whether the arguments fit the method's types. A validator's refusal says nothing about the code's version."""
+        try:
+            restored_arguments(NO_START, self.interface.methods[call.method], call)
+        except UsageError:
+            return False
+        except Exception:  # A validator may raise anything.
+            pass
+        return True
 
     def _finish(self, event: Event, context: Context, call: CallMessage, method: MethodInterface, value: Any) -> None:
         running = context._call
@@ -278,6 +295,12 @@ class ActorRunner:
     def sender_of(self, event: StoredEvent) -> str:
         """Return the name of the party that has caused the event (rule 7)."""
         return _party_of(event).sender or sender_of(event.sender_id)
+
+    def may_park(self, event: StoredEvent) -> bool:
+        """Return whether the event can wait for other code before it has begun. A client that waits gets an error instead."""
+        call = unpack_call(event.body)
+        is_awaited_by_client = call is None or (call.kind == CALL and not is_handler_id(event.sender_id))
+        return not is_awaited_by_client and not _party_of(event).is_restricted
 
     def retry_of(self, event: StoredEvent) -> RetryPolicy:
         """Return the event's retry policy (rules 2 to 4, and 6)."""

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Mapping, Sequence
-from typing import NamedTuple, Protocol
+from enum import Enum, auto
+from typing import Any, NamedTuple, Protocol
 
 from trilogue.actors.protocol.format.handler_sessions import Results
 from trilogue.actors.protocol.format.headers import Content
@@ -29,6 +30,14 @@ from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.retries import RetryPolicy
 
 
+class Unreadable(Enum):
+    """What the worker could not read, so that the handler has not run."""
+
+    STATE = auto()
+    CALL = auto()
+    NEWER_CALL = auto()  # It names a method, a parameter or a type that this code lacks.
+
+
 class FailureAnswer(NamedTuple):
     """The results and sends that report an event's final failure to its caller."""
 
@@ -45,12 +54,13 @@ class MethodRunner(Protocol):
     @property
     def simple_methods(self) -> Mapping[str, MethodInterface]: ...
     def prepare(self) -> None: ...
-    def run_simple(self, actor: object, method: MethodInterface, call: CallMessage) -> bytes: ...
+    def run_simple(self, actor: object, method: MethodInterface, call: CallMessage, arguments: dict[str, Any]) -> bytes: ...
     def may_wait(self, body: bytes) -> bool: ...
     def with_defaults(self, start: CallStart, body: bytes, loaded: Sequence[str]) -> CallStart: ...
     def schedule_own(self, running: RunningCall, call: CallMessage) -> None: ...
     def cancels(self, message: StoredEvent, timer: str) -> bool: ...
     def sender_of(self, event: StoredEvent) -> str: ...
+    def may_park(self, event: StoredEvent) -> bool: ...
     def retry_of(self, event: StoredEvent) -> RetryPolicy: ...
     def answer_failure(
         self, session: str, event: StoredEvent, failure: Parked, error: BaseException | None
@@ -71,7 +81,7 @@ class RunningCall(Protocol):
     sender_id: str  # The current event's sender id, if the event is a message.
     cursor: int  # The last handled seq.
     is_answered: bool  # True if a failure of the current event is reported to its caller.
-    is_outdated: bool  # True if the current event names a method or a parameter that this code lacks.
+    unreadable: Unreadable | None
     is_refused: bool  # True if the current event is a restricted caller's, and was refused before its method began.
     chain: Sequence[str]  # The actors that wait for the current event, first caller first.
     stored_steps: Mapping[str, bytes]  # Not empty if an earlier attempt at the current event has made a request.

@@ -34,7 +34,7 @@ from trilogue.durable.management.timeline.building import actor_status
 from trilogue.durable.management.timeline.evidence import has_failed
 from trilogue.durable.management.timeline.reading import ActorPast, Page
 from trilogue.durable.management.timeline.values import NAME_CHARACTERS_MAX
-from trilogue.durable.replay.waits import wait_named_by
+from trilogue.durable.replay.matching.waits import wait_named_by
 from trilogue.durable.workers.awaiting.queued_calls import read_limits
 from trilogue.durable.workers.awaiting.sleeping_calls import Sleep, open_requests, sleeps_of
 from trilogue.durable.workers.rules.long_calls import is_due, kept_message

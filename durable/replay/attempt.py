@@ -13,13 +13,14 @@
 7. If a step fails after the stop, and its error ends the handler, it is retried even if a `finally` block has acted on that.
 8. If the journal is full, the event fails with that error and without a retry, whatever the handler makes of it.
 9. Work begins only once a commit or a check has shown that no other worker has taken over. A fresh ack counts (``last_ack``).
+10. If this code cannot continue the journal, the attempt begins no new work, whatever the handler makes of that error.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextvars import Context
 from typing import Any, Final, Protocol
 
@@ -28,16 +29,23 @@ from trilogue.durable.call_machine import CallMachine, CallPhase
 from trilogue.durable.replay.asyncio_internals import fail_join
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
 from trilogue.durable.replay.caught import OpenFailure, OpenFailures
-from trilogue.durable.replay.failures import restore
+from trilogue.durable.replay.failures import lost_class_of, restore
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.inputs import Input, are_same
 from trilogue.durable.replay.journal import FAILURES, REQUESTED, CallTooLong, JournalEntry, Kind, RequestOrigin, Subject
 from trilogue.durable.replay.last_ack import LastAck
+from trilogue.durable.replay.matching.findings import Bars, Findings
+from trilogue.durable.replay.matching.landmarks import Landmarks
+from trilogue.durable.replay.matching.matcher import Matcher
+from trilogue.durable.replay.matching.records import Record, Seeker
+from trilogue.durable.replay.matching.review import Occasion, Review
+from trilogue.durable.replay.matching.sends import CallMatchers
 from trilogue.durable.replay.recorder import Recorder
 from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder
 from trilogue.durable.replay.shared_work import SharedWork
 from trilogue.durable.replay.stalls import PATIENCE_S, Stalls
 from trilogue.durable.replay.step_runs import StepRun
+from trilogue.durable.retries import CannotContinue
 
 UNSAVED_S_MAX: Final = 1.0
 UNRECORDED_PAUSE_S_MAX: Final = 5.0
@@ -89,7 +97,9 @@ class _OpenRequest:
 class Attempt:
     """Follows the requests and the branches of one attempt, and records them."""
 
-    def __init__(self, host: AttemptHost, recorder: Recorder, branches: Branches, *, may_lag: bool = False) -> None:
+    def __init__(
+        self, host: AttemptHost, recorder: Recorder, branches: Branches, *, bars: Bars | None = None, may_lag: bool = False
+    ) -> None:
         """`may_lag` says that an earlier attempt may have begun work that the journal lacks."""
         self.may_lag = may_lag
         self.threads: set[StepRun] = set()  # The cancelled steps whose threads or Ray work may still run.
@@ -99,12 +109,17 @@ class Attempt:
         self.journal = recorder.journal  # What this and earlier attempts have recorded.
         self.branches = branches
         self.order = ReplayOrder(self.journal, branches, self._timer_fires)
-        self.stalls = Stalls(self.journal, branches, self.order)
+        self.landmarks = Landmarks(self.journal, self.order.line)
+        self.findings: Findings | None = None  # Set once a request looks for its record by its arguments.
+        self.reviews: list[Review] = []
+        self.obstacle: CannotContinue | None = None  # rule 10
+        self.stalls = Stalls(self.journal, branches, self.order, self.landmarks)
         self.order.on_stall = self.stalls.look
         self.is_closed = False
         self.overflow = ""  # The text of rule 8's error.
         self.host = host
         self.failures = OpenFailures(branches)
+        self._bars = bars
         self._by_subject: dict[Subject, list[OpenFailure]] = {}
         self._timeouts: dict[Branch, tuple[BranchTimer, OpenFailure]] = {}  # Each branch's last.
         self._slept: list[JournalEntry] = []  # The sleeps that have ended since the last request.
@@ -113,6 +128,7 @@ class Attempt:
         self._active_s = branches.root.resumed_s  # When a request last ended.
         self._last_caught: tuple[BaseException, JournalEntry] | None = None  # rule 7
         self._mistake: UsageError | None = None
+        self._lost_failure: tuple[BaseException, str] | None = None  # The last one whose class this code lacks, and why.
         self._committed = 0  # A number of entries.
         self._checks = 0  # How often the commit has proved to be the newest.
         self._last_ack = LastAck()
@@ -121,6 +137,10 @@ class Attempt:
         self._saving: asyncio.TimerHandle | None = None
         self._saving_s = 0.0  # When that timer is due.
         self._saves: set[asyncio.Task[None]] = set()
+        self.matchers: CallMatchers | None = None
+        if self.journal.calls or self.journal.left:
+            self.matchers = CallMatchers(self.journal, self.landmarks, self.own_findings())
+            self.reviews.append(self.matchers.awaited.review)
         branches.listener = self
 
     def check(self) -> None:
@@ -136,6 +156,46 @@ class Attempt:
         """Return an error with which the attempt fails, even if the handler catches it."""
         self._mistake = UsageError(text)
         return self._mistake
+
+    def cannot_continue(self, text: str) -> UsageError:
+        """Like `mistake`, for a journal that other code may be able to continue (rule 10)."""
+        self._mistake = self.obstacle = self.obstacle or CannotContinue(text)
+        return self._mistake
+
+    def obstacle_behind(self, error: BaseException) -> CannotContinue | None:
+        """Return why this code cannot continue the event. The handler's error may stem from a wrong or a lost outcome."""
+        if self._lost_failure is not None and _is_within(self._lost_failure[0], error):
+            self.cannot_continue(self._lost_failure[1])
+        if self.obstacle is None:
+            with contextlib.suppress(CannotContinue):
+                self.review(Occasion.FAILURE)
+        return self.obstacle
+
+    def own_findings(self) -> Findings:
+        """Return what the attempt's reviews share."""
+        if self.findings is None:
+            self.findings = Findings(self._bars or {}, self.cannot_continue, self.host.warn)
+        return self.findings
+
+    def match_at_last(self, branch: Branch, matcher: Matcher, seeker: Seeker) -> Record | None:
+        """Return the record of a request that was deferred, or None if it is new. Raises `CannotContinue`."""
+        seeker.lineage = [one.id for one in branch.lineage() if not one.is_inside]
+        seeker.is_due = self.landmarks.unrepeated_after(seeker.passed) is not None
+        if (record := matcher.at_last(seeker, self.stalls.is_on_its_way)) is None:
+            matcher.review.check_new(seeker)
+        return record
+
+    def review(self, occasion: Occasion) -> None:
+        """Check the records that calls have taken, and record those choices. Raises `CannotContinue`."""
+        for review in self.reviews:
+            self.record_matches(review.conclude(occasion))
+
+    def record_matches(self, entries: Iterable[JournalEntry]) -> None:
+        """Add a review's entries. A full journal can do without them, because each replay reviews its choices."""
+        for entry in entries:
+            with contextlib.suppress(MessageTooLarge):
+                self.recorder.check_room(len(entry.packed()))
+                self.recorder.add(entry)
 
     def lacks_room(self, what: str, error: MessageTooLarge) -> UsageError:
         """Like `mistake`, for something that cannot be recorded (rule 8)."""
@@ -175,7 +235,10 @@ class Attempt:
         if (root := self.branches.root).last_error is not None:
             release_frames(root.last_error)
         root.last_error = root.expired = None
-        self._last_caught = self._mistake = self.before_work = None
+        self._last_caught = self._mistake = self.before_work = self.obstacle = self.findings = self.matchers = (
+            self._lost_failure
+        ) = None
+        self.reviews.clear()
         self._by_subject.clear()
         self._timeouts.clear()
         self.failures.clear()
@@ -206,6 +269,9 @@ class Attempt:
             is_cancelled = isinstance(error, asyncio.CancelledError) and branch.task is not None and branch.task.cancelling()
             if is_cancelled and not self.is_closed:
                 self._cancelled(request, opened.inputs)
+        if (subject := request.subject) is not None and type(subject) is not int and not request.is_nested:
+            self.branches.clock += 1
+            branch.passed = self.landmarks.passing(branch.passed, subject, self.branches.clock)
         branch.is_inside = opened.was_inside
         branch.resumed_s = self._active_s = self.branches.now_s()
         self._open_requests -= 1
@@ -217,6 +283,10 @@ class Attempt:
         request.subject = subject
         request.is_retry = self.journal.get(Kind.RETRIED, subject) is not None
         request.branch.requests(subject)
+        if subject in self.landmarks.positions:
+            self.branches.clock += 1
+            self.landmarks.note_request(subject, self.branches.clock)
+            request.branch.is_overtaken = False
         self.order.drop(self.journal.get(REQUESTED, subject))
 
     async def replay_failure(self, request: BranchRequest, label: str) -> None:
@@ -232,6 +302,8 @@ class Attempt:
                 continue
             if failure.kind == Kind.FAILED:
                 error = restore(failure.value)
+                if (lost := lost_class_of(failure.value)) is not None:
+                    self._lost_failure = error, f"the recorded failure of {label} cannot be loaded: {lost}"
             else:
                 self.order.resume_timeouts(request.branch)
                 await asyncio.sleep(2 * failure.value + PATIENCE_S)
@@ -269,7 +341,11 @@ class Attempt:
         """Add the request to the journal, unless it is recorded (rule 6)."""
         assert request.subject is not None
         if self.journal.get(REQUESTED, request.subject) is None:
-            origin = RequestOrigin(request.branch.id, max(0, round(1000 * (request.began_s - request.branch.resumed_s))))
+            waited_ms = max(0, round(1000 * (request.began_s - request.branch.resumed_s)))
+            origin: tuple[Any, ...] = request.branch.id, waited_ms
+            if self.landmarks.positions and self.landmarks.unrepeated_after(request.branch.passed) is not None:
+                origin = RequestOrigin(request.branch.id, waited_ms, is_inserted=True)
+                self.landmarks.note_inserted(request.subject)
             has_paused = not request.is_nested and request.began_s - self._active_s >= UNRECORDED_PAUSE_S_MAX
             self.recorder.add(JournalEntry(REQUESTED, request.subject, place, origin), is_decisive=has_paused)
 
@@ -307,7 +383,7 @@ class Attempt:
     def revoke(self, error: BaseException) -> bool:
         """Apply rule 7 to the error that has ended the handler. Return whether it applies."""
         caught, entry = self._last_caught or (None, None)
-        is_raised = error is caught or (isinstance(error, BaseExceptionGroup) and caught in error.exceptions)
+        is_raised = _is_within(caught, error)
         if entry is not None and is_raised:
             self.recorder.add(JournalEntry(Kind.REVOKED, entry.subject, 0, entry.place))
         return entry is not None and is_raised
@@ -453,3 +529,7 @@ class Attempt:
                 if self.journal.timers < most and self.journal.get(Kind.SET, id) is None:
                     self.recorder.add(JournalEntry(Kind.SET, id))
             timers.clear()
+
+
+def _is_within(part: BaseException | None, error: BaseException) -> bool:
+    return error is part or (isinstance(error, BaseExceptionGroup) and part in error.exceptions)

@@ -4,8 +4,8 @@
    The calls that begin in one iteration of the event loop share that commit. If they do not fit, they leave in *turns*, one
    commit after another, and none gets its outcome before all have left.
 2. The event's earlier one-way sends to the same actor leave just before it. Later attempts do not send them again.
-3. In a later attempt, a call takes an earlier call's record (``matching``), and gets that call's outcome. If it has taken the
-   wrong one, the attempt starts again and avoids that. If new work may have relied on the wrong outcome, the attempt fails.
+3. In a later attempt, a call takes an earlier call's record (``matching``), and gets that call's outcome. If this code cannot
+   read the result, it cannot continue the event.
 4. An outcome never changes, and the called actor keeps it. So the handler may see it before it is committed. Of a large
    outcome, the journal has only the reference, and each attempt reads the value.
 5. If a call fails, and the attempt then fails without having acted on that, the next attempt makes a new call.
@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import filterfalse
 from typing import Any, Final, NamedTuple, Protocol
@@ -30,14 +30,18 @@ from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.large_values import LARGE_ARGUMENTS, ValueRef, ref_of_outcome
 from trilogue.client.calls.one_way import OutgoingCall
-from trilogue.client.calls.outcomes import ERROR, LARGE
+from trilogue.client.calls.outcomes import ERROR, LARGE, VALUE
 from trilogue.client.commits.commits import listed_seqs, pack
 from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.call_values import CallValues, Send
 from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.journal import JOURNAL_BYTES_MAX, CallRecord, CallTooLong, JournalEntry, Kind
-from trilogue.durable.replay.matching import CallMatcher, RecordTaken, SendMatcher, call_record, digest_of
+from trilogue.durable.replay.matching.call_records import call_record, digest_of
+from trilogue.durable.replay.matching.landmarks import AT_START, SendOrigin
+from trilogue.durable.replay.matching.records import Seeker
+from trilogue.durable.replay.matching.review import Occasion
+from trilogue.durable.replay.matching.sends import CallMatchers
 from trilogue.durable.replay.replay_order import QUIET_ITERATIONS, BranchRequest
 from trilogue.durable.replay.shared_work import SharedWork
 from trilogue.durable.replay.stopping import Stop
@@ -49,6 +53,7 @@ CANCELLING_ITERATIONS: Final = 4 * QUIET_ITERATIONS  # A cancellation needs some
 INLINE_OUTCOMES_BYTES_MAX: Final = 64 * 1024  # While the journal must stay in the commit, it omits outcomes beyond this size.
 CALL_SEQ_BYTES: Final = 24  # An entry of a commit's `call_seqs`, without its session.
 SEND_BYTES: Final = 32  # An entry of a commit's `sends` or `headers`, without its session and its content.
+_FIRST_SENDS: Final = SendOrigin(b"", AT_START, 0)  # Those that precede all requests and tasks.
 _TIMED_OUT: Final = cancelled_outcome(Cancellation.TIMED_OUT)
 
 
@@ -95,6 +100,7 @@ class _Wait:
     call: OutgoingCall
     request: BranchRequest
     is_new: bool = False  # False while it may take a stored record.
+    seeker: Seeker | None = None  # Set if it has looked for one.
     is_abandoned: bool = False
     error: Exception | None = None
 
@@ -117,16 +123,13 @@ class AwaitedCalls:
     """Sends and replays awaited calls. `chain` has the actors that wait for this event, including its own."""
 
     def __init__(self, attempt: Attempt, host: AwaitingHost, chain: Sequence[str], stop: Callable[[], Stop | None]) -> None:
-        self.must_restart = False
         self._stop = stop
         self._attempt = attempt
         self._journal = attempt.journal
         self._host = host
         self._chain = chain
         self._unstarted = host.unstarted_calls()
-        self._calls = CallMatcher(self._journal)
-        self._has_earlier_calls = bool(self._journal.calls)
-        self._one_way = SendMatcher[Send](self._journal.left)
+        self._matchers = attempt.matchers
         self.seqs_logged, seqs = listed_seqs(attempt.machine.call_seqs)  # The journal has the seqs of this many calls.
         self._has_seqs = self.seqs_logged + len(seqs) == len(self._journal.calls)  # An earlier release may have dropped them.
         # These two are indexed by the `id` of a send.
@@ -173,6 +176,8 @@ class AwaitedCalls:
         except Exception as error:
             if outcome.startswith(ERROR) and self._journal.get(Kind.CAUGHT, index) is None:
                 self._attempt.failed(OpenFailure(JournalEntry(Kind.CAUGHT, index), index, None, error), request.branch)
+            elif outcome[:1] == VALUE:
+                raise self._attempt.cannot_continue(f"the result of {_label_of(call)} cannot be loaded: {error}") from None
             raise
 
     def _note_stoppable(self, request: BranchRequest, call: OutgoingCall) -> None:
@@ -249,7 +254,7 @@ class AwaitedCalls:
     def held_back(self) -> list[Send]:
         """Return the one-way sends that will leave only when the event ends."""
         sends = [send for send in self._host.sends if id(send) not in self._dropped and id(send) not in self._waits]
-        left = Counter(one.session for one in self._one_way.unmatched)
+        left = Counter[str]() if self._matchers is None else self._matchers.untaken_sends
         held = [one.send for one in self._leaving if one.wait is None]
         for session, content in filterfalse(self._unstarted.is_withdrawn, sends):
             left[session] -= 1
@@ -261,8 +266,10 @@ class AwaitedCalls:
         """Remove those of the event's sends that have left in an earlier attempt (rule 2)."""
         self._dropped |= {key: wait.call.send for key, wait in self._waits.items() if not wait.is_new}
         sends = self._remaining_sends()
-        if self._journal.left:
-            sends = [*filter(None, self._one_way.unsent([(self._record_of(send), send) for send in sends], is_last=True))]
+        if self._matchers is not None:
+            sends = [*filterfalse(self._has_left, sends)]
+            for session in self._matchers.sessions:
+                self._matchers.conclude(session, Occasion.RETURN)
         self._host.sends = [*(send for send, wait in self._leaving if wait is None or not wait.is_abandoned), *sends]
 
     # ------------------------------------------------------------------ outcomes
@@ -344,9 +351,9 @@ class AwaitedCalls:
         wait = self._waits[id(call.send)] = _Wait(call, request)
         try:
             self._check_chain(call)
-            if not self._has_earlier_calls:
+            if self._matchers is None:
                 await self._attempt.defer(request)
-            elif (index := await self._match(request, wait.record)) is not None:
+            elif (index := await self._match(wait, self._matchers)) is not None:
                 request.is_inserted = False
                 self._attempt.identify(request, index)
                 return index
@@ -371,23 +378,21 @@ class AwaitedCalls:
             raise wait.error or UsageError(f"the call of {call.method} to {call.session!r} has left one-way: {advice}")
         return request.subject
 
-    async def _match(self, request: BranchRequest, record: CallRecord) -> int | None:
-        attempt, journal = self._attempt, self._journal
-        try:
-            if (index := self._calls.at_once(record)) is None:
-                request.is_retry = self._calls.is_retry(record)
-                await attempt.defer(request)
-                waiting = [one.id for one in request.branch.lineage() if one is request.branch or not one.is_inside]
-                index = self._calls.at_last(record, waiting, attempt.stalls.is_on_its_way)
-        except RecordTaken as mismatch:
-            guessed = journal.get(Kind.GUESSED, mismatch.index)
-            if guessed is not None and guessed.value == journal.works:
-                attempt.recorder.add(JournalEntry(Kind.PINNED, mismatch.index, 0, mismatch.is_same_shape))
-                self.must_restart = True
-            raise attempt.mistake(str(mismatch)) from None
-        if index is not None and journal.calls[index].digest != record.digest and not journal.get(Kind.GUESSED, index):
-            attempt.recorder.add(JournalEntry(Kind.GUESSED, index, 0, journal.works))
-        return index
+    async def _match(self, wait: _Wait, matchers: CallMatchers) -> int | None:
+        """Return the index of the call's record, or None if the call is new."""
+        attempt, request, matcher = self._attempt, wait.request, matchers.awaited
+        seeker = wait.seeker = Seeker(wait.record, request.branch.passed)
+        if (record := matcher.at_once(seeker)) is None:
+            request.is_retry, seeker.is_retry = matchers.may_replace_failed(wait.record)
+            await attempt.defer(request)
+            record = attempt.match_at_last(request.branch, matcher, seeker)
+        if record is None:
+            return None
+        assert isinstance(record.subject, int)
+        if record.is_contested and self._journal.get(Kind.RETURNED, record.subject) is None:
+            attempt.review(Occasion.WORK)  # Two calls must not wait for one outcome, so the restart is due at once.
+        matchers.note_awaited(record, self._origin_of(wait.call.send))
+        return record.subject
 
     def _check_chain(self, call: OutgoingCall) -> None:
         if call.session in self._chain:
@@ -400,10 +405,27 @@ class AwaitedCalls:
         """Describe a one-way send. Its method is "" if it is not a call."""
         session, content = send
         body = content.body if isinstance(content, HeadedBody) else content
-        branch = self._attempt.branches.senders.get(id(send), b"")
+        branch, passed, _ = self._origin_of(send)
         if (call := unpack_call(body)) is None:
-            return CallRecord(session, "", digest_of(body), branch)
-        return call_record(session, call.method, call.arguments, branch)._replace(preview="")
+            return CallRecord(session, "", digest_of(body), branch, digest_of(body), after=passed.subject)
+        return call_record(session, call.method, call.arguments, branch)._replace(preview="", after=passed.subject)
+
+    def _origin_of(self, send: object) -> SendOrigin:
+        return self._attempt.branches.senders.get(id(send), _FIRST_SENDS)
+
+    def _has_left(self, send: Send) -> bool:
+        """Return whether an earlier attempt has made this one-way send. Ask only once."""
+        return self._matchers is not None and self._matchers.has_left(self._record_of(send), self._origin_of(send))
+
+    def _unsent(self, sends: list[Send], waits: Mapping[int, _Wait], matchers: CallMatchers) -> list[Send]:
+        """Return the sends without those that have left, and make sure that the others are new."""
+        sends = [send for send in sends if id(send) in waits or not self._has_left(send)]
+        for wait in waits.values():
+            assert wait.seeker is not None
+            matchers.check_awaited(wait.seeker)
+        for session in dict.fromkeys(session for session, _ in sends):
+            self._attempt.record_matches(matchers.conclude(session, Occasion.WORK))
+        return sends
 
     # ------------------------------------------------------------------ sending
 
@@ -413,6 +435,8 @@ class AwaitedCalls:
 
     def _issue(self) -> None:
         """Move the new calls, and the one-way sends that precede them, to the next commit (rules 1 and 2)."""
+        if self._attempt.reviews:
+            self._attempt.review(Occasion.WORK)
         waits = {key: self._waits.pop(key) for key, wait in [*self._waits.items()] if wait.is_new}
         sends = self._remaining_sends()
         last = {waits[id(send)].call.session: position for position, send in enumerate(sends) if id(send) in waits}
@@ -421,9 +445,8 @@ class AwaitedCalls:
             session, _ = send
             stays = position > last.get(session, -1) or id(send) in self._waits
             (staying if stays or (id(send) not in waits and self._unstarted.is_withdrawn(send)) else due).append(send)
-        if one_way := [(self._record_of(send), send) for send in due if id(send) not in waits]:
-            unsent = iter(self._one_way.unsent(one_way, is_last=False))
-            due = [*filter(None, (send if id(send) in waits else next(unsent) for send in due))]
+        if self._matchers is not None:
+            due = self._unsent(due, waits, self._matchers)
         self._host.sends = staying
         is_first = not self._leaving
         self._leaving.extend(_Leaving(send, waits.get(id(send))) for send in due)

@@ -15,11 +15,12 @@ from random import Random
 from typing import Any, Final, Protocol
 
 from trilogue.durable.replay.frames import release_frames
-from trilogue.durable.replay.journal import Subject
+from trilogue.durable.replay.journal import ID_PART_BYTES, Subject
+from trilogue.durable.replay.matching.landmarks import AT_START, Passed, SendOrigin
 
-ID_PART_BYTES: Final = 8
 ID_ANCESTORS_MAX: Final = 7  # An id begins with the ids of this many ancestors.
 SLEEPS_IN_A_ROW_MAX: Final = 16  # The further sleeps of a branch that makes no request, such as a heartbeat, are not followed.
+_new = tuple.__new__  # Much faster than a `NamedTuple`'s constructor, but it needs all fields.
 
 
 def current_task() -> asyncio.Task[Any] | None:
@@ -48,6 +49,8 @@ class Branch:
     is_inside: bool = False  # True during a request, whose tasks and timers are not the handler's.
     is_held: bool = False  # True while its request waits for other branches.
     is_joining: bool = False  # True while it waits for other branches to compensate.
+    is_overtaken: bool = False  # True if the replay has gone on without its next request. Its children may then be further on.
+    passed: Passed = AT_START
     running: dict[Branch, None] = field(default_factory=dict)  # Its running children, and the orphans of its ended ones.
     timers: list[BranchTimer] = field(default_factory=list)  # The pending ones.
     expired: BranchTimer | asyncio.Timeout | None = None  # The timeout that has just fired: its own, or the attempt's.
@@ -163,8 +166,9 @@ class Branches:
         self.by_task: dict[object, Branch] = {task: self.root}
         self.new_timers: dict[BranchTimer, None] = {}  # The pending timers that the listener has not taken from here.
         self.listener: Listener | None = None
-        self.senders: dict[int, bytes] = {}  # The branch of each send, by the send's `id`.
+        self.senders: dict[int, SendOrigin] = {}  # By the send's `id`.
         self.ticks = 0
+        self.clock = 0  # Orders the sends and the requests (``landmarks``).
         self.loop = None if task is None else task.get_loop()
         self._by_id = {b"": self.root}
 
@@ -183,6 +187,12 @@ class Branches:
             return self.root
         return self.by_task.get(task) or self.spawn(self.root, task, "")
 
+    def note_send(self, send: object) -> None:
+        """Note where the running branch makes a send."""
+        branch = self.current()
+        self.clock += 1
+        self.senders[id(send)] = _new(SendOrigin, (branch.id, branch.passed, self.clock))
+
     def nearest(self, id: bytes) -> Branch:
         """Return the running branch with this id, or else its nearest running ancestor."""
         while id not in self._by_id:
@@ -196,6 +206,7 @@ class Branches:
         self.ticks += 1
         id = parent.id[: ID_ANCESTORS_MAX * ID_PART_BYTES] + _digest(parent.id, name, parent.children[name])
         branch = self.by_task[task] = self._by_id[id] = Branch(id, task, parent, self.ticks, parent.resumed_s)
+        branch.passed = parent.passed
         parent.spawned += 1
         parent.running[branch] = None
         task.add_done_callback(self._ended)
@@ -220,6 +231,8 @@ class Branches:
             branch.expired = None  # The timer refers to its branch.
         guardian.running |= branch.running
         branch.running.clear()
+        if branch.passed.clock > guardian.passed.clock and not guardian.is_overtaken:
+            guardian.passed = branch.passed
         if branch.parent is not None:
             branch.parent.resumed_s = max(branch.parent.resumed_s, branch.resumed_s)
         if self.listener is not None:

@@ -25,6 +25,7 @@ JOURNAL_BYTES_MAX: Final = 256 << 20
 LARGE_RESULT_BYTES: Final = 1 << 20  # A larger result fits into no commit, and is costly to copy.
 REQUESTS_MAX: Final = 100_000
 ENTRIES_MAX: Final = 900_000
+ID_PART_BYTES: Final = 8  # A branch's id has this many bytes for itself, and for each ancestor.
 
 Subject = str | int | bytes
 
@@ -45,12 +46,12 @@ class Kind(IntEnum):
     CALLED = 7  # A `CallRecord`.
     STORED = 8  # The call's seq, or 0 if it was refused. Only in a log; otherwise the commit's `call_seqs` has it.
     CAUGHT = 9  # None. The handler has acted on the call's failure.
-    PINNED = 10  # Another call has wrongly taken this call's record. The value says whether both had the same shape.
+    PINNED = 10  # Only earlier releases write this. Another call has wrongly taken this call's record.
     LEFT = 11  # The `CallRecord` of a one-way send that has left before an awaited call.
     SET = 12  # None. The timer was pending when something else was recorded.
     FIRED = 13  # Whether the timer has cancelled a request.
     SHARED_SERIES = 14  # None. An earlier release began the event, so all branches draw from one random series.
-    GUESSED = 15  # The journal's `works` when a call with other arguments first took this call's record.
+    GUESSED = 15  # Only earlier releases write this. A call with other arguments has taken this call's record.
     WAITING = 16  # The due time of a wait, or 0 if it has none.
     WOKEN = 17  # A wait's `Woken`.
     STOPPED = 18  # The position in the code at which the handler got its stop.
@@ -58,13 +59,14 @@ class Kind(IntEnum):
     STARTED = 20  # A `CallStart`.
     ABSORBED = 21  # How many cancellations of its branch the step's function has caught without raising them again.
     REVOKED = 22  # The place of a step's recorded failure that does not recur, because it has ended a compensation.
+    MATCHED = 23  # A `Match`. Its subject is a call's index, b"send " and a send's index, or an agent run's first step.
 
 
 FAILURES: Final = (Kind.FAILED, Kind.TIMED_OUT, Kind.CANCELLED)
 # Every request reads these many times, and a global is several times faster to read than an enum's attribute.
 REQUESTED: Final = Kind.REQUESTED
 RETURNED: Final = Kind.RETURNED
-_REPEATABLE: Final = frozenset({*FAILURES, Kind.CALLED, Kind.LEFT, Kind.REVOKED})  # A subject may have several of these.
+_REPEATABLE: Final = frozenset({*FAILURES, Kind.CALLED, Kind.LEFT, Kind.REVOKED, Kind.MATCHED})  # Several for one subject.
 
 
 class RequestOrigin(NamedTuple):
@@ -72,6 +74,20 @@ class RequestOrigin(NamedTuple):
 
     branch: bytes
     waited_ms: int
+    is_inserted: bool = False  # See ``landmarks``. It is stored only if it is true.
+
+
+class Match(NamedTuple):
+    """A call that has taken a record with other arguments, or from another section (``review``)."""
+
+    digest: bytes
+    shape: bytes
+    is_certain: bool
+    after: Subject | None = None  # The landmark that precedes the call, if it has moved.
+
+
+NO_CALL: Final = Match(b"", b"", False)
+"""The match of a record that a replay has gone by, because its call was removed."""
 
 
 class StepResult(NamedTuple):
@@ -100,6 +116,7 @@ class CallRecord(NamedTuple):
     shape: bytes = b""  # The digest of the arguments without times and UUIDs.
     name: str = ""
     preview: str = ""  # The beginning of the arguments, for error messages.
+    after: Subject | None = None  # The landmark that precedes a one-way send, or "" if none does.
 
 
 @dataclass(slots=True, eq=False)
@@ -139,8 +156,8 @@ class CallJournal:
         self.calls: list[CallRecord] = []
         self.left: list[CallRecord] = []
         self.failures: dict[Subject, list[JournalEntry]] = {}
+        self.matches: dict[Subject, list[Match]] = {}
         self.requests = 0
-        self.works = 0  # Grows with each new request, and each step's result.
         self.timers = 0
         self._last_place = 0
         self._revoked: set[tuple[Subject, int]] = set()
@@ -166,7 +183,6 @@ class CallJournal:
         if (kind := entry.kind) not in _REPEATABLE:
             self._single[kind, entry.subject] = entry
             self.requests += kind == REQUESTED
-            self.works += kind == REQUESTED or (kind == RETURNED and isinstance(entry.subject, str))
             self.timers += kind == Kind.SET
         elif kind in FAILURES:
             self.failures.setdefault(entry.subject, []).append(entry)
@@ -174,6 +190,8 @@ class CallJournal:
             if failures := [one for one in self.failures.pop(entry.subject, ()) if one.place != entry.value]:
                 self.failures[entry.subject] = failures
             self._revoked.add((entry.subject, entry.value))
+        elif kind == Kind.MATCHED:
+            self.matches.setdefault(entry.subject, []).append(Match(*entry.value[: len(Match._fields)]))
         else:
             records = self.calls if kind == Kind.CALLED else self.left
             is_decoded = type(entry.value) is CallRecord

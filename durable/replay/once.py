@@ -5,6 +5,7 @@
 2. If a step has a result or is running, its name may be used again only for the same function with equal arguments.
 3. A step within another step's work is recorded like any other, but has no place in the order.
 4. A replay skips a step, so what the step does to its context variables does not reach the handler.
+5. A new step runs even where the call has already been, because a fix may rename a step. That gives a warning.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from trilogue.durable.replay.failures import describe, thawed
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.inputs import Input, Inputs, are_same
 from trilogue.durable.replay.journal import LARGE_RESULT_BYTES, REQUESTED, RETURNED, CallTooLong, JournalEntry, Kind, StepResult
+from trilogue.durable.replay.matching.review import Occasion
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.shared_work import SharedWork
 from trilogue.durable.replay.step_runs import RunListener, StepRun, WithOwnVariables, current_run
@@ -66,7 +68,7 @@ class Steps:
     def __init__(self, attempt: Attempt, call: Callable[[StepRun, Callable[[], Any]], Awaitable[Any]]) -> None:
         self.listener: RunListener | None = None
         self.runs: set[StepRun] = set()  # Those that have not ended.
-        self._attempt = attempt
+        self.attempt = attempt
         self._call = call
         self._uses: dict[str, _Use] = {}
         self._inputs = Inputs()
@@ -89,10 +91,9 @@ class Steps:
         work = partial(function, *arguments, **options)
         return self._run(name, work, retry, self._inputs.observe(work))
 
-    def names(self) -> list[str]:
-        """Return the names of the steps that this or an earlier attempt has begun."""
-        entries = self._attempt.journal.entries
-        return [one.subject for one in entries if one.kind in (REQUESTED, RETURNED) and isinstance(one.subject, str)]
+    def has_begun(self, name: str) -> bool:
+        """Return whether this or an earlier attempt has begun the step."""
+        return any(self.attempt.journal.get(kind, name) is not None for kind in (REQUESTED, RETURNED))
 
     @property
     def requested(self) -> Container[str]:
@@ -110,7 +111,7 @@ class Steps:
         await self._is_idle.wait()
 
     async def _run(self, name: str, work: partial[Any], retry: RetryPolicy | None, inputs: list[Input]) -> Any:
-        attempt, use = self._attempt, self._use_of(name, inputs)
+        attempt, use = self.attempt, self._use_of(name, inputs)
         try:
             while use.is_running:
                 await use.join()
@@ -144,14 +145,14 @@ class Steps:
 
     def _use_of(self, name: str, inputs: list[Input]) -> _Use:
         """Count a request with this name (rule 2)."""
-        self._attempt.check()
+        self.attempt.check()
         if (use := self._uses.get(name)) is None:
             use = self._uses[name] = _Use()
         if not (use.requests or use.has_returned):
             use.inputs = inputs
         elif not are_same(use.inputs, inputs):
             text = "was already used for another function or other arguments: give each step of an event its own name"
-            raise self._attempt.mistake(f"the step name {name!r} {text}")
+            raise self.attempt.mistake(f"the step name {name!r} {text}")
         use.requests += 1
         return use
 
@@ -164,8 +165,11 @@ class Steps:
         self, request: BranchRequest, name: str, work: partial[Any], retry: RetryPolicy | None
     ) -> tuple[JournalEntry, Any]:
         """Run the step. Return the entry of its result, and that result as a replay would load it, or `_NOT_LOADED`."""
-        attempt, task = self._attempt, request.branch.task
+        attempt, task = self.attempt, request.branch.task
         await attempt.defer(request)
+        if attempt.landmarks.positions and not request.is_nested:
+            attempt.review(Occasion.WORK)
+            self._warn_if_passed(request, name)
         try:
             attempt.recorder.check_room(0, requests=attempt.journal.get(REQUESTED, name) is None)
         except MessageTooLarge as error:
@@ -198,6 +202,17 @@ class Steps:
         stored, loaded = self._stored(name, result)
         return attempt.arrive(request, RETURNED, stored), loaded
 
+    def _warn_if_passed(self, request: BranchRequest, name: str) -> None:
+        """Apply rule 5."""
+        attempt, journal = self.attempt, self.attempt.journal
+        if journal.get(REQUESTED, name) is not None or request.follows_stop or attempt.landmarks.is_order_lost:
+            return
+        if attempt.landmarks.unrepeated_after(request.branch.passed) is not None:
+            session = attempt.host.session
+            text = f"a call to {session!r} runs the new step {name!r} in a part of its method that it had already passed"
+            advice = "to run a step only in calls that get there later, put it under `if ctx.now >= …`"
+            attempt.host.warn(f"passed step {session.partition('/')[0]}", f"{text}: {advice}")
+
     def _work_ended(self, work: partial[Any]) -> None:
         self._inputs.accept_changes(work)
         self._working -= 1
@@ -206,7 +221,7 @@ class Steps:
 
     def _note_absorbed(self, request: BranchRequest, name: str, task: asyncio.Task[Any], before: _Interruptions) -> None:
         """Record the cancellations that the step's function has got without raising one (``attempt``, rule 5)."""
-        attempt = self._attempt
+        attempt = self.attempt
         if not request.is_nested and not attempt.is_closed:
             # The function may have called `uncancel`, but the stop is known to have reached the handler's own task.
             is_stopped = task is attempt.branches.root.task and attempt.machine.phase is CallPhase.STOPPING
@@ -234,11 +249,11 @@ class Steps:
                 wait.cancel()
             self.runs.discard(run)
             if run.join is not None:
-                self._attempt.threads.add(run)
+                self.attempt.threads.add(run)
 
     def _stored(self, name: str, result: Any) -> tuple[StepResult, Any]:
         """Return the result's stored form, and what that loads as. A large copy is not kept while the commit is written."""
-        codec, recorder = _results(), self._attempt.recorder
+        codec, recorder = _results(), self.attempt.recorder
         try:
             packed = codec.dump(result, self._memory)
             if is_large := (size_bytes := len(packed)) > LARGE_RESULT_BYTES:
@@ -247,7 +262,7 @@ class Steps:
             loaded = codec.load(packed, self._memory)
         except (BadValue, MessageTooLarge) as error:
             if isinstance(error, CallTooLong):
-                self._attempt.lacks_room(_unstorable(name), error)
+                self.attempt.lacks_room(_unstorable(name), error)
             return StepResult(UNSTORABLE + str(error)[:_REASON_CHARS_MAX].encode(errors="replace")), _NOT_LOADED
         if is_large:  # It goes to a log, and every reader of logs knows type annotations.
             return StepResult(packed), _NOT_LOADED
@@ -260,13 +275,13 @@ class Steps:
     def _loaded(self, name: str, stored: StepResult) -> Any:
         if stored.packed.startswith(UNSTORABLE):
             reason = stored.packed[len(UNSTORABLE) :].decode(errors="replace") or "the commit is full"
-            raise self._attempt.mistake(f"{_unstorable(name)}: {reason}")
+            raise self.attempt.mistake(f"{_unstorable(name)}: {reason}")
         try:
             if stored.mark is None:
                 return _results().load(stored.packed, self._memory)
             return _results().decode(unpack(stored.packed), unpack_mark(stored.mark), self._memory)
         except BadValue as error:
-            raise self._attempt.mistake(f"the stored result of step {name!r} cannot be loaded: {error}") from None
+            raise self.attempt.cannot_continue(f"the stored result of step {name!r} cannot be loaded: {error}") from None
 
 
 def _unstorable(name: str) -> str:

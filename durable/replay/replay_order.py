@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
 from trilogue.durable.replay.journal import CallJournal, CallRecord, JournalEntry, Kind, Subject
-from trilogue.durable.replay.wait_matching import WaitName
+from trilogue.durable.replay.matching.waits import WaitName
 
 QUIET_ITERATIONS: Final = 4
 """The branches have reacted once none has begun, ended or made a request for this many iterations of the event loop."""
@@ -78,7 +78,7 @@ class ReplayOrder:
         if request.is_nested:
             return 0
         if request.is_inserted and self.recorded:
-            return next(one for one in self.line if one in self.recorded).place - 1
+            return next(one for one in self.line if one in self.recorded).place - 1 or -1  # 0 would be no place.
         return self._journal.next_place()
 
     def enqueue(self, request: BranchRequest, entry: JournalEntry) -> None:

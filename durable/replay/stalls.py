@@ -7,12 +7,13 @@
 3. The replay then does the first of these that applies, to keep as much of the order as it can:
    a. It inserts the deferred work that is likeliest to lead to the entry.
    b. If branches wait for locks or queues, which they may have reached in another order, it gives one outcome out of turn.
-   c. It abandons all entries before the first outcome for which a branch waits.
+   c. It abandons all entries before the first outcome for which a branch waits, or the first request that it has made again.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from contextvars import Context
 from itertools import takewhile
 from typing import Final
@@ -20,8 +21,9 @@ from typing import Final
 from trilogue.durable.replay.asyncio_internals import Waiting, waiting_of
 from trilogue.durable.replay.branches import Branch, Branches
 from trilogue.durable.replay.journal import CallJournal, JournalEntry, Kind, Subject
+from trilogue.durable.replay.matching.landmarks import Landmarks
+from trilogue.durable.replay.matching.waits import name_of
 from trilogue.durable.replay.replay_order import BranchRequest, Gate, ReplayOrder
-from trilogue.durable.replay.wait_matching import name_of
 
 PATIENCE_S: Final = 5.0
 BUSY_OWNER_FACTOR: Final = 12  # If the entry's own branch is the busy one, it is probably just slower than before.
@@ -33,11 +35,12 @@ DETOURS_MAX: Final = 32  # After this many uses of rules 3a and 3b for one entry
 class Stalls:
     """Watches the replay of one attempt."""
 
-    def __init__(self, journal: CallJournal, branches: Branches, order: ReplayOrder) -> None:
+    def __init__(self, journal: CallJournal, branches: Branches, order: ReplayOrder, landmarks: Landmarks) -> None:
         self.reading: set[Subject] = set()  # The calls whose large outcomes are being read.
         self._journal = journal
         self._branches = branches
         self._order = order
+        self._landmarks = landmarks
         self._watcher: asyncio.Task[None] | None = None
         self._busy: Branch | None = None  # The branch that was busy at the last look.
         self._entry: JournalEntry | None = None  # The entry that the replay waits for.
@@ -87,6 +90,7 @@ class Stalls:
             return False
         order, owner = self._order, self._owner_of(entry.subject)
         if owner.is_held and (equal := self._calls_like(entry, "digest")):  # A pool has given its work to another branch.
+            self._landmarks.is_order_lost = True
             order.insert(equal[0])
             return True
         waits = self._waits()
@@ -105,23 +109,37 @@ class Stalls:
                 return False
             self._lock_patience_s = 0
         self._detours += 1
-        own = [one for one in order.deferred if owner in one.branch.lineage()]
+        is_busy = not owner.is_inside and waiting_of(owner, self._branches) is Waiting.OTHER
+        self._landmarks.is_order_lost |= is_locked or is_busy
+        own = [one for one in order.deferred if owner in one.branch.lineage() and self._place_of(one) < entry.place]
         likely = self._calls_like(entry, "digest")[:1] or self._calls_like(entry, "shape")[:1] or retries or own
-        self._take_detour(likely, is_locked)
+        self._take_detour(likely, is_locked, owner)
         return True
 
-    def _take_detour(self, likely: list[BranchRequest], is_locked: bool) -> None:
+    def _take_detour(self, likely: list[BranchRequest], is_locked: bool, owner: Branch) -> None:
         order = self._order
         awaited = next((one for one in order.line if one in order.waiters), None)
         may_detour = self._detours <= DETOURS_MAX
+        front = next(iter(order.line)).place
+        resumed = min((place for place in map(self._place_of, order.deferred) if place >= front), default=math.inf)
         if may_detour and (likely or (is_locked and order.deferred and awaited is None)):
             for request in likely or [*order.deferred]:
                 order.insert(request)
         elif may_detour and is_locked and awaited is not None:
             order.give(awaited)
         else:
-            for one in [*takewhile(lambda one: one is not awaited and one in order.recorded, order.line)]:
+            for request in order.deferred:
+                request.branch.is_overtaken = True
+            owner.is_overtaken |= waiting_of(owner, self._branches) not in (Waiting.BRANCHES, Waiting.JOURNAL)
+            for one in [
+                *takewhile(lambda one: one is not awaited and one in order.recorded and one.place <= resumed, order.line)
+            ]:
                 order.drop(one)
+
+    def _place_of(self, request: BranchRequest) -> float:
+        """Return the place of a request that was recorded without an outcome. A new one may come before any entry."""
+        entry = None if request.subject is None or request.is_retry else self._journal.get(Kind.REQUESTED, request.subject)
+        return -math.inf if entry is None else entry.place
 
     def _calls_like(self, entry: JournalEntry, field: str) -> list[BranchRequest]:
         """Return the deferred calls that have no record, and equal the entry's call in this field. A wait has only a name."""

@@ -1,6 +1,6 @@
 """The sleeps and signals of one attempt (`Context.sleep` and `Context.receive`), which are its *waits*. Rules:
 
-1. A wait is a request. Loops and branches may repeat its name (``wait_matching``).
+1. A wait is a request. Loops and branches may repeat its name (``matching.waits``).
 2. Its due time is recorded when it is first made.
 3. The ``call_machine`` decides its outcome when its turn in the line has come, and that is recorded. So a wait that is
    cancelled first leaves its signal to the next one.
@@ -23,8 +23,9 @@ from trilogue.durable.replay.asyncio_internals import Waiting, fail_join, waitin
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.branches import Branch
 from trilogue.durable.replay.journal import CallTooLong, JournalEntry, Kind
+from trilogue.durable.replay.matching.review import Occasion
+from trilogue.durable.replay.matching.waits import SIGNAL, SLEEP, WaitMatcher
 from trilogue.durable.replay.replay_order import BranchRequest
-from trilogue.durable.replay.wait_matching import SIGNAL, SLEEP, WaitMatcher
 
 if TYPE_CHECKING:
     from trilogue.client.values.parameters import Parameter
@@ -79,7 +80,7 @@ class WaitRunner:
         try:
             return None if woken.value is None else codec.load_accepted(woken.value)
         except UsageError as error:
-            raise self._attempt.mistake(f"the stored signal {name!r} cannot be loaded: {error}") from None
+            raise self._attempt.cannot_continue(f"the stored signal {name!r} cannot be loaded: {error}") from None
 
     async def _identify(self, request: BranchRequest, wait: OpenWait) -> bytes:
         attempt, order = self._attempt, self._attempt.order
@@ -96,6 +97,8 @@ class WaitRunner:
     def _begin(self, request: BranchRequest, subject: bytes, wait: OpenWait, delay_us: int | None) -> None:
         attempt = self._attempt
         if (entry := attempt.journal.get(Kind.WAITING, subject)) is None:
+            if attempt.reviews:
+                attempt.review(Occasion.WAIT)
             try:
                 attempt.recorder.check_room(len(subject), requests=1)
             except MessageTooLarge as error:
@@ -196,12 +199,6 @@ class WaitRunner:
                 branch.task.add_done_callback(lambda task: task.cancelled() or task.exception())
             if branch not in self._pending and not branch.is_joining:
                 fail_join(branch, Superseded())
-
-
-def wait_named_by(subject: bytes) -> tuple[bool, str]:
-    """Return whether the wait with this subject is a sleep, and its name (rule 1)."""
-    kind, _, name = subject.decode(errors="replace").split(" ", 2)
-    return kind == "sleep", name
 
 
 def _wake(woken: asyncio.Future[None] | None) -> None:

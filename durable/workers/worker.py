@@ -59,6 +59,7 @@ from trilogue.client.commits.state_io import write_chunks
 from trilogue.client.connection.routes import Divided
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.client.values.classes import note_handler_in
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER
 from trilogue.durable.bookkeeping.chunk_sweeper import keep_sweeping
 from trilogue.durable.bookkeeping.event_expiry import expire_events
@@ -159,6 +160,8 @@ class HandlerWorker:
 
     def __init__(self, group: Group, client: Client, slot: WorkerSlot, wrap_step: StepWrapper | None = None) -> None:
         self.group = group
+        for handler in group.handlers:  # Ray may have shipped the group, so that this process has not defined it.
+            note_handler_in(handler.module)
         self.wrap_step = wrap_step
         self.threads = defaultdict[str, StepThreads](StepThreads)  # By the handler's pattern.
         self.client = client
@@ -529,11 +532,10 @@ class _PartitionWorker:
             self._calls.shares_lost()
 
     async def _own(self, gained: int, backlog_upto: int) -> None:
-        await recover(self._access, self._names, self._dispatcher, gained, backlog_upto, self._counted)
-        # This worker may have newer code. Look twice, because the former worker may still be parking a session.
-        for delay_s in (0, REVIEW_FIRST_S):
-            await asyncio.sleep(delay_s)
-            await retry_forever(partial(retry_parked, self._access, self._names, needs_newer_code))
+        recovery = recover(self._access, self._names, self._dispatcher, gained, backlog_upto, self._counted)
+        await asyncio.gather(recovery, self._retry_parked())
+        await asyncio.sleep(REVIEW_FIRST_S)
+        await self._retry_parked()  # The former worker may still have been parking a session.
         while True:
             with contextlib.suppress(TrilogueError):  # The next loop iteration tries again.
                 if self._dispatcher.shares & 1:  # One worker reviews the whole partition.
@@ -545,6 +547,10 @@ class _PartitionWorker:
                 if self._dispatcher.shares & 1:
                     await self._suspended.review()
                 await asyncio.sleep(min(left_s + 0.001, SUSPENDED_REVIEW_S))
+
+    async def _retry_parked(self) -> None:
+        """Try the sessions again that wait for other code, which this worker may have."""
+        await retry_forever(partial(retry_parked, self._access, self._names, needs_newer_code))
 
     async def _collect_values(self) -> None:
         classes = [handler.runner.interface.name for handler in self._worker.group.handlers if handler.runner is not None]

@@ -266,18 +266,102 @@ def test_a_run_is_recognized_despite_the_time_in_its_input_or_by_its_name(system
     assert len(work) == 2
 
 
-def test_runs_that_have_swapped_answers_fail_the_call(system, sdk):
+def test_a_run_that_has_got_anothers_answers_begins_again(system, sdk):
     agent = sdk.Agent("one", model=scripted(sdk, "m"))
 
     async def body(ctx):
+        answers = []
         for day in ["2030-01-01", "2030-01-02"][:: 1 if ctx.attempt == 1 else -1]:
-            await answer_of(agent, day)(ctx)
+            answers.append(await answer_of(agent, day)(ctx))
             assert ctx.attempt > 1
+        return answers
 
     handle = start(system, body)
     system.advance(1)
-    with pytest.raises(CallFailed, match="pass a `name`"):
-        handle.result()
+    assert (handle.result(), work) == (["m(2030-01-02)", "m(2030-01-01)"], ["m 2030-01-01 0", "m 2030-01-02 0"])
+
+
+def after_deploy(system, old, new):
+    """Run `old` until it waits for the signal "go", and then `new`. Return the call's handle."""
+    system.allow_failures()
+    handle = start(system, old)
+    system.settle()
+    bodies.append(new)
+    system.start(app)
+    handle.signal("go")
+    system.settle()
+    return handle
+
+
+def asking(sdk, *questions: str, is_concurrent: bool = False, **options: Any) -> Callable[[Context], Any]:
+    """Return a body that asks each question, and then waits for a signal."""
+
+    async def body(ctx):
+        runs = (answer_of(sdk.Agent("one", model=scripted(sdk, "m")), one, **options)(ctx) for one in questions)
+        answers = await asyncio.gather(*runs) if is_concurrent else [await one for one in runs]
+        await ctx.receive("go")
+        return answers
+
+    return body
+
+
+@pytest.mark.filterwarnings("ignore:.* runs the new step")
+@pytest.mark.parametrize("is_concurrent", [False, True])
+@pytest.mark.parametrize(
+    ("old", "new", "answered", "asked"),
+    [
+        ("a", "A", "a", "a"),
+        ("abc", "ABC", "abc", "abc"),
+        ("abc", "aBc", "abc", "abc"),
+        ("ab", "b", "b", "ab"),
+        ("a", "ba", "ba", "ab"),
+    ],
+    ids=["edited", "all edited", "one edited", "removed", "added"],
+)
+def test_a_deploy_repeats_no_run(system, sdk, old, new, answered, asked, is_concurrent):
+    handle = after_deploy(system, *(asking(sdk, *one, is_concurrent=is_concurrent) for one in (old, new)))
+    assert (handle.result(), sorted(work)) == ([f"m({one})" for one in answered], [f"m {one} 0" for one in asked])
+
+
+@pytest.mark.parametrize(("old", "new"), [("ab", "B"), ("a", "bA")], ids=["removed", "added"])
+def test_an_edited_run_beside_a_removed_or_added_one_waits_for_a_rollback(system, sdk, old, new):
+    handle = after_deploy(system, asking(sdk, *old), asking(sdk, *new))
+    [failure] = system.failures
+    assert "the run of the agent 'one'" in failure.error
+    bodies.append(asking(sdk, *old))
+    system.start(app)
+    assert (handle.result(), work) == ([f"m({one})" for one in old], [f"m {one} 0" for one in old])
+
+
+def test_a_run_that_gains_a_name_keeps_its_record(system, sdk):
+    handle = after_deploy(system, asking(sdk, "a"), asking(sdk, "a", name="first"))
+    assert (handle.result(), work) == (["m(a)"], ["m a 0"])
+
+
+def test_a_run_whose_prompt_is_edited_while_its_tool_waits_repeats_no_tool(system, sdk):
+    @sdk.function_tool
+    @with_context
+    async def refund(ctx: Context) -> str:
+        await ctx.once("reserve", work.append, "reserve")
+        await ctx.receive("go")
+        return "done"
+
+    def version(prompt):
+        return answer_of(
+            sdk.Agent("one", instructions=prompt, model=scripted(sdk, "m", ("refund", {})), tools=[refund]), prompt
+        )
+
+    assert after_deploy(system, version("q"), version("Q")).result() == "m(Q, done)"
+    assert work == ["m q 0", "reserve", "m Q 1"]
+
+
+def reason_for_parking(system, body) -> str:
+    system.allow_failures()
+    start(system, body)
+    system.advance(1)
+    [failure] = system.failures
+    assert failure.is_parked
+    return failure.error
 
 
 def test_a_step_has_the_name_that_released_workers_give_it(system, sdk):
@@ -336,8 +420,8 @@ def in_turn(sdk, *attempts: str, is_named: bool = False) -> Callable[[Context], 
 
 
 @pytest.mark.parametrize("attempts", [("ab", "ba"), ("a", "ba"), ("Ab", "ab"), ("a", "Ab")], ids="-".join)
-def test_a_record_that_goes_to_a_run_with_another_model_fails_the_call(system, sdk, attempts):
-    assert "pass a `name`" in failure_of(system, in_turn(sdk, *attempts))
+def test_a_record_that_goes_to_a_run_with_another_model_parks_the_call(system, sdk, attempts):
+    assert "pass a `name`" in reason_for_parking(system, in_turn(sdk, *attempts))
     assert work == [f"{model} q 0" for model in attempts[0] if model.islower()]
 
 
@@ -357,7 +441,7 @@ def test_runs_keep_their_records_despite_other_models(system, sdk, attempts, is_
     assert (handle.result()[1], work) == ([f"{model}(q)" for model in answers], [f"{model} q 0" for model in asked])
 
 
-def test_a_record_that_goes_to_a_run_with_another_session_fails_the_call(system, sdk):
+def test_a_record_that_goes_to_a_run_with_another_session_parks_the_call(system, sdk):
     agent = sdk.Agent("one", model=scripted(sdk, "m"))
 
     async def body(ctx):
@@ -365,7 +449,7 @@ def test_a_record_that_goes_to_a_run_with_another_session_fails_the_call(system,
             users = ["ann", "bob"][:: 1 if ctx.attempt == 1 else -1]
             return [await answer_of(agent, session=TrilogueSession(user, client))(ctx) for user in users]
 
-    assert "pass a `name`" in failure_of(system, replayed(body))
+    assert "pass a `name`" in reason_for_parking(system, replayed(body))
 
 
 def test_handoffs_guardrails_and_named_models_are_replayed(system, sdk):

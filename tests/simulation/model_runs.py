@@ -7,6 +7,7 @@ import tempfile
 from pathlib import Path
 
 import test_data_lifecycle as lifecycle
+import test_random_deploys as deploys
 import test_random_methods as methods
 from explore import Schedule
 from one_copy_model import GrowingSchedule
@@ -37,6 +38,12 @@ def play_stopped_method(seed: int) -> list[str]:
     method, points = generate(seed), methods.stop_and_crashes(seed)
     violations, _ = methods.run(method, seed, points)
     return [f"{method} with {points}: {violation}" for violation in violations]
+
+
+def play_deploys(seed: int) -> list[str]:
+    random.seed(seed)
+    outcome = deploys.Run(seed).play()
+    return [f"{fault}\n{outcome.story}" for fault in outcome.faults]
 
 
 def play_lifecycle(seed: int) -> list[str]:

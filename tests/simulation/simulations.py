@@ -119,6 +119,7 @@ SIMULATIONS: dict[str, Simulation] = {
     "one-copy-model": Simulation("the log's model while one copy grows to three", "model_runs:play_one_copy"),
     "methods": Simulation("a random concurrent method, interrupted at every point", "model_runs:play_method"),
     "stopped-methods": Simulation("a random concurrent method that is stopped and crashes", "model_runs:play_stopped_method"),
+    "deploys": Simulation("a random method that is edited twice while its call runs", "model_runs:play_deploys"),
     "lifecycle": Simulation("data that is deleted, copied and restored", "model_runs:play_lifecycle"),
     "fuzz": Simulation("new inputs for a parser of external input", "fuzz:play"),
 }

@@ -37,11 +37,11 @@ PARTS = {
         "e2e/",
         "e2e/test_examples.py::test_on_ray",
         *files("tidy", "exploration_runs type_checkers"),
-        *files("model", "random_methods"),
+        *files("model", "random_methods random_deploys"),
         *files("simulation", "calls_simulation growth_simulation handlers_simulation long_calls_simulation"),
         *files("integration", "agent_streams agents durable_agents blocking_actor cancelling_blocked_calls stuck_sessions"),
         *files("integration", "operating_sleeping_calls timeline_command stop_signal test_system"),
-        *files("integration", "recipe_bench catchup_bench bench_timer"),
+        *files("integration", "recipe_bench catchup_bench bench_timer rolling_deploys"),
         *files(
             "integration", "call_errors_in_ray handlers_on_ray launch manual_job ray_errors ray_jobs ray_start shipped_hints"
         ),

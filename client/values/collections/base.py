@@ -99,7 +99,7 @@ class _Collection(ABC):
         try:
             value = codec.load(packed, memory)
         except BadValue as error:
-            raise UsageError(f"an item cannot be loaded: {error.within(f'{type(self).__name__}[{place!r}]')}") from error
+            raise unreadable_item(f"an item cannot be loaded: {error.within(f'{type(self).__name__}[{place!r}]')}") from error
         if memory.draws != draws and len(packed) > 1:  # Python shares one object among all equal single bytes.
             with contextlib.suppress(BadValue):  # The commit reports this, if the handler leaves the item as it is.
                 if (filled := codec.dump(value, memory)) != packed:
@@ -270,3 +270,17 @@ def split_all(items: Iterable[bytes]) -> tuple[list[Any], dict[int, Mark] | None
     """Return the data of encoded items, and their marks by position."""
     parts = [*map(split, items)]
     return [data for data, _ in parts], {at: mark for at, (_, mark) in enumerate(parts) if mark is not None} or None
+
+
+def unreadable_item(text: str) -> UsageError:
+    """Return the error for a stored item that this code cannot load. A subclass would change its `type_name`."""
+    error = UsageError(text)
+    vars(error)["_is_unreadable_item"] = True
+    return error
+
+
+def is_unreadable_item(error: BaseException) -> bool:
+    """Return whether the error comes from `unreadable_item`, also through a task group."""
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(is_unreadable_item, error.exceptions))
+    return type(error) is UsageError and "_is_unreadable_item" in vars(error)

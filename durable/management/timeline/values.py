@@ -18,8 +18,9 @@ from trilogue.client.calls.outcomes import JSON, failure_in
 from trilogue.durable.catalogue.readable import may_shorten, readable, schedule_text
 from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.replay.journal import FAILURES, CallJournal, Kind, StepResult, Subject
+from trilogue.durable.replay.matching.waits import wait_named_by
 from trilogue.durable.replay.once import UNSTORABLE
-from trilogue.durable.replay.waits import Woken, wait_named_by
+from trilogue.durable.replay.waits import Woken
 
 DEPTH_MAX: Final = 100
 ARGUMENTS_MAX: Final = 64

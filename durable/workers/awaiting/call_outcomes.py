@@ -201,7 +201,8 @@ class CallOutcomes:
             if is_stuck and cursor == stuck_at:
                 return None
             stuck_at = cursor if is_stuck else None
-            interval_s = min(2 * interval_s, LOOK_AGAIN_S_MAX) if is_queued and seq == cursor + 1 else call.timeout_s / 2
+            may_last = look.awaits_code if seq > cursor + 1 else is_queued or (look.awaits_code and not is_stuck)
+            interval_s = min(2 * interval_s, LOOK_AGAIN_S_MAX) if may_last else call.timeout_s / 2
             outcome = await self._within(call, seq, interval_s)
         return outcome
 

@@ -45,15 +45,18 @@ async def read_limits(
 
 async def served_among(
     access: PartitionAccess, group: str, commits: Mapping[str, HandlerCommit], now_us: int
-) -> dict[str, Served]:
-    """Return the sessions of one partition whose next event a worker runs or could begin."""
+) -> tuple[dict[str, Served], set[str]]:
+    """Return the sessions of one partition whose next event a worker runs or could begin.
+
+    Also return those whose class some of the group's running workers lack, as during a deploy.
+    """
     try:
         workers, blocking = await access.workers_and_blocking_calls(group)
         [(_, body)] = await access.newest([access.names_of(group).checkpoints])
     except Forbidden:
-        return {}
+        return {}, set()
     if not workers:
-        return {}
+        return {}, set()
     is_blocked = any(one["for_s"] >= BLOCKED_WORKER_S for one in blocking)
     patterns = checkpoint_of(body, now_us).patterns
 
@@ -62,8 +65,10 @@ async def served_among(
             return 0 < commit.parked.retry_us <= now_us
         return commit.suspension is None or is_due(commit, now_us)
 
-    return {
+    unknown = {session for session in commits if not any(matches(session, pattern) for pattern in patterns)}
+    served = {
         session: Served(commit.claim is not None and commit.claim.worker in workers, is_blocked)
         for session, commit in commits.items()
-        if may_begin(commit) and any(matches(session, pattern) for pattern in patterns)
+        if may_begin(commit) and session not in unknown
     }
+    return served, unknown

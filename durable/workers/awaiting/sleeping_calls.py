@@ -9,6 +9,7 @@
 5. The time in which an event, or an actor that it awaits, is queued (``queued_calls``) counts as progress.
 6. An event is *working* if a connected worker runs it or could begin it, and it has an open step or awaits nothing. That is
    not progress, but it keeps calls from timing out behind the event, and behind those that await it (``wait_graph``).
+   So does an event that waits for other code, because a deploy must end no call.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of
 from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue
 from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.replay.journal import CallJournal, Kind
-from trilogue.durable.replay.waits import wait_named_by
+from trilogue.durable.replay.matching.waits import wait_named_by
+from trilogue.durable.retries import needs_newer_code
 from trilogue.durable.workers.awaiting.queued_calls import Served, read_limits, served_among
 from trilogue.durable.workers.rules.long_calls import is_due
 from trilogue.durable.workers.rules.wait_graph import WaitGraph
@@ -78,6 +80,7 @@ class ActorLook(NamedTuple):
     cursor: int = 0
     queued_us: int = 0
     working_before: int | None = None  # If the actor leads to work (rule 6), the first seq that waits behind that work.
+    awaits_code: bool = False
 
     def is_behind_work(self, seq: int) -> bool:
         """Return whether this call waits for its turn behind an event that leads to work."""
@@ -121,6 +124,7 @@ class _Search:
         self._catalogue: Catalogue | None = None
         self._awaiting_turns: set[str] = set()
         self._served: dict[str, Served] = {}
+        self._unknown_to_workers: set[str] = set()
         self._graph = WaitGraph()
         self._reads_large_journals = reads_large_journals
         self._large_journals: dict[_Actor, OpenRequests] = {}  # A cycle leads to the same actor many times.
@@ -138,9 +142,11 @@ class _Search:
                 self._graph.add(unknown, (), is_working=False)
         working, found = self._graph.working_among(sessions), dict[str, ActorLook]()
         for actor, commit in commits.items():
-            has_begun_call = commit.claim is not None and not commit.steps_timer
+            has_begun_call = (commit.claim is not None and not commit.steps_timer) or commit.has_begun(commit.cursor + 1)
             before = commit.cursor + 1 + has_begun_call if actor.session in working else None
-            found[actor.session] = ActorLook(commit.cursor, sleeps[actor].queued_us, before)
+            found[actor.session] = ActorLook(
+                commit.cursor, sleeps[actor].queued_us, before, self._awaits_code(actor.session, commit)
+            )
         return found
 
     async def sleeps(self, commits: Mapping[_Actor, HandlerCommit], depth: int) -> dict[_Actor, Sleep]:
@@ -168,9 +174,16 @@ class _Search:
             at_us = self._now_us if actor.session in self._awaiting_turns else queued_us.get(actor.session, 0)
             found[actor] = sleep._replace(queued_us=max(sleep.queued_us, at_us))
         requests_of = dict(zip(in_memory, opened, strict=True))
-        for actor in commits:
-            self._note_work(actor.session, requests_of.get(actor, _NO_REQUESTS), children)
+        for actor, commit in commits.items():
+            if self._awaits_code(actor.session, commit):
+                self._graph.add(actor.session, (), is_working=True)
+            else:
+                self._note_work(actor.session, requests_of.get(actor, _NO_REQUESTS), children)
         return found
+
+    def _awaits_code(self, session: str, commit: HandlerCommit) -> bool:
+        is_parked = commit.parked is not None and commit.claim is None and needs_newer_code(commit.parked.reason)
+        return is_parked or session in self._unknown_to_workers
 
     def _note_work(self, session: str, requests: OpenRequests, children: Mapping[str, tuple[int, Sleep]]) -> None:
         """Apply rule 6. A step is committed only with the next outcome, so a running one may be missing from `requests`."""
@@ -238,7 +251,8 @@ class _Search:
                 commits = dict.fromkeys(some, HandlerCommit(0))
                 for at in range(0, len(some), PAGE_SESSIONS):
                     commits |= await commits_of(access, access.names_of(group), some[at : at + PAGE_SESSIONS])
-                served = await served_among(access, group, commits, self._now_us)
+                served, unknown = await served_among(access, group, commits, self._now_us)
+                self._unknown_to_workers |= unknown
                 self._served |= served
                 self._awaiting_turns |= {name for name, one in served.items() if not (one.is_claimed or one.is_blocked)}
                 found |= {_Actor(group, session): commit for session, commit in commits.items()}

@@ -622,9 +622,7 @@ class Children:
     def add(self, task: asyncio.Task[Any], module: str) -> bool:
         """Track a task that was created by code in `module`, or return False if that is a library."""
         _sessions_of_children[task] = self._handled.session
-        package, handler = module.partition(".")[0], self._handled.handler
-        function = handler.function if handler.runner is None else handler.state
-        handler_package = str(getattr(getattr(function, "func", function), "__module__", "")).partition(".")[0]
+        package, handler_package = module.partition(".")[0], self._handled.handler.module.partition(".")[0]
         path = getattr(sys.modules.get(package), "__file__", None) or ""
         is_library = package == "trilogue" or package in sys.stdlib_module_names or "-packages" in path
         if is_own := package == handler_package or not is_library:

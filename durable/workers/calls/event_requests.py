@@ -18,6 +18,7 @@ from trilogue.durable.handlers.event import Event, EventWithHeaders
 from trilogue.durable.replay.attempt import Attempt, AttemptHost
 from trilogue.durable.replay.awaited_calls import AwaitedCalls, AwaitingHost
 from trilogue.durable.replay.journal import JournalEntry, KeptMessage, Kind, Subject
+from trilogue.durable.replay.matching.findings import Bars
 from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.replay.stopping import Stop
@@ -91,9 +92,10 @@ class EventRequests:
         self.awaited = None
 
     @property
-    def must_restart(self) -> bool:
-        """Whether an awaited call has taken the wrong record, which the next attempt avoids."""
-        return self.awaited is not None and self.awaited.must_restart
+    def bars_for_restart(self) -> Bars | None:
+        """The choices that the next attempt must avoid, if a call has taken the wrong record."""
+        findings = self.attempt.findings
+        return findings.bars if findings is not None and findings.must_restart else None
 
     # ------------------------------------------------------------------ what the journal keeps beside the requests
 
@@ -157,7 +159,7 @@ class EventRequests:
     @property
     def may_reach_stop(self) -> bool:
         """Whether a retry of the handler, which has failed before it got its stop, may get that."""
-        return self.must_restart or (self._stop is not None and not self._stop.is_out_of_reach)
+        return self._stop is not None and not self._stop.is_out_of_reach
 
     def move_stop(self) -> bool:
         """Return whether the next attempt can get the stop that this one has missed (``stopping``, rule 5)."""

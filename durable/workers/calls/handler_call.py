@@ -15,6 +15,10 @@ A *call* runs a handler on one timer, or on the pending messages in order. It do
 6. Before a failed event is retried, its running steps get `LAST_STEPS_S_MAX` to end, so that the retry does not repeat them.
 7. An event is *stopped* if its handler has got a stop, and raises `CancelledError`. It may also return, or fail as usual. It
    fails too if a branch has ended with the error of a request after the stop, and nothing has awaited that branch.
+8. If this code cannot continue an event that has begun, the event is parked with its journal, whoever waits for it. A stop that
+   finds it parked gives it one more attempt to compensate, and ends it in any case.
+9. An event that has not begun waits for other code too, if this code cannot read it or its state. But a client that waits, or
+   that is restricted, gets the error instead, because it must not be able to park the session.
 """
 
 from __future__ import annotations
@@ -31,7 +35,7 @@ from typing import Any, Final, Protocol
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.actors.protocol.format.headers import Content
-from trilogue.actors.protocol.ids import is_imported_id, sender_of
+from trilogue.actors.protocol.ids import is_handler_id, is_imported_id, sender_of
 from trilogue.actors.protocol.invariants import InvariantBroken, require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
@@ -43,6 +47,7 @@ from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.calls.unfinished import Expression
 from trilogue.client.commits.commits import Parked
 from trilogue.client.commits.state_log import INLINE_BYTES_MAX, commit_bytes_of
+from trilogue.client.values.collections.base import is_unreadable_item
 from trilogue.client.values.collections.references import SplitState, State, root_of
 from trilogue.client.values.value_format import VALUE_BYTES_MAX, over_limit_text
 from trilogue.durable.call_machine import RUNNING, CallPhase
@@ -51,7 +56,7 @@ from trilogue.durable.handlers.context import SEND_OVERHEAD_BYTES, Context
 from trilogue.durable.handlers.emitting import Emitter
 from trilogue.durable.handlers.event import Event, EventWithHeaders
 from trilogue.durable.handlers.resources import Resources
-from trilogue.durable.handlers.running_call import MethodRunner
+from trilogue.durable.handlers.running_call import MethodRunner, Unreadable
 from trilogue.durable.handlers.timer_table import TimerTable
 from trilogue.durable.handlers.tracebacks import traceback_of
 from trilogue.durable.replay.attempt import Attempt, Superseded
@@ -62,12 +67,13 @@ from trilogue.durable.replay.compensation import STOP_MESSAGE
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.journal import Kind
 from trilogue.durable.replay.loop_hooks import Scope
+from trilogue.durable.replay.matching.review import Occasion
 from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.recorder import Recorder
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.replay.unstarted_calls import UnstartedCalls
 from trilogue.durable.replay.waits import WaitRunner
-from trilogue.durable.retries import attempts_allowed_by
+from trilogue.durable.retries import AWAITS_CODE, attempts_allowed_by, needs_newer_code
 from trilogue.durable.states import StateCodec, constant_new_state, dump_new_state, long_fields
 from trilogue.durable.workers.awaiting.stop_holds import StopHolds, chain_of
 from trilogue.durable.workers.calls.call_variables import have_changed, isolate
@@ -152,7 +158,6 @@ class HandlerCall:
         "host",
         "is_answered",
         "is_async",
-        "is_outdated",
         "is_refused",
         "limits",
         "machine",
@@ -168,6 +173,7 @@ class HandlerCall:
         "start",
         "stored_steps",
         "timers",
+        "unreadable",
     )
 
     event: Event
@@ -201,7 +207,7 @@ class HandlerCall:
         self.sends_bytes = 0
         self.sender_id = ""
         self.is_answered = False
-        self.is_outdated = False
+        self.unreadable: Unreadable | None = None
         self.is_refused = False
         self.chain: Sequence[str] = ()
         self.expressions: list[Expression] = []
@@ -230,7 +236,9 @@ class HandlerCall:
         may_discard = self.runner is not None and may_have_stale_events(self._effect)
         arithmetic = decimal.getcontext()
         try:
+            self.unreadable = Unreadable.STATE
             context.state = codec.load(self._done_state)
+            self.unreadable = None
             if self._effect.timer:
                 self.timers.drop(self._effect.timer)
             for event in self._events():
@@ -337,13 +345,14 @@ class HandlerCall:
                 return self.result_of_failure(
                     error if isinstance(other, Superseded) and isinstance(error, Exception) else other
                 )
-            if (failure := requests.failure_after_stop(error)) is None:
-                return self._stopped()
-            error, is_undoing = failure
+            if self._obstacle(error) is None:
+                if (failure := requests.failure_after_stop(error)) is None:
+                    return self._stopped()
+                error, is_undoing = failure
         if requests is not None and requests.steps is not None and requests.steps.is_working and isinstance(error, Exception):
             requests.attempt.close()
             await self._await_last_steps(requests.steps, error)
-        if self.machine.phase is CallPhase.STOP_DUE:
+        if self.machine.phase is CallPhase.STOP_DUE and self._obstacle(error) is None:
             may_retry = bool(self.stored_steps) if requests is None else requests.may_reach_stop
             if isinstance(error, _StopMissed) or not may_retry:
                 return self.end() if requests is not None and requests.move_stop() else self._stopped()
@@ -353,11 +362,9 @@ class HandlerCall:
         """Apply rule 6."""
         if self.is_over or self._effect.claiming is Claiming.NEVER:
             return
-        policy = self.handled.handler.retry
-        if self.runner is not None:
-            headers = self.event.packed_headers if type(self.event) is EventWithHeaders else b""
-            policy = self.runner.retry_of(StoredEvent(self.event.seq, self.sender_id, self.event.body, headers))
-        if all(most is None or self.attempt < most for most in (policy.attempts, attempts_allowed_by(error))):
+        policy = self.handled.handler.retry if self.runner is None else self.runner.retry_of(self._stored_event())
+        is_retried = all(most is None or self.attempt < most for most in (policy.attempts, attempts_allowed_by(error)))
+        if is_retried or self._obstacle(error) is not None:
             with suppress(TimeoutError, asyncio.CancelledError):
                 async with asyncio.timeout(LAST_STEPS_S_MAX):
                     await steps.idle()
@@ -365,16 +372,45 @@ class HandlerCall:
     def _stopped(self) -> CallResult:
         return replace(self.end(STOP_MESSAGE), is_stopped=True)
 
+    def _stored_event(self) -> StoredEvent:
+        event = next(self._events()) if self.unreadable is Unreadable.STATE else self.event
+        return StoredEvent(
+            event.seq, self.sender_id, event.body, event.packed_headers if type(event) is EventWithHeaders else b""
+        )
+
     def result_of_failure(self, error: BaseException) -> CallResult:
         """End the call, whose current event has failed with this error."""
-        if self._requests is not None and self._requests.must_restart and self._effect.claiming is not Claiming.NEVER:
-            return self.end()
-        is_outdated = self.is_outdated and not self.is_answered
+        if (obstacle := self._obstacle(error)) is not None:
+            return self._blocked(obstacle)
+        if self.unreadable is Unreadable.NEWER_CALL and (is_handler_id(self.sender_id) or not self.is_answered):  # rule 9
+            failed = self.end(f"{traceback_of(error)}. {AWAITS_CODE}")
+            return replace(failed, is_outdated=True, must_park=self.is_answered)
         attempts_max = 1 if self.is_refused else attempts_allowed_by(error)
         if self._requests is not None and (overflow := self._requests.attempt.overflow):
             error, attempts_max = MessageTooLarge(overflow).with_traceback(error.__traceback__), 1
-        failed = self.end(traceback_of(error), None if is_outdated else attempts_max)
-        return replace(failed, error=error if self.is_answered else None, is_outdated=is_outdated)
+        return replace(self.end(traceback_of(error), attempts_max), error=error if self.is_answered else None)
+
+    def _obstacle(self, error: BaseException) -> BaseException | None:
+        """Return why only other code can continue the event, which has raised this error (rules 8 and 9)."""
+        if self.is_over:
+            return None
+        if self.unreadable is None and not is_unreadable_item(error):
+            return None if self._requests is None else self._requests.attempt.obstacle_behind(error)
+        if self.stored_steps or (self._requests is not None and self._requests.attempt.journal.requests):
+            return error
+        if self.unreadable in (Unreadable.STATE, None) and self._done_state:
+            return error if self.runner is None or self.runner.may_park(self._stored_event()) else None
+        return None
+
+    def _blocked(self, obstacle: BaseException) -> CallResult:
+        if self._requests is not None and (bars := self._requests.bars_for_restart) is not None:
+            return replace(self.end(), bars=bars)
+        parked = self._effect.commit.parked
+        if self.machine.phase is not RUNNING and parked is not None and needs_newer_code(parked.reason):
+            text = f"the parked call {self.cursor + 1} to {self.session!r} was stopped, but this code cannot continue it"
+            self.warn(f"uncompensated {self.session}", f"{text}, so it did not compensate: undo its steps and calls by hand")
+            return self._stopped()
+        return replace(self.end(f"{traceback_of(obstacle)}. {AWAITS_CODE}", 1, voids_calls=False), must_park=True)
 
     def _drop_withdrawn(self, unstarted: UnstartedCalls) -> None:
         if unstarted.may_have_withdrawn:
@@ -386,7 +422,9 @@ class HandlerCall:
         """Report the mistakes of an event whose handler has returned, and drop the sends that have already left."""
         if (requests := self._requests) is not None:
             requests.attempt.finish()
-            if requests.awaited is not None or requests.attempt.journal.left:
+            if requests.attempt.reviews:
+                requests.attempt.review(Occasion.RETURN)
+            if requests.awaited is not None or requests.attempt.matchers is not None:
                 self.awaited_calls().finish()
                 self._recount_sends()
         for expression in self.expressions:
@@ -445,13 +483,16 @@ class HandlerCall:
         advice = "declare the fields that grow as DurableList or DurableDict"
         return advice if self._effect.may_be_large() else f"{advice}, and upgrade all workers and machines"
 
-    def end(self, reason: str | None = None, attempts_max: int | None = None) -> CallResult:
-        """Abort the current event and return the results to commit. With a `reason`, the event counts as failed."""
+    def end(self, reason: str | None = None, attempts_max: int | None = None, *, voids_calls: bool = True) -> CallResult:
+        """Abort the current event and return the results to commit.
+
+        With a `reason`, the event counts as failed. With `voids_calls`, its next attempt then repeats its failed calls.
+        """
         self.machine.end()
         if self._emitter is not None:
             self._emitter.end(has_returned=False)
         if self._requests is not None:
-            self._requests.close(has_failed=reason is not None)
+            self._requests.close(has_failed=reason is not None and voids_calls)
         if reason is None:
             return self._result()
         timer, text = self._effect.timer, reason[-self.host.limits.parked_text_max :]
@@ -524,7 +565,8 @@ class HandlerCall:
             recorder = Recorder(self.stored_steps, effect.journal, effect.may_log, self._room_bytes, effect.may_be_large)
             has_begun = bool(self.stored_steps) or (commit.claim is not None and self.cursor == commit.cursor)
             may_lag = has_begun and commit.suspension is None
-            self._requests = EventRequests(self, Attempt(self, recorder, self._own_scope().own_branches(), may_lag=may_lag))
+            attempt = Attempt(self, recorder, self._own_scope().own_branches(), bars=self.handled.bars, may_lag=may_lag)
+            self._requests = EventRequests(self, attempt)
         return self._requests
 
     @property

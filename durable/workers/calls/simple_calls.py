@@ -10,10 +10,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from trilogue.actors.protocol.errors import MessageTooLarge
-from trilogue.actors.protocol.ids import has_epochs
+from trilogue.actors.protocol.ids import has_epochs, is_handler_id
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import CALL, unpack_call
+from trilogue.client.values.collections.base import is_unreadable_item
 from trilogue.client.values.collections.references import State
 from trilogue.durable.replay.call_values import ValueWrite
 from trilogue.durable.states import StateCodec
@@ -24,7 +25,7 @@ from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult
 
 
 def run_if_simple(effect: CallHandlerEffect, host: CallHost) -> CallResult | None:
-    """Return the call's result, or None without running anything if it is not simple. It needs its own context variables."""
+    """Return the call's result, or None if it is not simple or this code cannot read it. It needs its own context variables."""
     handled, commit, runs = effect.handled, effect.commit, effect.runs
     runner = handled.handler.runner
     if runner is None or len(runs) != 1 or commit.timers or tracer.spans is not None:
@@ -38,12 +39,12 @@ def run_if_simple(effect: CallHandlerEffect, host: CallHost) -> CallResult | Non
     if call is None or call.kind != CALL or (method := runner.simple_methods.get(call.method)) is None:
         return None
     values: Sequence[ValueWrite] = ()
-    codec, is_loaded = StateCodec(handled.handler.state, host.warn, effect.splits), False
+    codec, arguments = StateCodec(handled.handler.state, host.warn, effect.splits), None
     try:
         isolate_arithmetic()
         actor = codec.load(commit.state if effect.state is None else effect.state)
-        is_loaded = True
-        outcome = runner.run_simple(actor, method, call)
+        arguments = method.decode(call.arguments, call.is_json)
+        outcome = runner.run_simple(actor, method, call, arguments)
         results = {seq: outcome}
         state, _ = codec.save(actor, is_last=True)
         if type(state) is not bytes or 2 * (len(state) + len(outcome)) > host.limits.commit_bytes_max:
@@ -51,8 +52,10 @@ def run_if_simple(effect: CallHandlerEffect, host: CallHost) -> CallResult | Non
     except InvariantBroken:
         raise
     except BaseException as error:
+        if arguments is None or (is_unreadable_item(error) and is_handler_id(sender_id)):
+            return None  # The general path decides whether the call waits for other code.
         failed = host.new_call(effect)
-        failed.is_answered = is_loaded
+        failed.is_answered = True
         return failed.result_of_failure(error)
     return CallResult(seq, state, commit.timers, commit.steps, "", (), results, values=values)
 

@@ -17,7 +17,7 @@ and each of them may stop at any point. Work is then duplicated, but takes effec
 6. A failed event is retried according to its handler's policy. The first few short delays are kept only in memory. Later delays
    are committed with an alarm. After the last attempt, one commit skips the event, and also sends a dead letter or answers the
    caller. If there is no dead-letter session and no caller, the session is parked instead. A session is also parked if its next
-   message was trimmed. Messages that were deleted with their session are skipped.
+   message was trimmed, or if its event needs other code. Messages that were deleted with their session are skipped.
 7. A session without a commit starts at its first untrimmed message, or at the first message after the group's starting frame.
    If this worker is the first to see the session's message 1, no commit can exist yet, so none is loaded.
 8. Only commits below the newest one are trimmed. They are trimmed from time to time, and at once when a handler clears its
@@ -544,6 +544,7 @@ class Dispatcher:
             self.states.cache.put_timers(handled.session, None)
         if before is None or before.cursor != handled.commit.cursor:
             handled.tries = 0
+            handled.bars = None
         handled.delay_ms = 0
         self._advance(handled)
 
@@ -770,6 +771,7 @@ class Dispatcher:
             violated("only a handler that was called has a result")
         if result is None or result.waiter is None:
             handled.machine = None
+            handled.bars = None if result is None else result.bars
             if handled.phase is RUNNING:
                 handled.enter(READY)
             if handled in self.scheduler.waiting:
@@ -805,7 +807,7 @@ class Dispatcher:
             return
         if not last.cursor <= cursor <= handled.head:
             violated("a call's cursor lies between the last cursor and the head")
-        if cursor > last.cursor or (result.failure is None and waiter is None):
+        if cursor > last.cursor or (result.failure is None and waiter is None and result.bars is None):
             handled.tries = 0
         if result.values:
             handled.results.insert(0, replace(result, values=()))
@@ -829,12 +831,12 @@ class Dispatcher:
         if waiter is not None:
             self._commit_progress(handled, last, result, state)
             return
-        commit = commit_after(last, result, state, handled.number + 1)
+        commit = commit_after(last, result, state, handled.number + 1, None if result.bars is None else last.parked)
         if result.failure is not None:
             if following := self._failures.after_failure(handled, last, commit, result, self.now_us):
                 self._commit(handled, *following)
             return
-        may_echo = (sends or result.steps_timer) and commit.suspension is None
+        may_echo = (sends or result.steps_timer) and commit.suspension is None and result.bars is None
         if may_echo and (warning := count_echo(handled, last, commit, sends, self.now_us)):
             self.effects.append(warning)
         self._commit(handled, commit, sends)

@@ -20,6 +20,7 @@ from trilogue.client.commits.timers import Timers
 from trilogue.client.values.collections.references import State
 from trilogue.durable.call_machine import CallMachine, WaitReport
 from trilogue.durable.replay.call_values import ValueWrite
+from trilogue.durable.replay.matching.findings import Bars
 from trilogue.durable.workers.rules.phases import BLOCKED, IDLE, READY, RUNNING, TRANSITIONS, Phase
 from trilogue.durable.workers.rules.scheduling.parties import PartyLoad
 
@@ -75,7 +76,9 @@ class CallResult:
     is_claim: bool = False  # True if the call only needs to claim the session.
     attempts_max: int | None = None  # Set if this kind of failure allows fewer attempts than the retry policy.
     error: BaseException | None = None  # The exception behind `failure`. It is set only if a caller waits for the outcome.
-    is_outdated: bool = False  # True if the event failed because it names a method or a parameter that this code lacks.
+    is_outdated: bool = False  # True if the event has not begun, because only other code can read its call.
+    must_park: bool = False  # True if its last attempt parks the session, although it has a caller or a dead letter.
+    bars: Bars | None = None  # Set if the event must start again, and avoid these choices of records.
     awaited_positions: Collection[int] = ()  # The positions in `sends` of calls that the unfinished event awaits.
     forgets: bool = False  # True if the last finished event has forgotten the session.
     stored: StoredState | None = None  # The dispatcher sets this once it has written the state's chunks.
@@ -162,6 +165,7 @@ class HandledSession:
     called_us: int = 0  # When the call began.
     results: list[CallResult] = field(default_factory=list)  # The reports that wait to be committed.
     timed_out: Timeouts = field(default_factory=dict)  # That of the report whose commit is being written.
+    bars: Bars | None = None  # Those of the last report.
     echoes: int = 0  # Number of consecutive commits whose events were all caused by the handler itself.
 
     # the commit's sends

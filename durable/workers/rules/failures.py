@@ -71,6 +71,9 @@ class Failures:
         handled.tries += 1
         failure = failure._replace(since_us=handled.failed_us, attempts=handled.tries)
         if any(most is not None and handled.tries >= most for most in (policy.attempts, result.attempts_max)):
+            if result.must_park:
+                handled.tries = 0
+                return NextCommit(commit._replace(parked=failure), result.sends)
             return self._give_up(handled, commit, failure, result.sends, result.error)
         delay_s = policy.delay_s(handled.tries, crc32(f"{handled.name}{now_us}".encode()) / 2**32)
         if before is not None or handled.tries >= self._limits.call_tries_max or delay_s > MEMORY_DELAY_S_MAX:

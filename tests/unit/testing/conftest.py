@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from deployed import Shop
 from trilogue.testing import TestSystem
 
 
@@ -16,3 +17,8 @@ def clock() -> None:
 def system():
     with TestSystem(partitions=2) as system:
         yield system
+
+
+@pytest.fixture
+def shop(system, monkeypatch):
+    return Shop(system, monkeypatch)

@@ -9,10 +9,11 @@ import pytest
 from trilogue.client import UsageError
 from trilogue.cluster import App, Context, RetryPolicy, retried
 from trilogue.durable.replay import journal
-from trilogue.testing import TestSystem
+from trilogue.testing import HandlerFailed, TestSystem
 
 app = App("attempts")
 versions = []
+pytestmark = pytest.mark.filterwarnings("ignore:.* runs the new step")
 
 
 @app.actor
@@ -65,14 +66,14 @@ def in_turn(people, clock=int, is_named=False):
     return version
 
 
-@pytest.mark.parametrize(("first", "second"), [("abc", "cab"), ("a", "ba"), ("ab", "cba")])
+@pytest.mark.parametrize(("first", "second"), [("abc", "cab"), ("a", "ba"), ("ab", "cba"), ("ab", "bca"), ("ab", "cadbe")])
 @pytest.mark.parametrize("clock", [int, time.time])
 def test_a_loop_in_another_order_pays_each_person_once(first, second, clock):
     assert run(in_turn(first, clock), in_turn(second, clock)) == ([*second], sorted(second))
 
 
-def test_a_wrong_record_that_new_work_has_followed_fails_the_call_and_names_both():
-    with pytest.raises(UsageError, match=r"pay\(person='b'.*pay\(person='a'"):
+def test_a_wrong_record_that_new_work_has_followed_parks_the_call_and_names_both():
+    with pytest.raises(HandlerFailed, match=r"pay\(person='b'.*pay\(person='a'"):
         run(in_turn("a"), in_turn("bca"))
 
 
@@ -98,8 +99,9 @@ def test_a_call_keeps_its_record_when_it_gains_a_timeout_and_an_argument():
     assert run(in_turn("a"), lambda ctx: asyncio.wait_for(pay(ctx, "a", 7), 60)) == ("a", ["a"])
 
 
-def test_a_new_call_does_not_take_a_record_that_its_branch_has_passed():
-    assert run(in_turn("abc"), in_turn("bcd")) == ([*"bcd"], [*"abcd"])
+def test_a_call_that_may_be_new_or_may_own_a_passed_record_parks_the_call():
+    with pytest.raises(HandlerFailed, match=r"pay\(person='d'.*may be new, or may be .*pay\(person='a'"):
+        run(in_turn("abc"), in_turn("bcd"))
 
 
 def test_a_name_serves_one_call():

@@ -400,17 +400,14 @@ def stored_quote(module="models"):
     return b"\xc1" + msgpack.packb([{"cents": 1}, [f"{module}:Quote", {"undeclared": True}, None]])
 
 
-@pytest.mark.parametrize("old_module", ["gone", "loaded", "on disk"])
-def test_a_class_that_has_moved_is_found_by_its_name(release, monkeypatch, tmp_path, old_module):
+@pytest.mark.parametrize("old_module", ["gone", "loaded"])
+def test_a_class_that_has_moved_is_found_by_its_name(release, monkeypatch, old_module):
     name = f"Quote_{old_module[0]}"  # The classes of other tests may still be alive.
     source, models = QUOTE.replace("Quote", name), release(QUOTE.replace("Quote", name), "models")
     packed = ValueCodec().dump(getattr(models, name)(1))
     release("", "models")
     if old_module != "loaded":
         monkeypatch.delitem(sys.modules, "models")
-    if old_module == "on disk":
-        (tmp_path / "models.py").write_text("raise SystemExit")
-        monkeypatch.syspath_prepend(tmp_path)
     pricing = release(source, "pricing")
     assert ValueCodec().load(packed) == getattr(pricing, name)(1)
 
@@ -428,7 +425,7 @@ def test_a_class_in_a_module_that_is_only_not_imported_is_not_taken_for_its_name
 def test_a_moved_class_with_several_namesakes_is_refused_until_its_former_module_names_one(release):
     pricing = release(QUOTE, "pricing")
     release(QUOTE, "shipping")
-    with pytest.raises(UsageError, match=r"former\.Quote has moved, and .*pricing and shipping each have"):
+    with pytest.raises(UsageError, match=r"former\.Quote has moved, and .*pricing and shipping .*each have"):
         ValueCodec().load(stored_quote("former"))
     release("from pricing import Quote", "former")
     assert ValueCodec().load(stored_quote("former")) == pricing.Quote(1)
@@ -446,3 +443,14 @@ def test_a_moved_exception_is_found_but_no_namesake_in_another_library(release):
     error = error_of_failure(failure)
     assert isinstance(error, errors.Refunded)
     assert not isinstance(error, TimeoutError | msgpack.UnpackException)
+
+
+def test_a_class_in_another_package_counts_once_the_apps_module_imports_it(release):
+    release("__path__ = []", "billing")
+    models = release(QUOTE.replace("Quote", "Offer"), "billing.models")
+    packed = stored_quote("former").replace(b"Quote", b"Offer")
+    with pytest.raises(UsageError, match=r"former\.Offer is not loaded"):
+        ValueCodec().load(packed)
+    handler = "@App('offers').on('a')\ndef handle(event, ctx): ..."
+    release(f"from trilogue import App\nfrom billing.models import Offer\n{handler}", "offers")
+    assert ValueCodec().load(packed) == models.Offer(1)

@@ -12,8 +12,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
-from trilogue.durable.replay.branches import ID_PART_BYTES
-from trilogue.durable.replay.journal import CallJournal, JournalEntry, Kind
+from trilogue.durable.replay.journal import ID_PART_BYTES, CallJournal, JournalEntry, Kind
 
 SLEEP: Final = b"sleep"
 SIGNAL: Final = b"signal"
@@ -26,6 +25,12 @@ def name_of(subject: bytes) -> WaitName:
     """Return the kind and the name in a wait's subject."""
     kind, _, name = subject.split(b" ", 2)
     return kind, name
+
+
+def wait_named_by(subject: bytes) -> tuple[bool, str]:
+    """Return whether the wait with this subject is a sleep, and its name (rule 1)."""
+    kind, _, name = subject.decode(errors="replace").split(" ", 2)
+    return kind == "sleep", name
 
 
 class WaitMatcher:

@@ -48,7 +48,7 @@ from trilogue.client.values.hints import (
 )
 from trilogue.client.values.library_values import as_declared
 from trilogue.client.values.members import member_of
-from trilogue.client.values.migrations import Fields, Migration, copy_of_data, supplied
+from trilogue.client.values.migrations import ClassMigration, Fields, copy_of_data, supplied
 from trilogue.client.values.models import RecordSchema, hints_within, record_of
 from trilogue.client.values.names import FIELDS, HELD_KEY, MEMBER, bare_mark, is_named_tuple, is_root_model, spellings_in
 from trilogue.client.values.overlay import with_overlay
@@ -450,8 +450,8 @@ class Decoder:
             stored = self._migration(record.hints).run(function, stored)
         return stored
 
-    def _migration(self, hints: dict[str, Hint], **options: bool) -> Migration:
-        return Migration(hints, partial(Decoder(self._memory).decode, hint=ANY), self._memory, **options)
+    def _migration(self, hints: dict[str, Hint], **options: bool) -> ClassMigration:
+        return ClassMigration(hints, partial(Decoder(self._memory).decode, hint=ANY), self._memory, **options)
 
     def _fields(self, data: dict[str, Any], marks: dict[str, Mark], record: RecordSchema) -> dict[str, Any]:
         """Decode the stored fields of the class. If a field's declared type has changed, pydantic converts its value."""

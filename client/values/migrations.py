@@ -42,7 +42,7 @@ class _ResultEncoder(Encoder):
         return value.stored if are_equal(plain, data) else super().encode(plain, hint)
 
 
-class Migration:
+class ClassMigration:
     """Runs one function on the stored fields of an instance, whose class now has these `hints`.
 
     Nested instances appear to it as plain dicts. `decode` needs no type hint. Unless `is_declared`, the instance is loaded

@@ -55,8 +55,8 @@ async def run_agent(
     With `stream`, the text of the responses is emitted as call events ``{"text": …}``. Plain handlers and agents that are
     tools emit nothing.
 
-    A later attempt recognizes the run by its agent's name and its input, apart from dates and times. If the input can vary
-    otherwise, or if runs with equal input can change their order, pass a `name` that is unique within the call.
+    A later attempt recognizes the run by its input, or else by its place in the method, so its prompt may change. If runs can
+    change their order, pass a `name` that is unique within the call.
 
     Raises the SDK's errors, and `UsageError` for what a replay could not repeat, such as another kind of session.
     """

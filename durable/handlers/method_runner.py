@@ -65,7 +65,7 @@ from trilogue.durable.handlers.context import EPOCH, Context
 from trilogue.durable.handlers.event import Event, EventWithHeaders
 from trilogue.durable.handlers.group import is_async_function
 from trilogue.durable.handlers.resources import Resources, resource_in
-from trilogue.durable.handlers.running_call import FailureAnswer, RunningCall, Unreadable
+from trilogue.durable.handlers.running_call import FailureAnswer, RunningCall, UnreadablePart
 from trilogue.durable.handlers.tracebacks import traceback_of
 from trilogue.durable.replay.attempt_timeouts import attempt_timeout
 from trilogue.durable.replay.call_values import check_arguments
@@ -240,7 +240,7 @@ class ActorRunner:
                 is_newer = call.method not in self.interface.methods or (whole is not None and not self._has_types_of(whole))
             else:
                 is_newer = isinstance(error, UsageError) and needs_newer_code(str(error))
-            running.unreadable = Unreadable.NEWER_CALL if is_newer else Unreadable.CALL
+            running.unreadable = UnreadablePart.NEWER_CALL if is_newer else UnreadablePart.CALL
             raise
 
     def _has_types_of(self, call: CallMessage) -> bool:

@@ -30,7 +30,7 @@ from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.retries import RetryPolicy
 
 
-class Unreadable(Enum):
+class UnreadablePart(Enum):
     """What the worker could not read, so that the handler has not run."""
 
     STATE = auto()
@@ -81,7 +81,7 @@ class RunningCall(Protocol):
     sender_id: str  # The current event's sender id, if the event is a message.
     cursor: int  # The last handled seq.
     is_answered: bool  # True if a failure of the current event is reported to its caller.
-    unreadable: Unreadable | None
+    unreadable: UnreadablePart | None
     is_refused: bool  # True if the current event is a restricted caller's, and was refused before its method began.
     chain: Sequence[str]  # The actors that wait for the current event, first caller first.
     stored_steps: Mapping[str, bytes]  # Not empty if an earlier attempt at the current event has made a request.

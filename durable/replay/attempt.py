@@ -34,7 +34,7 @@ from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.inputs import Input, are_same
 from trilogue.durable.replay.journal import FAILURES, REQUESTED, CallTooLong, JournalEntry, Kind, RequestOrigin, Subject
 from trilogue.durable.replay.last_ack import LastAck
-from trilogue.durable.replay.matching.findings import Bars, Findings
+from trilogue.durable.replay.matching.findings import Bars, MatchFindings
 from trilogue.durable.replay.matching.landmarks import Landmarks
 from trilogue.durable.replay.matching.matcher import Matcher
 from trilogue.durable.replay.matching.records import Record, Seeker
@@ -110,7 +110,7 @@ class Attempt:
         self.branches = branches
         self.order = ReplayOrder(self.journal, branches, self._timer_fires)
         self.landmarks = Landmarks(self.journal, self.order.line)
-        self.findings: Findings | None = None  # Set once a request looks for its record by its arguments.
+        self.findings: MatchFindings | None = None  # Set once a request looks for its record by its arguments.
         self.reviews: list[Review] = []
         self.obstacle: CannotContinue | None = None  # rule 10
         self.stalls = Stalls(self.journal, branches, self.order, self.landmarks)
@@ -171,10 +171,10 @@ class Attempt:
                 self.review(Occasion.FAILURE)
         return self.obstacle
 
-    def own_findings(self) -> Findings:
+    def own_findings(self) -> MatchFindings:
         """Return what the attempt's reviews share."""
         if self.findings is None:
-            self.findings = Findings(self._bars or {}, self.cannot_continue, self.host.warn)
+            self.findings = MatchFindings(self._bars or {}, self.cannot_continue, self.host.warn)
         return self.findings
 
     def match_at_last(self, branch: Branch, matcher: Matcher, seeker: Seeker) -> Record | None:
@@ -184,6 +184,13 @@ class Attempt:
         if (record := matcher.at_last(seeker, self.stalls.is_on_its_way)) is None:
             matcher.review.check_new(seeker)
         return record
+
+    def warn_of_passed(self, new_work: str) -> None:
+        """Report that new work begins where the call has already been, unless the replay has lost its order."""
+        if not self.landmarks.is_order_lost:
+            text = f"a call to {self.host.session!r} {new_work} in a part of its method that it had already passed"
+            advice = "to do that only in calls that get there later, put it under `if ctx.now >= …`"
+            self.host.warn(f"passed {self.host.session.partition('/')[0]}", f"{text}: {advice}")
 
     def review(self, occasion: Occasion) -> None:
         """Check the records that calls have taken, and record those choices. Raises `CannotContinue`."""

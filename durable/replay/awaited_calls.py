@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import filterfalse
 from typing import Any, Final, NamedTuple, Protocol
@@ -447,6 +447,8 @@ class AwaitedCalls:
             (staying if stays or (id(send) not in waits and self._unstarted.is_withdrawn(send)) else due).append(send)
         if self._matchers is not None:
             due = self._unsent(due, waits, self._matchers)
+        if self._attempt.landmarks.positions:
+            self._warn_if_passed(waits.values())
         self._host.sends = staying
         is_first = not self._leaving
         self._leaving.extend(_Leaving(send, waits.get(id(send))) for send in due)
@@ -456,6 +458,11 @@ class AwaitedCalls:
             self._refuse_all(error)
         if is_first:
             self._take_turn(is_commit_empty=False)
+
+    def _warn_if_passed(self, waits: Iterable[_Wait]) -> None:
+        for wait in (one for one in waits if not (one.request.is_retry or one.request.follows_stop)):
+            if self._attempt.landmarks.unrepeated_after(wait.request.branch.passed) is not None:
+                self._attempt.warn_of_passed(f"makes a new call of {wait.call.method} to {wait.call.session!r}")
 
     async def _send_all(self) -> None:
         """Write a commit, and more while sends wait for their turns. If another branch does that, wait until it stops."""

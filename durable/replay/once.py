@@ -205,13 +205,10 @@ class Steps:
     def _warn_if_passed(self, request: BranchRequest, name: str) -> None:
         """Apply rule 5."""
         attempt, journal = self.attempt, self.attempt.journal
-        if journal.get(REQUESTED, name) is not None or request.follows_stop or attempt.landmarks.is_order_lost:
+        if journal.get(REQUESTED, name) is not None or request.follows_stop:
             return
         if attempt.landmarks.unrepeated_after(request.branch.passed) is not None:
-            session = attempt.host.session
-            text = f"a call to {session!r} runs the new step {name!r} in a part of its method that it had already passed"
-            advice = "to run a step only in calls that get there later, put it under `if ctx.now >= …`"
-            attempt.host.warn(f"passed step {session.partition('/')[0]}", f"{text}: {advice}")
+            attempt.warn_of_passed(f"runs the new step {name!r}")
 
     def _work_ended(self, work: partial[Any]) -> None:
         self._inputs.accept_changes(work)

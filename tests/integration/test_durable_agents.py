@@ -305,7 +305,7 @@ def asking(sdk, *questions: str, is_concurrent: bool = False, **options: Any) ->
     return body
 
 
-@pytest.mark.filterwarnings("ignore:.* runs the new step")
+@pytest.mark.filterwarnings("ignore:.* that it had already passed")
 @pytest.mark.parametrize("is_concurrent", [False, True])
 @pytest.mark.parametrize(
     ("old", "new", "answered", "asked"),

@@ -14,7 +14,7 @@ Bars = dict[Hashable, str]
 """{a choice that is wrong: the doubt if new work has relied on it, or ""}. They hold only for the code that has found them."""
 
 
-class Findings:
+class MatchFindings:
     """What the reviews of one attempt share. `refusal` returns the error with which a doubt ends the attempt."""
 
     def __init__(self, bars: Bars, refusal: Callable[[str], Exception], warn: Callable[[str, str], None]) -> None:

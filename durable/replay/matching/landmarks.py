@@ -53,7 +53,7 @@ class Section(NamedTuple):
     is_last: bool  # True if no later request could show that the replay is still on its former path.
 
 
-class Bounds:
+class LandmarkList:
     """The positions of some landmarks, in their order."""
 
     def __init__(self) -> None:
@@ -95,7 +95,7 @@ class Landmarks:
         self._journal = journal
         self._inserted: set[Subject] = set()
         self._subjects: list[Subject] = []
-        self._bounds = Bounds()
+        self._bounds = LandmarkList()
         self._waits: list[int] = []
         self._passed: set[Subject] = set()
         self._reached = 0  # The furthest landmark that any branch has passed.
@@ -165,9 +165,9 @@ class Landmarks:
         section = self._bounds.section_at(position, is_inserted=is_inserted)
         return section._replace(is_last=position >= SPACING * len(self._subjects))
 
-    def bounds_without(self, is_ignored: Callable[[Subject], bool]) -> Bounds:
+    def bounds_without(self, is_ignored: Callable[[Subject], bool]) -> LandmarkList:
         """Return the landmarks without some of them."""
-        bounds = Bounds()
+        bounds = LandmarkList()
         for position in self._bounds.all:
             if not is_ignored(subject := self.subject_at(position)):
                 bounds.add(position, is_inserted=subject in self._inserted)

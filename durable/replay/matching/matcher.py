@@ -19,7 +19,7 @@ from itertools import islice
 from typing import Final
 
 from trilogue.durable.replay.journal import CallJournal, CallRecord, Subject
-from trilogue.durable.replay.matching.findings import Findings
+from trilogue.durable.replay.matching.findings import MatchFindings
 from trilogue.durable.replay.matching.landmarks import Landmarks
 from trilogue.durable.replay.matching.records import ANY, ORPHAN, Fit, Record, Records, Seeker, Take
 from trilogue.durable.replay.matching.review import Review
@@ -30,7 +30,7 @@ COMPARED_TAKES_MAX: Final = 16  # Rule 2b looks at this many of the latest takes
 class Matcher:
     """Matches one kind of request in one attempt."""
 
-    def __init__(self, records: Iterable[Record], journal: CallJournal, landmarks: Landmarks, findings: Findings) -> None:
+    def __init__(self, records: Iterable[Record], journal: CallJournal, landmarks: Landmarks, findings: MatchFindings) -> None:
         self.records = Records(records, journal, landmarks)
         self.review = Review(self.records, findings)
         self._findings = findings

@@ -21,7 +21,7 @@ from typing import Final
 
 from trilogue.durable.replay.journal import NO_CALL, CallRecord, JournalEntry, Kind, Match
 from trilogue.durable.replay.matching.call_records import label_of
-from trilogue.durable.replay.matching.findings import Findings
+from trilogue.durable.replay.matching.findings import MatchFindings
 from trilogue.durable.replay.matching.landmarks import BEYOND
 from trilogue.durable.replay.matching.records import ANY, Fit, Record, Records, Seeker, Take
 
@@ -40,7 +40,7 @@ class Occasion(Enum):
 class Review:
     """Follows the choices of one `Matcher`."""
 
-    def __init__(self, records: Records, findings: Findings) -> None:
+    def __init__(self, records: Records, findings: MatchFindings) -> None:
         self._records = records
         self._landmarks = records.landmarks
         self._findings = findings

@@ -13,7 +13,7 @@ from collections import Counter
 from typing import Final
 
 from trilogue.durable.replay.journal import CallJournal, CallRecord, JournalEntry, Kind
-from trilogue.durable.replay.matching.findings import Findings
+from trilogue.durable.replay.matching.findings import MatchFindings
 from trilogue.durable.replay.matching.landmarks import BEYOND, Landmarks, Section, SendOrigin
 from trilogue.durable.replay.matching.matcher import Matcher
 from trilogue.durable.replay.matching.records import ANY, Fit, Record, Seeker
@@ -26,7 +26,7 @@ _ANYWHERE: Final = Section(BEYOND, 0, BEYOND, is_inserted=False, is_last=True)
 class CallMatchers:
     """The matchers of one attempt's awaited calls, and of its sends to each actor."""
 
-    def __init__(self, journal: CallJournal, landmarks: Landmarks, findings: Findings) -> None:
+    def __init__(self, journal: CallJournal, landmarks: Landmarks, findings: MatchFindings) -> None:
         self._findings = findings
         awaited, self._left = list[Record](), dict[str, list[Record]]()
         for record in _records_in(journal, landmarks):

@@ -56,7 +56,7 @@ from trilogue.durable.handlers.context import SEND_OVERHEAD_BYTES, Context
 from trilogue.durable.handlers.emitting import Emitter
 from trilogue.durable.handlers.event import Event, EventWithHeaders
 from trilogue.durable.handlers.resources import Resources
-from trilogue.durable.handlers.running_call import MethodRunner, Unreadable
+from trilogue.durable.handlers.running_call import MethodRunner, UnreadablePart
 from trilogue.durable.handlers.timer_table import TimerTable
 from trilogue.durable.handlers.tracebacks import traceback_of
 from trilogue.durable.replay.attempt import Attempt, Superseded
@@ -207,7 +207,7 @@ class HandlerCall:
         self.sends_bytes = 0
         self.sender_id = ""
         self.is_answered = False
-        self.unreadable: Unreadable | None = None
+        self.unreadable: UnreadablePart | None = None
         self.is_refused = False
         self.chain: Sequence[str] = ()
         self.expressions: list[Expression] = []
@@ -236,7 +236,7 @@ class HandlerCall:
         may_discard = self.runner is not None and may_have_stale_events(self._effect)
         arithmetic = decimal.getcontext()
         try:
-            self.unreadable = Unreadable.STATE
+            self.unreadable = UnreadablePart.STATE
             context.state = codec.load(self._done_state)
             self.unreadable = None
             if self._effect.timer:
@@ -373,7 +373,7 @@ class HandlerCall:
         return replace(self.end(STOP_MESSAGE), is_stopped=True)
 
     def _stored_event(self) -> StoredEvent:
-        event = next(self._events()) if self.unreadable is Unreadable.STATE else self.event
+        event = next(self._events()) if self.unreadable is UnreadablePart.STATE else self.event
         return StoredEvent(
             event.seq, self.sender_id, event.body, event.packed_headers if type(event) is EventWithHeaders else b""
         )
@@ -382,7 +382,7 @@ class HandlerCall:
         """End the call, whose current event has failed with this error."""
         if (obstacle := self._obstacle(error)) is not None:
             return self._blocked(obstacle)
-        if self.unreadable is Unreadable.NEWER_CALL and (is_handler_id(self.sender_id) or not self.is_answered):  # rule 9
+        if self.unreadable is UnreadablePart.NEWER_CALL and (is_handler_id(self.sender_id) or not self.is_answered):  # rule 9
             failed = self.end(f"{traceback_of(error)}. {AWAITS_CODE}")
             return replace(failed, is_outdated=True, must_park=self.is_answered)
         attempts_max = 1 if self.is_refused else attempts_allowed_by(error)
@@ -398,7 +398,7 @@ class HandlerCall:
             return None if self._requests is None else self._requests.attempt.obstacle_behind(error)
         if self.stored_steps or (self._requests is not None and self._requests.attempt.journal.requests):
             return error
-        if self.unreadable in (Unreadable.STATE, None) and self._done_state:
+        if self.unreadable in (UnreadablePart.STATE, None) and self._done_state:
             return error if self.runner is None or self.runner.may_park(self._stored_event()) else None
         return None
 

@@ -322,6 +322,11 @@ def test_a_purse_converts_its_euros_once():
         assert [system.client.actor(page.Purse, 1).add(1) for _ in range(2)] == [251, 252]
 
 
+def test_the_guides_test_of_a_deploy_passes():
+    page.mail, page.payments = mock.Mock(**{"send.return_value": None}), mock.Mock(**{"charge.return_value": None})
+    page.test_a_subscription_gets_only_its_future_reminders()
+
+
 class Shipping:
     """Versions of the example with a bug, which share their services."""
 
@@ -334,7 +339,7 @@ class Shipping:
         for old, new in replacements:
             assert old in code
             code = code.replace(old, new)
-        module = module_of("documented_shipments", block_with("def statement("), code)
+        module = module_of("documented_shipments", block_with("def statement("), "from datetime import timedelta", code)
         module.carrier, module.mail = self.carrier, self.mail
         return module
 

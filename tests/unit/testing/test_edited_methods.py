@@ -5,7 +5,7 @@ from contextlib import nullcontext
 
 import pytest
 
-pytestmark = [pytest.mark.guarantee("G12"), pytest.mark.filterwarnings("ignore:.* runs the new step")]
+pytestmark = [pytest.mark.guarantee("G12"), pytest.mark.filterwarnings("ignore:.* that it had already passed")]
 
 ORDER = """
 @app.actor
@@ -208,11 +208,14 @@ def test_an_edit_under_ctx_now_applies_only_to_the_days_that_follow(shop):
     assert handle.result() == shop.paid == [1, 1, 9, 1]
 
 
-def test_a_new_step_warns_only_where_the_call_has_already_been(shop, recwarn):
-    deployed_daily(shop, "await day()", "await day(); await step('later')")
+@pytest.mark.parametrize(
+    ("work", "text"), [("step('new')", "runs the new step 'new'"), ("call(1)", "makes a new call of charge")]
+)
+def test_new_work_warns_only_where_the_call_has_already_been(shop, recwarn, work, text):
+    deployed_daily(shop, "await day()", f"await day(); await {work}")
     assert not recwarn
     shop.deploy(method("await day()"))
     shop.order("2").run.start()
-    shop.deploy(method("await step('earlier'); await day()"))
-    with pytest.warns(RuntimeWarning, match="'Order/2' runs the new step 'earlier' in a part .* already passed"):
+    shop.deploy(method(f"await {work}; await day()"))
+    with pytest.warns(RuntimeWarning, match=f"'Order/2' {text} .*in a part .* already passed"):
         shop.system.advance(days=1)

@@ -13,7 +13,7 @@ from trilogue.testing import HandlerFailed, TestSystem
 
 app = App("attempts")
 versions = []
-pytestmark = pytest.mark.filterwarnings("ignore:.* runs the new step")
+pytestmark = pytest.mark.filterwarnings("ignore:.* that it had already passed")
 
 
 @app.actor

@@ -15,7 +15,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterator
 from enum import Enum, auto
 from typing import Final
 
@@ -129,9 +129,9 @@ class Review:
         """Check the choices, and return the entries that record them (rule 5). Raises a doubt, also to restart the attempt."""
         findings = self._findings
         self._bar_moves()
-        if self._undone and (unclear := self._beside_undone()) is not None:
+        for seeker, record in self._rivals_of_undone(occasion):
             findings.must_restart = False
-            findings.doubt(f"{unclear.seeker} may be new, or may be {self._records.describe(unclear.record)}")
+            findings.doubt(f"{seeker} may be new, or may be {self._records.describe(record)}")
         if findings.must_restart or self._undone:
             findings.doubt("a record has gone to the wrong call")
         entries = []
@@ -170,10 +170,13 @@ class Review:
                 if rival.section.following in landmarks.repeated or (is_across_wait and not landmarks.has_left(section)):
                     self._findings.bar((call.session, call.method, Fit.MOVED))
 
-    def _beside_undone(self) -> Take | None:
-        """Return a choice of the same kind as an undone one, in the same open section. No landmark can confirm it."""
-        undone = {_kind_of(one) for one in self._undone if one.record.section.following == BEYOND}
-        return next((one for one in self._pending if _kind_of(one) in undone), None)
+    def _rivals_of_undone(self, occasion: Occasion) -> Iterator[tuple[Seeker, Record]]:
+        """Yield the calls that a restart would leave in doubt, each with a record that may be its own."""
+        for take in self._undone:
+            if take.fit is Fit.PLACED and (other := self._left_over(take.record, occasion)) is not None:
+                yield take.seeker, other
+        unconfirmed = {_kind_of(one) for one in self._undone if one.record.section.following == BEYOND}
+        yield from ((one.seeker, one.record) for one in (self._pending if unconfirmed else ()) if _kind_of(one) in unconfirmed)
 
     def _is_certain(self, take: Take, occasion: Occasion) -> bool:
         """Apply rule 3. Return False if the rest of the section may yet contradict the choice."""
@@ -181,13 +184,18 @@ class Review:
         has_left = landmarks.has_left(section)
         if take.fit is not Fit.PLACED:
             return take.fit is not Fit.MOVED or has_left
-        other = records.first(take.record.call, ("section", section.previous))
         is_unconfirmed = take.is_across and (not has_left or section.is_last or self._has_crossed(take))
         if take.is_out_of_turn or is_unconfirmed or (occasion is Occasion.FAILURE and not has_left):
             self._findings.doubt(f"{take.seeker} may be new, or may be {records.describe(take.record)}")
-        if other is not None and (has_left or occasion in (Occasion.WAIT, Occasion.RETURN)):
+        if (other := self._left_over(take.record, occasion)) is not None:
             self._findings.doubt(f"{take.seeker} may be {records.describe(take.record)}, or {records.describe(other)}")
-        return has_left and other is None
+        return has_left
+
+    def _left_over(self, beside: Record, occasion: Occasion) -> Record | None:
+        """Return an untaken record in the same section, if no call can come for it any more."""
+        if self._landmarks.has_left(beside.section) or occasion in (Occasion.WAIT, Occasion.RETURN):
+            return self._records.first(beside.call, ("section", beside.section.previous))
+        return None
 
     def _has_crossed(self, take: Take) -> bool:
         """Return whether the landmark before the record has come after the call, and before the one after the record."""

@@ -149,6 +149,7 @@ def test_calls_keep_their_records_if_others_are_added_moved_or_removed(shop, old
     [
         ("await call(1); await call(2); await day()", "await call(5); await day()", [1, 2]),
         ("await call(1); await day()", "await call(9); await call(5); await day()", [1]),
+        ("await call(1); await call(2); await day()", "await call(5); await call(1); await day()", [1, 2]),
         ("await call(1); await day(); await call(1)", "await day(); await call(1)", [1, 1]),
         ("await call(1); await race(); await call(1)", "await race(); await call(1)", [1, 1]),
         ("await call(1); await step('a'); await day()", "await step('a'); await call(5); await day()", [1]),
@@ -160,6 +161,7 @@ def test_calls_keep_their_records_if_others_are_added_moved_or_removed(shop, old
     ids=[
         "removed and changed",
         "added and changed",
+        "swapped and changed",
         "one of two equal calls is removed",
         "the same around a task",
         "moved back and changed",

@@ -55,6 +55,19 @@ def class_named(name: str, fits: Callable[[type], bool] = lambda _: True) -> typ
     return cast(type, found)
 
 
+def why_lost(name: str) -> str | None:
+    """Return why an exception class of the user's own code cannot be found. Libraries and functions may create theirs later."""
+    module, _, qualname = name.partition(":")
+    package = module.partition(".")[0]
+    is_single = package in sys.modules and package not in sys.stdlib_module_names and "__path__" not in _names_in(package)
+    if (package in _handler_packages or is_single) and qualname.isidentifier() and not _is_only_unimported(module):
+        try:
+            class_named(name, lambda cls: issubclass(cls, BaseException))
+        except BadValue as error:
+            return str(error)
+    return None
+
+
 def _remember(name: str, cls: type) -> None:
     if len(_known) >= NAMES_CACHED_MAX:
         _known.clear()

@@ -104,6 +104,7 @@ def in_steps(model: str | Model | None) -> str | Model | None:
 async def _record(run: AgentRun, respond: Callable[[], Awaitable[ModelResponse]]) -> dict[str, Any]:
     if run.turn == 0:
         run.claim.check_setup(None)
+    run.claim.is_edited = False
     response = await respond()
     record = {
         "output": [_as_json(item) for item in response._ordered_output()],

@@ -11,7 +11,17 @@ import copy
 import dataclasses
 from typing import Any
 
-from agents import Agent, Handoff, RunConfig, RunContextWrapper, RunResult, RunResultStreaming, RunState, Tool
+from agents import (
+    Agent,
+    Handoff,
+    ModelBehaviorError,
+    RunConfig,
+    RunContextWrapper,
+    RunResult,
+    RunResultStreaming,
+    RunState,
+    Tool,
+)
 from agents.run import AgentRunner, Runner, get_default_agent_runner, set_default_agent_runner
 from agents.run_internal.model_provider_lifecycle import _normalize_run_config_for_runner
 
@@ -41,6 +51,9 @@ async def run(
         error = mistake.error
     except (Exception, asyncio.CancelledError) as raised:
         error = raised
+        if isinstance(raised, ModelBehaviorError) and begun.claim.is_edited:
+            text = f"the agent {agent.name!r} cannot continue from its recorded responses: {raised}"
+            error = ctx._call.steps().attempt.cannot_continue(f"{text}: keep its former tools and its output type")
     if begun.calls:  # The SDK cancels its tools without waiting for them, but they may compensate.
         await asyncio.wait(begun.calls)
     raise error

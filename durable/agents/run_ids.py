@@ -23,7 +23,7 @@ from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from trilogue.durable.replay.attempt import Attempt
-from trilogue.durable.replay.journal import REQUESTED, RETURNED, CallRecord, Subject
+from trilogue.durable.replay.journal import REQUESTED, RETURNED, CallRecord, JournalEntry, Kind, Subject
 from trilogue.durable.replay.matching.matcher import Matcher
 from trilogue.durable.replay.matching.records import Record, Seeker
 from trilogue.durable.replay.matching.review import Occasion
@@ -45,11 +45,21 @@ class RunId(NamedTuple):
     inputs: str
     turn: str
 
+    def __str__(self) -> str:
+        return f"{self.inputs}-{self.turn}"
+
     def step_name(self, label: str) -> str:
         """Return the name of the run's step with this label."""
         if len(label) > LABEL_CHARACTERS_MAX:
             label = label[:LABEL_CHARACTERS_MAX] + digest(label)
-        return f"{label} [{self.inputs}-{self.turn}]"
+        return f"{label} [{self}]"
+
+
+class RunTraits(NamedTuple):
+    """What the journal notes of a run beside its id. A run takes only the record of an agent with its name."""
+
+    agent: str  # Empty for a named run, which may get another agent.
+    prompt: str  # A digest, without dates and times.
 
 
 class RunInputs(NamedTuple):
@@ -67,11 +77,12 @@ class RunClaim:
 
     ids: RunIds
     own: RunId  # The id with the run's inputs and its turn.
-    label: str  # For errors.
+    traits: RunTraits
     topic: str  # A digest of its inputs without dates and times.
     setup: str  # A digest.
     unnamed: RunClaim | None = None  # Set if the run has a name: what it would claim without one.
     taken: RunId | None = None
+    is_edited: bool = False  # True while it has got only recorded responses, which a run with another setup has requested.
 
     def settle(self) -> Awaitable[None]:
         """See `RunIds.settle`."""
@@ -80,6 +91,7 @@ class RunClaim:
     def check_setup(self, recorded: str | None) -> None:
         """Note the setup of the run's first recorded response, or None if there is no such response. Raises `UsageError`."""
         if recorded != self.setup:
+            self.is_edited = recorded is not None
             self.ids.mismatched(self, recorded)
 
     def end(self) -> None:
@@ -94,16 +106,12 @@ class RunIds:
     def __init__(self, attempt: Attempt) -> None:
         self._attempt = attempt
         self._bounds = attempt.landmarks.bounds_without(_is_part_of_run)
-        self._recorded: dict[RunId, Record] = {}
+        first_steps: dict[RunId, str] = {}
         for entry in attempt.journal.entries:
-            name = entry.subject
-            if (
-                entry.kind in (REQUESTED, RETURNED)
-                and isinstance(name, str)
-                and (id := _id_in(name))
-                and id not in self._recorded
-            ):
-                self._recorded[id] = self._record_of(id, name)
+            if entry.kind in (REQUESTED, RETURNED) and isinstance(entry.subject, str) and (id := _id_in(entry.subject)):
+                first_steps.setdefault(id, entry.subject)
+        self._has_traits = all(attempt.journal.get(Kind.RUN, str(id)) for id in first_steps)  # Earlier releases noted none.
+        self._recorded = {id: self._record_of(id, name) for id, name in first_steps.items()}
         self._by_turn = {id.turn: record for id, record in self._recorded.items()}
         self._matcher = Matcher(self._recorded.values(), attempt.journal, attempt.landmarks, attempt.own_findings())
         attempt.reviews.append(self._matcher.review)
@@ -115,7 +123,11 @@ class RunIds:
 
     def _record_of(self, id: RunId, first_step: str) -> Record:
         origin, position = self._attempt.journal.origin_of(first_step), self._attempt.landmarks.positions.get(first_step, 1)
-        call = _as_call(id, origin.branch, f"the agent run with step {first_step!r}")
+        entry = self._attempt.journal.get(Kind.RUN, str(id)) if self._has_traits else None
+        traits = RunTraits("", id.turn) if entry is None else RunTraits(*entry.value[: len(RunTraits._fields)])
+        call = _as_call(
+            id, traits, origin.branch, f"the recorded run of the agent {traits.agent!r}" if entry else "a recorded agent run"
+        )
         return Record(first_step, call, self._bounds.section_at(position, is_inserted=origin.is_inserted))
 
     def claim(self, branch: bytes, inputs: RunInputs, name: str | None) -> RunClaim:
@@ -123,7 +135,7 @@ class RunIds:
         if name is None:
             return self._claim(inputs, digest(branch, _DATES_AND_TIMES.sub("", inputs.prompt)))
         series = digest(name.encode(errors="surrogatepass"), _DATES_AND_TIMES.sub("", name))
-        claim = self._claim(RunInputs(inputs.agent, name, "", ""), series)
+        claim = self._claim(RunInputs("", name, "", inputs.setup), series)
         claim.unnamed = self._claim(inputs, "")
         return claim
 
@@ -131,7 +143,8 @@ class RunIds:
         self._counts[series] += 1
         own = RunId(digest(inputs.prompt, inputs.details), digest(series, self._counts[series]))
         topic = digest(_DATES_AND_TIMES.sub("", inputs.prompt), _DATES_AND_TIMES.sub("", inputs.details))
-        return RunClaim(self, own, f"the run of the agent {inputs.agent!r}", topic, digest(inputs.setup))
+        traits = RunTraits(inputs.agent[:LABEL_CHARACTERS_MAX], digest(_DATES_AND_TIMES.sub("", inputs.prompt)))
+        return RunClaim(self, own, traits, topic, digest(inputs.setup))
 
     async def settle(self, claim: RunClaim) -> None:
         """Give a run its id. If that needs a choice, wait until the other branches have theirs. Raises `UsageError`."""
@@ -154,9 +167,10 @@ class RunIds:
         branch = attempt.branches.current()
         record = attempt.match_at_last(branch, self._matcher, seeker)
         if record is None and claim.unnamed is not None:
-            seeker.call = seeker.call._replace(digest=claim.unnamed.own.inputs.encode())
+            agent = claim.unnamed.traits.agent if self._has_traits else ""
+            seeker.call = seeker.call._replace(method=agent, digest=claim.unnamed.own.inputs.encode())
             if (record := attempt.match_at_last(branch, self._matcher, seeker)) is not None:
-                claim.topic, claim.setup = claim.unnamed.topic, claim.unnamed.setup
+                claim.topic = claim.unnamed.topic
         if record is not None and record.is_contested:
             attempt.review(Occasion.WORK)  # Two runs must not share their steps, so the restart is due at once.
         return self._give(claim, record)
@@ -164,7 +178,9 @@ class RunIds:
     def _seeker_of(self, claim: RunClaim) -> Seeker:
         """A run's first step may be that of any of its tasks, so the turn says better than the branch whose a record is."""
         branch, likely = self._attempt.branches.current(), self._recorded.get(claim.own) or self._by_turn.get(claim.own.turn)
-        call = _as_call(claim.own, branch.id if likely is None else likely.call.branch, claim.label)
+        traits = claim.traits if self._has_traits else RunTraits("", claim.own.turn)
+        label = f"the run of the agent {(claim.unnamed or claim).traits.agent!r}"
+        call = _as_call(claim.own, traits, branch.id if likely is None else likely.call.branch, label)
         return Seeker(call, self._bounds.among(branch.passed), is_unique=True, is_named=claim.unnamed is not None)
 
     def _give(self, claim: RunClaim, record: Record | None) -> RunId:
@@ -173,6 +189,8 @@ class RunIds:
         while record is None and (id in self._taken or id in self._recorded):
             id = id._replace(turn=digest(id.turn))
         self._check_setups(claim.topic)
+        if record is None:
+            self._attempt.record_matches([JournalEntry(Kind.RUN, str(id), 0, claim.traits)])
         self._taken.add(id)
         claim.taken = id
         return id
@@ -206,5 +224,5 @@ def _is_part_of_run(subject: Subject) -> bool:
     return _id_in(subject) is not None or (isinstance(subject, str) and _HISTORY_STEP.fullmatch(subject) is not None)
 
 
-def _as_call(id: RunId, branch: bytes | None, label: str) -> CallRecord:
-    return CallRecord("", "", id.inputs.encode(), branch, id.turn.encode(), preview=label)
+def _as_call(id: RunId, traits: RunTraits, branch: bytes | None, label: str) -> CallRecord:
+    return CallRecord("", traits.agent, id.inputs.encode(), branch, traits.prompt.encode(), preview=label)

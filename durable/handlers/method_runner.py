@@ -71,7 +71,7 @@ from trilogue.durable.replay.attempt_timeouts import attempt_timeout
 from trilogue.durable.replay.call_values import check_arguments
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.loop_hooks import Scope
-from trilogue.durable.retries import DEFAULT_RETRY, LETTER_START, DeadLetter, RetryPolicy, is_expected, needs_newer_code
+from trilogue.durable.retries import DEFAULT_RETRY, LETTER_START, DeadLetter, RetryPolicy, is_expected
 from trilogue.durable.states import StateCodec, has_changed
 from trilogue.former_paths import keeps_former_path
 
@@ -234,12 +234,9 @@ class ActorRunner:
             if running.stored_steps:
                 return call, method, restored_arguments(running.start, method, whole)
             return call, method, method.decode(whole.arguments, call.is_json)
-        except Exception as error:
+        except Exception:
             running.is_refused = restricted
-            if is_handler_id(running.sender_id):
-                is_newer = call.method not in self.interface.methods or (whole is not None and not self._has_types_of(whole))
-            else:
-                is_newer = isinstance(error, UsageError) and needs_newer_code(str(error))
+            is_newer = call.method not in self.interface.methods or (whole is not None and not self._has_types_of(whole))
             running.unreadable = UnreadablePart.NEWER_CALL if is_newer else UnreadablePart.CALL
             raise
 

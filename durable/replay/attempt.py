@@ -20,16 +20,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextvars import Context
 from typing import Any, Final, Protocol
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
+from trilogue.client.values.classes import why_lost
 from trilogue.durable.call_machine import CallMachine, CallPhase
 from trilogue.durable.replay.asyncio_internals import fail_join
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
 from trilogue.durable.replay.caught import OpenFailure, OpenFailures
-from trilogue.durable.replay.failures import lost_class_of, restore
+from trilogue.durable.replay.failures import lineage_in, restore
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.inputs import Input, are_same
 from trilogue.durable.replay.journal import FAILURES, REQUESTED, CallTooLong, JournalEntry, Kind, RequestOrigin, Subject
@@ -128,7 +129,7 @@ class Attempt:
         self._active_s = branches.root.resumed_s  # When a request last ended.
         self._last_caught: tuple[BaseException, JournalEntry] | None = None  # rule 7
         self._mistake: UsageError | None = None
-        self._lost_failure: tuple[BaseException, str] | None = None  # The last one whose class this code lacks, and why.
+        self._new_work = ""  # What a warning names, once the attempt repeats a later request.
         self._committed = 0  # A number of entries.
         self._checks = 0  # How often the commit has proved to be the newest.
         self._last_ack = LastAck()
@@ -162,10 +163,13 @@ class Attempt:
         self._mistake = self.obstacle = self.obstacle or CannotContinue(text)
         return self._mistake
 
-    def obstacle_behind(self, error: BaseException) -> CannotContinue | None:
-        """Return why this code cannot continue the event. The handler's error may stem from a wrong or a lost outcome."""
-        if self._lost_failure is not None and _is_within(self._lost_failure[0], error):
-            self.cannot_continue(self._lost_failure[1])
+    def check_class(self, lineage: Sequence[str], label: str) -> None:
+        """Raise `CannotContinue` if a recorded failure has lost its class, by which the handler may have caught it."""
+        if lineage and (reason := why_lost(lineage[0])) is not None:
+            raise self.cannot_continue(f"the recorded failure of {label} cannot be loaded: {reason}")
+
+    def obstacle_to_failed(self) -> CannotContinue | None:
+        """Return why this code cannot continue the event, whose handler has raised. That may be over another call's outcome."""
         if self.obstacle is None:
             with contextlib.suppress(CannotContinue):
                 self.review(Occasion.FAILURE)
@@ -185,12 +189,19 @@ class Attempt:
             matcher.review.check_new(seeker)
         return record
 
-    def warn_of_passed(self, new_work: str) -> None:
-        """Report that new work begins where the call has already been, unless the replay has lost its order."""
-        if not self.landmarks.is_order_lost:
-            text = f"a call to {self.host.session!r} {new_work} in a part of its method that it had already passed"
-            advice = "to do that only in calls that get there later, put it under `if ctx.now >= …`"
-            self.host.warn(f"passed {self.host.session.partition('/')[0]}", f"{text}: {advice}")
+    def note_new_work(self, request: BranchRequest, what: str) -> None:
+        """Warn if the call has already been where this work begins. If it was only waiting there, that wait may be gone."""
+        later = self.landmarks.unrepeated_after(request.branch.passed)
+        if later is not None and not (request.is_retry or request.follows_stop or self.landmarks.is_order_lost):
+            self._new_work = self._new_work or what
+            if self.journal.get(Kind.RETURNED, later) is not None:
+                self._warn_of_new_work()
+
+    def _warn_of_new_work(self) -> None:
+        text = f"a call to {self.host.session!r} {self._new_work} in a part of its method that it had already passed"
+        advice = "if a deploy has added that, put it under `if ctx.now >= …`, so that only later calls do it"
+        self.host.warn(f"passed {self.host.session.partition('/')[0]}", f"{text}: {advice}")
+        self._new_work = ""
 
     def review(self, occasion: Occasion) -> None:
         """Check the records that calls have taken, and record those choices. Raises `CannotContinue`."""
@@ -198,7 +209,7 @@ class Attempt:
             self.record_matches(review.conclude(occasion))
 
     def record_matches(self, entries: Iterable[JournalEntry]) -> None:
-        """Add a review's entries. A full journal can do without them, because each replay reviews its choices."""
+        """Add entries that help later attempts to match. A full journal can do without them."""
         for entry in entries:
             with contextlib.suppress(MessageTooLarge):
                 self.recorder.check_room(len(entry.packed()))
@@ -242,9 +253,8 @@ class Attempt:
         if (root := self.branches.root).last_error is not None:
             release_frames(root.last_error)
         root.last_error = root.expired = None
-        self._last_caught = self._mistake = self.before_work = self.obstacle = self.findings = self.matchers = (
-            self._lost_failure
-        ) = None
+        self._last_caught = self._mistake = self.before_work = None
+        self.obstacle = self.findings = self.matchers = None
         self.reviews.clear()
         self._by_subject.clear()
         self._timeouts.clear()
@@ -294,6 +304,8 @@ class Attempt:
             self.branches.clock += 1
             self.landmarks.note_request(subject, self.branches.clock)
             request.branch.is_overtaken = False
+            if self._new_work:
+                self._warn_of_new_work()
         self.order.drop(self.journal.get(REQUESTED, subject))
 
     async def replay_failure(self, request: BranchRequest, label: str) -> None:
@@ -308,9 +320,8 @@ class Attempt:
                 request.entry = None
                 continue
             if failure.kind == Kind.FAILED:
+                self.check_class(lineage_in(failure.value), label)
                 error = restore(failure.value)
-                if (lost := lost_class_of(failure.value)) is not None:
-                    self._lost_failure = error, f"the recorded failure of {label} cannot be loaded: {lost}"
             else:
                 self.order.resume_timeouts(request.branch)
                 await asyncio.sleep(2 * failure.value + PATIENCE_S)
@@ -390,7 +401,7 @@ class Attempt:
     def revoke(self, error: BaseException) -> bool:
         """Apply rule 7 to the error that has ended the handler. Return whether it applies."""
         caught, entry = self._last_caught or (None, None)
-        is_raised = _is_within(caught, error)
+        is_raised = error is caught or (isinstance(error, BaseExceptionGroup) and caught in error.exceptions)
         if entry is not None and is_raised:
             self.recorder.add(JournalEntry(Kind.REVOKED, entry.subject, 0, entry.place))
         return entry is not None and is_raised
@@ -536,7 +547,3 @@ class Attempt:
                 if self.journal.timers < most and self.journal.get(Kind.SET, id) is None:
                     self.recorder.add(JournalEntry(Kind.SET, id))
             timers.clear()
-
-
-def _is_within(part: BaseException | None, error: BaseException) -> bool:
-    return error is part or (isinstance(error, BaseExceptionGroup) and part in error.exceptions)

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import filterfalse
 from typing import Any, Final, NamedTuple, Protocol
@@ -30,7 +30,7 @@ from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.large_values import LARGE_ARGUMENTS, ValueRef, ref_of_outcome
 from trilogue.client.calls.one_way import OutgoingCall
-from trilogue.client.calls.outcomes import ERROR, LARGE, VALUE
+from trilogue.client.calls.outcomes import ERROR, LARGE, VALUE, failure_in
 from trilogue.client.commits.commits import listed_seqs, pack
 from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.attempt import Attempt
@@ -176,6 +176,10 @@ class AwaitedCalls:
         except Exception as error:
             if outcome.startswith(ERROR) and self._journal.get(Kind.CAUGHT, index) is None:
                 self._attempt.failed(OpenFailure(JournalEntry(Kind.CAUGHT, index), index, None, error), request.branch)
+            elif (failure := failure_in(outcome)) is not None:  # Another program's main script has other classes.
+                self._attempt.check_class(
+                    [one for one in failure.classes[:1] if not one.startswith("__main__:")], _label_of(call)
+                )
             elif outcome[:1] == VALUE:
                 raise self._attempt.cannot_continue(f"the result of {_label_of(call)} cannot be loaded: {error}") from None
             raise
@@ -447,8 +451,8 @@ class AwaitedCalls:
             (staying if stays or (id(send) not in waits and self._unstarted.is_withdrawn(send)) else due).append(send)
         if self._matchers is not None:
             due = self._unsent(due, waits, self._matchers)
-        if self._attempt.landmarks.positions:
-            self._warn_if_passed(waits.values())
+        for wait in waits.values() if self._attempt.landmarks.positions else ():
+            self._attempt.note_new_work(wait.request, f"makes a new call of {wait.call.method} to {wait.call.session!r}")
         self._host.sends = staying
         is_first = not self._leaving
         self._leaving.extend(_Leaving(send, waits.get(id(send))) for send in due)
@@ -458,11 +462,6 @@ class AwaitedCalls:
             self._refuse_all(error)
         if is_first:
             self._take_turn(is_commit_empty=False)
-
-    def _warn_if_passed(self, waits: Iterable[_Wait]) -> None:
-        for wait in (one for one in waits if not (one.request.is_retry or one.request.follows_stop)):
-            if self._attempt.landmarks.unrepeated_after(wait.request.branch.passed) is not None:
-                self._attempt.warn_of_passed(f"makes a new call of {wait.call.method} to {wait.call.session!r}")
 
     async def _send_all(self) -> None:
         """Write a commit, and more while sends wait for their turns. If another branch does that, wait until it stops."""

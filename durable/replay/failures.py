@@ -6,7 +6,6 @@ from dataclasses import FrozenInstanceError
 from typing import Any, Final
 
 from trilogue.client.calls.outcomes import error_of_failure, failure_behind, failure_in
-from trilogue.client.values.classes import class_named
 from trilogue.client.values.exceptions import (
     PART_BYTES_MAX,
     fields_of,
@@ -19,7 +18,6 @@ from trilogue.client.values.exceptions import (
     restore_fields,
     text_of,
 )
-from trilogue.client.values.value_format import BadValue
 
 _RECORD_FIELDS: Final = 5
 
@@ -50,14 +48,10 @@ def restore(record: list[Any]) -> Exception:
     return rebuilt(names, text, args, fields, [*map(restore, members)])
 
 
-def lost_class_of(record: list[Any]) -> str | None:
-    """Return why `restore` must use a base class of the recorded exception, if it must."""
-    try:
-        for name in record[0][:1] if len(record) == _RECORD_FIELDS else ():
-            class_named(name)
-    except BadValue as error:
-        return str(error)
-    return None
+def lineage_in(record: list[Any]) -> list[str]:
+    """Return the names of a recorded exception's class and its bases, unless it is another call's failure."""
+    names: list[str] = record[0]
+    return names if len(record) == _RECORD_FIELDS else []
 
 
 def thawed(error: Exception) -> Exception | None:

@@ -60,6 +60,7 @@ class Kind(IntEnum):
     ABSORBED = 21  # How many cancellations of its branch the step's function has caught without raising them again.
     REVOKED = 22  # The place of a step's recorded failure that does not recur, because it has ended a compensation.
     MATCHED = 23  # A `Match`. Its subject is a call's index, b"send " and a send's index, or an agent run's first step.
+    RUN = 24  # The digests of the agent's name and of the prompt. Its subject is an agent run's id.
 
 
 FAILURES: Final = (Kind.FAILED, Kind.TIMED_OUT, Kind.CANCELLED)

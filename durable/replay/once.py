@@ -169,7 +169,8 @@ class Steps:
         await attempt.defer(request)
         if attempt.landmarks.positions and not request.is_nested:
             attempt.review(Occasion.WORK)
-            self._warn_if_passed(request, name)
+            if attempt.journal.get(REQUESTED, name) is None:
+                attempt.note_new_work(request, f"runs the new step {name!r}")
         try:
             attempt.recorder.check_room(0, requests=attempt.journal.get(REQUESTED, name) is None)
         except MessageTooLarge as error:
@@ -201,14 +202,6 @@ class Steps:
             raise
         stored, loaded = self._stored(name, result)
         return attempt.arrive(request, RETURNED, stored), loaded
-
-    def _warn_if_passed(self, request: BranchRequest, name: str) -> None:
-        """Apply rule 5."""
-        attempt, journal = self.attempt, self.attempt.journal
-        if journal.get(REQUESTED, name) is not None or request.follows_stop:
-            return
-        if attempt.landmarks.unrepeated_after(request.branch.passed) is not None:
-            attempt.warn_of_passed(f"runs the new step {name!r}")
 
     def _work_ended(self, work: partial[Any]) -> None:
         self._inputs.accept_changes(work)

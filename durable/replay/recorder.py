@@ -17,7 +17,7 @@ from trilogue.durable.replay.journal import LARGE_RESULT_BYTES, RETURNED, Journa
 INLINE_BYTES_MAX: Final = 32 << 10
 INLINE_ENTRIES_MAX: Final = 256
 FORMER_RESULT_BYTES_MAX: Final = 8 << 20
-_INDECISIVE: Final = Kind.REQUESTED, Kind.SET, Kind.STORED, Kind.RETRIED, Kind.MESSAGE, Kind.STARTED
+_INDECISIVE: Final = Kind.REQUESTED, Kind.SET, Kind.STORED, Kind.RETRIED, Kind.MESSAGE, Kind.STARTED, Kind.RUN
 _REPEATED: Final = Kind.FAILED, Kind.CALLED  # The commit's form has these twice.
 _LOGGED: Final = {NOTES: pack(({}, {}))}  # A commit's `steps` must not be empty while its event is unfinished.
 

@@ -355,6 +355,32 @@ def test_a_run_whose_prompt_is_edited_while_its_tool_waits_repeats_no_tool(syste
     assert work == ["m q 0", "reserve", "m Q 1"]
 
 
+def waiting_agent(sdk, name, tool_name="refund"):
+    @sdk.function_tool(name_override=tool_name)
+    @with_context
+    async def tool(ctx: Context) -> str:
+        await ctx.receive("go")
+        return "done"
+
+    return sdk.Agent(name, model=scripted(sdk, name, (tool_name, {})), tools=[tool])
+
+
+@pytest.mark.filterwarnings("ignore:.* that it had already passed")
+def test_a_run_never_gets_the_record_of_another_agent(system, sdk):
+    new = answer_of(sdk.Agent("b", model=scripted(sdk, "b")))
+    assert after_deploy(system, answer_of(waiting_agent(sdk, "a")), new).result() == "b(q)"
+
+
+@pytest.mark.parametrize("name", [None, "named"])
+def test_a_run_that_has_lost_its_tool_waits_for_a_rollback(system, sdk, name):
+    old, new = (answer_of(waiting_agent(sdk, "a", tool), name=name) for tool in ("refund", "repay"))
+    handle = after_deploy(system, old, new)
+    assert "keep its former tools" in system.failures[0].error
+    bodies.append(old)
+    system.start(app)
+    assert (handle.result(), work) == ("a(q, done)", ["a q 0", "a q 1"])
+
+
 def reason_for_parking(system, body) -> str:
     system.allow_failures()
     start(system, body)

@@ -11,15 +11,24 @@ from __future__ import annotations
 import sys
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
+from enum import IntEnum
 from typing import Final, NamedTuple
 
 from trilogue.durable.replay.journal import REQUESTED, CallJournal, JournalEntry, Subject
-from trilogue.durable.replay.matching.waits import wait_named_by
+from trilogue.durable.replay.matching.waits import count_in, wait_named_by
 
 BEYOND: Final = sys.maxsize
 """The position of what this attempt has appended, and the time of what has not happened."""
 SPACING: Final = 4  # Between two requests lie the calls that have moved back, the sends, and the calls that have moved forward.
 _new = tuple.__new__  # Much faster than a `NamedTuple`'s constructor, but it needs all fields.
+
+
+class Inserted(IntEnum):
+    """Which inserted landmarks a branch has passed since its last firm one."""
+
+    NOTHING = 0
+    STEPS = 1
+    WAITS = 2
 
 
 class Passed(NamedTuple):
@@ -29,10 +38,10 @@ class Passed(NamedTuple):
     subject: Subject  # The last one.
     firm: int  # The position of the last one that is not inserted.
     last: int  # The position of the last one that has a position.
-    is_inserted: bool
+    inserted: Inserted
 
 
-AT_START: Final = Passed(0, "", 0, 0, False)
+AT_START: Final = Passed(0, "", 0, 0, Inserted.NOTHING)
 
 
 class SendOrigin(NamedTuple):
@@ -138,8 +147,9 @@ class Landmarks:
         if position is not None:
             self._reached = max(self._reached, position)
         if subject in self._inserted:
-            return Passed(clock, subject, before.firm, position or before.last, True)
-        return _new(Passed, (clock, subject, position or BEYOND, position or BEYOND, False))
+            inserted = max(before.inserted, Inserted.WAITS if isinstance(subject, bytes) else Inserted.STEPS)
+            return Passed(clock, subject, before.firm, position or before.last, inserted)
+        return _new(Passed, (clock, subject, position or BEYOND, position or BEYOND, Inserted.NOTHING))
 
     def unrepeated_after(self, passed: Passed) -> Subject | None:
         """Return a recorded request that lies further on, and has not been made again. A new request is then inserted."""
@@ -197,5 +207,6 @@ def place_after(landmark: Subject) -> str:
     """Describe the section that follows a landmark, for an error."""
     if isinstance(landmark, bytes):
         is_sleep, name = wait_named_by(landmark)
-        return f"after the sleep {name!r}" if is_sleep else f"after the wait for signal {name!r}"
+        number = f" (number {count})" if (count := count_in(landmark)) > 1 else ""
+        return f"after the {'sleep' if is_sleep else 'wait for signal'} {name!r}{number}"
     return f"after step {landmark!r}" if landmark else "before the first step or wait"

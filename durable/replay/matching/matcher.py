@@ -20,7 +20,7 @@ from typing import Final
 
 from trilogue.durable.replay.journal import CallJournal, CallRecord, Subject
 from trilogue.durable.replay.matching.findings import MatchFindings
-from trilogue.durable.replay.matching.landmarks import Landmarks
+from trilogue.durable.replay.matching.landmarks import Inserted, Landmarks
 from trilogue.durable.replay.matching.records import ANY, ORPHAN, Fit, Record, Records, Seeker, Take
 from trilogue.durable.replay.matching.review import Review
 
@@ -36,6 +36,7 @@ class Matcher:
         self._findings = findings
         self._contestable: dict[Hashable, list[Take]] = {}  # The takes that rule 2b can undo, by their records' traits.
         self._taken_upto: dict[Hashable, tuple[int, int]] = {}  # The last of its own records that each branch has taken.
+        self._strays: set[bytes | None] = set()  # Branches that have taken a sibling's record, so that their ids mislead.
 
     def at_once(self, seeker: Seeker) -> Record | None:
         """Take the call's record by rule 1."""
@@ -136,13 +137,16 @@ class Matcher:
             return None
         record = min(found, key=lambda one: (records.is_ahead(one, seeker), records.is_behind(one, seeker)))
         take = Take(seeker, record, Fit.PLACED)
-        is_past_insertion = seeker.passed.is_inserted and not record.section.is_inserted
+        is_past_insertion = bool(seeker.passed.inserted) and not record.section.is_inserted
         take.is_across = is_past_insertion or records.is_ahead(record, seeker) or records.is_behind(record, seeker)
         if record.call.branch in (call.branch, *seeker.lineage, None):
             keys = (_keyed(call, (branch, record.section.previous)) for branch in (call.branch, *seeker.lineage))
-            take.is_out_of_turn = any(self._taken_upto.get(key, (0, 0)) > record.rank for key in keys)
+            take.is_out_of_turn = call.branch in self._strays or any(
+                self._taken_upto.get(key, (0, 0)) > record.rank for key in keys
+            )
         else:  # The branches have changed, so nothing shows the order of several records.
             take.is_out_of_turn = not records.is_alone(record)
+        take.is_out_of_turn |= is_past_insertion and seeker.passed.inserted is Inserted.WAITS
         take.is_out_of_turn |= record.is_orphan or (seeker.any_floor > record.order and not seeker.is_due)
         return self._take(take)
 
@@ -159,6 +163,8 @@ class Matcher:
                 self._contestable.setdefault(_keyed(call, trait), []).append(take)
         record.take = take
         self.review.add(take)
+        if record.call.branch is not None and call.branch and not call.branch.startswith(record.call.branch):
+            self._strays.add(call.branch)
         if record.call.branch == call.branch:
             key = _keyed(call, (call.branch, record.section.previous))
             self._taken_upto[key] = max(self._taken_upto.get(key, (0, 0)), record.rank)

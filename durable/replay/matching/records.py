@@ -107,6 +107,7 @@ class Records:
         self._by_trait: dict[Hashable, list[Record]] = {}  # The last record comes first, so that deletions are cheap.
         listed = self.all = [self._with_matches(one, journal) for one in records]
         self._counts = Counter((one.call.session, one.call.method, one.section.previous) for one in listed if not one.is_orphan)
+        self._shapes = Counter((one.call.session, one.call.method, one.call.shape) for one in listed)
         for record in sorted(listed, key=attrgetter("rank"), reverse=True):
             for trait in _traits_of(record):
                 self._by_trait.setdefault((record.call.session, record.call.method, trait), []).append(record)
@@ -149,6 +150,10 @@ class Records:
     def is_alone(self, record: Record) -> bool:
         """Return whether the record's section has no other of its actor and method."""
         return self._counts[record.call.session, record.call.method, record.section.previous] == 1
+
+    def is_singular(self, record: Record) -> bool:
+        """Return whether no other record has its arguments, so that those may identify its call."""
+        return self._shapes[record.call.session, record.call.method, record.call.shape] == 1
 
     def is_behind(self, record: Record, seeker: Seeker) -> bool:
         """Return whether the record lies behind the call."""

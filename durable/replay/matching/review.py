@@ -3,10 +3,12 @@
 1. If a record has gone to the wrong call, the attempt starts again, and *bars* that choice. It first looks on as far as it can
    without new work, so that one restart corrects many choices. If new work has relied on its outcome, that is a *doubt*.
 2. A call that has moved must leave no record in its own section. Otherwise the restart lets each call stay in its section.
+   But if its equal record precedes that one, this is a doubt.
 3. A record can go to a call with other arguments only if their section has the same number of such calls as before, in the same
    order. If they are not in the same section, the landmark between them must be gone, and the replay must have come to the
    next one. Anything else is a doubt.
-4. A new call is a doubt too if it may be one whose record is left over, or has gone to another call.
+4. A new call is a doubt too if it may be one whose record is left over, or has gone to another call. With other arguments,
+   and beyond the journal's end, it is simply the next call.
 5. The journal gets each choice that has needed these rules, so that later attempts repeat it. It also notes each record
    that a replay has gone by. Only a call with the same arguments can take such an *orphan*.
 6. Nothing shows whether the call that follows the journal's last record has changed, or has taken a removed call's place. It
@@ -21,9 +23,9 @@ from typing import Final
 
 from trilogue.durable.replay.journal import NO_CALL, CallRecord, JournalEntry, Kind, Match
 from trilogue.durable.replay.matching.call_records import label_of
-from trilogue.durable.replay.matching.findings import MatchFindings
-from trilogue.durable.replay.matching.landmarks import BEYOND
-from trilogue.durable.replay.matching.records import ANY, Fit, Record, Records, Seeker, Take
+from trilogue.durable.replay.matching.findings import REMEDY, MatchFindings
+from trilogue.durable.replay.matching.landmarks import BEYOND, Inserted
+from trilogue.durable.replay.matching.records import ANY, ORPHAN, Fit, Record, Records, Seeker, Take
 
 MATCHES_MAX: Final = 6  # For one record. Arguments may differ in every attempt.
 
@@ -47,6 +49,7 @@ class Review:
         self._pending: dict[Take, None] = {}  # Those that are not certain yet.
         self._undone: list[Take] = []
         self._has_noted_orphans = False
+        self._moved_back: set[tuple[str, str]] = set()
         self._has_taken: set[tuple[str, str]] = set()
         self._last_placed: dict[tuple[str, str], Take] = {}
         self._given_away: dict[tuple[str, str, bytes], Take] = {}  # By the shape of a record that has gone to other arguments.
@@ -57,6 +60,8 @@ class Review:
         if take.fit is Fit.MOVED or record.section.is_inserted or any(one.after is not None for one in record.matches):
             self._findings.shuffled.setdefault(call.method, set()).add(call.session)
         self._has_taken.add((call.session, call.method))
+        if take.fit is Fit.MOVED and self._records.is_bypassed(record, take.seeker) and self._records.is_singular(record):
+            self._moved_back.add((call.session, call.method))
         if take.fit is Fit.EQUAL and not record.is_orphan:
             return
         self._pending[take] = None
@@ -66,7 +71,7 @@ class Review:
             placed.is_out_of_turn |= self._landmarks.has_wait_between(placed.record.section.position, record.section.position)
         if take.fit is Fit.PLACED:
             self._last_placed[call.session, call.method] = take
-            take.is_out_of_turn |= self._is_shifted(call)
+            take.is_out_of_turn |= self._taker_of_own(call) is not None
         if take.fit in (Fit.PLACED, Fit.KEPT):
             self._given_away[call.session, call.method, record.call.shape] = take
 
@@ -81,7 +86,8 @@ class Review:
 
     def may_move_back(self, seeker: Seeker, record: Record) -> bool:
         """Return whether a call is the one with equal arguments that has left this record, and not a later one."""
-        is_reordered = self._landmarks.is_order_lost or self._is_shuffled(seeker, record)
+        has_moved_back = (seeker.call.session, seeker.call.method) in self._moved_back  # As after an added wait.
+        is_reordered = has_moved_back or self._landmarks.is_order_lost or self._is_shuffled(seeker, record)
         return seeker.is_due or is_reordered or not self._records.is_bypassed(record, seeker)
 
     def _is_shuffled(self, seeker: Seeker, record: Record) -> bool:
@@ -89,10 +95,10 @@ class Review:
         actors = self._findings.shuffled.get(seeker.call.method, ())
         return record.section.is_inserted or any(one != seeker.call.session for one in actors)
 
-    def _is_shifted(self, call: CallRecord) -> bool:
-        """Return whether the record with these arguments has gone to a call whose own record has gone to yet another."""
+    def _taker_of_own(self, call: CallRecord) -> Take | None:
+        """Return the choice that has given the only record with these arguments to another call."""
         take = self._given_away.get((call.session, call.method, call.shape))
-        return take is not None and (call.session, call.method, take.seeker.call.shape) in self._given_away
+        return take if take is not None and self._records.is_singular(take.record) else None
 
     def _placed_beside(self, seeker: Seeker) -> Take | None:
         """Return the last uncertain choice of a record with other arguments, if that is in the call's section."""
@@ -107,23 +113,26 @@ class Review:
         self._bar_moves()
         if seeker.is_due and (placed := self._placed_beside(seeker)) is not None:
             findings.doubt(f"the record of {records.describe(placed.record)} may belong to {placed.seeker}, or to {seeker}")
-        if self._is_shifted(call):
-            taker = self._given_away[call.session, call.method, call.shape].seeker
-            findings.doubt(f"the record of {seeker} has gone to {taker}")
+        if (other := self._taker_of_own(call)) is not None:
+            findings.doubt(f"{seeker} may be new, or may be {records.describe(other.record)}, which was already made")
         left = records.first(call, (Fit.ALIKE, call.shape)) or records.first(call, (Fit.EQUAL, call.digest))
         if left is None or not records.is_behind(left, seeker):
             left = self._left_with_other_arguments(seeker)
         if left is not None and records.is_bypassed(left, seeker):
             findings.doubt(f"{seeker} may be new, or may be {records.describe(left)}, which was already made")
+        left = records.first(call, ANY) or records.first(call, ORPHAN)
+        if left is not None and records.is_bypassed(left, seeker) and (call.session, call.method) not in self._has_taken:
+            text = f"{seeker} counts as new, although the method no longer makes {records.describe(left)}"
+            findings.warn(f"left over {call.method}", f"{text}: if that call has moved, it takes effect twice, so {REMEDY}")
         if seeker.is_due:
             findings.shuffled.setdefault(call.method, set()).add(call.session)
 
     def _left_with_other_arguments(self, seeker: Seeker) -> Record | None:
         """Return an untaken record whose call may have moved here. Further on in the method, the call is simply the next."""
-        if (left := self._records.first(seeker.call, ANY)) is None or seeker.is_due:
-            return left
+        if (left := self._records.first(seeker.call, ANY)) is None or left.section.is_inserted:  # As after a rollback.
+            return None
         is_first_visit = (seeker.call.session, seeker.call.method) not in self._has_taken
-        return left if is_first_visit and self._is_shuffled(seeker, left) else None
+        return left if seeker.is_due or (is_first_visit and self._is_shuffled(seeker, left)) else None
 
     def conclude(self, occasion: Occasion) -> list[JournalEntry]:
         """Check the choices, and return the entries that record them (rule 5). Raises a doubt, also to restart the attempt."""
@@ -152,7 +161,7 @@ class Review:
     def _warn_of_last(self, take: Take) -> None:
         """Apply rule 6."""
         text = f"{take.seeker} counts as made, because it stands in the place of {label_of(take.record.call)}"
-        advice = "if it is another call, make it by hand, and give such calls names with options(name=…)"
+        advice = "if it is another call, make it by hand, and give such calls or runs names"
         self._findings.warn(f"placed {take.seeker.call.method}", f"{text}, which had other arguments: {advice}")
 
     def _new_orphans(self) -> list[JournalEntry]:
@@ -168,6 +177,9 @@ class Review:
                 section, call = take.record.section, take.seeker.call
                 is_across_wait = landmarks.has_wait_between(rival.section.position, section.position)
                 if rival.section.following in landmarks.repeated or (is_across_wait and not landmarks.has_left(section)):
+                    if rival.rank > take.record.rank:  # By their places, the calls would leave the earlier record over.
+                        describe = self._records.describe
+                        self._findings.doubt(f"{take.seeker} may be {describe(take.record)}, or {describe(rival)}")
                     self._findings.bar((call.session, call.method, Fit.MOVED))
 
     def _rivals_of_undone(self, occasion: Occasion) -> Iterator[tuple[Seeker, Record]]:
@@ -184,7 +196,10 @@ class Review:
         has_left = landmarks.has_left(section)
         if take.fit is not Fit.PLACED:
             return take.fit is not Fit.MOVED or has_left
-        is_unconfirmed = take.is_across and (not has_left or section.is_last or self._has_crossed(take))
+        is_after_new_steps = take.seeker.passed.inserted is Inserted.STEPS  # A retry may have got further than before.
+        is_open = section.is_last and not is_after_new_steps
+        was_left = landmarks.repeated.get(section.following, BEYOND) <= take.clock
+        is_unconfirmed = take.is_across and (not has_left or is_open or was_left or self._has_crossed(take))
         if take.is_out_of_turn or is_unconfirmed or (occasion is Occasion.FAILURE and not has_left):
             self._findings.doubt(f"{take.seeker} may be new, or may be {records.describe(take.record)}")
         if (other := self._left_over(take.record, occasion)) is not None:

@@ -538,7 +538,7 @@ class RunningCalls:
     def _conclude(self, one: _Running, children: Children) -> None:
         """Report the outcome. Its error's traceback refers to the call and to the frame of `_run`, so neither may keep it."""
         outcome, one.call.outcome = one.call.outcome, None
-        if self._finish(one, outcome) and outcome and (outcome.failure is None or outcome.is_stopped):
+        if self._finish(one, outcome) and outcome and outcome.bars is None and (outcome.failure is None or outcome.is_stopped):
             children.check_soon()
 
     def _time_out(self, one: _Running) -> None:

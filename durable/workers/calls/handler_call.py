@@ -395,7 +395,7 @@ class HandlerCall:
         if self.is_over:
             return None
         if self.unreadable is None and not is_unreadable_item(error):
-            return None if self._requests is None else self._requests.attempt.obstacle_behind(error)
+            return None if self._requests is None else self._requests.attempt.obstacle_to_failed()
         if self.stored_steps or (self._requests is not None and self._requests.attempt.journal.requests):
             return error
         if self.unreadable in (UnreadablePart.STATE, None) and self._done_state:

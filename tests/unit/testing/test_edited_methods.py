@@ -5,7 +5,7 @@ from contextlib import nullcontext
 
 import pytest
 
-pytestmark = [pytest.mark.guarantee("G12"), pytest.mark.filterwarnings("ignore:.* that it had already passed")]
+pytestmark = [pytest.mark.guarantee("G12"), pytest.mark.filterwarnings("ignore:.* (had already passed|counts as new)")]
 
 ORDER = """
 @app.actor
@@ -61,7 +61,9 @@ def loop(*amounts):
         ([loop(*[price] * 5) for price in (10, 12, 10, 12)], [10, 12, 10, 12, 12]),
         ([loop(*[price] * 11) for price in range(10)], [*range(10), 9]),
         ([loop(10, 20, 30)] * 2 + [loop(20, 30, 40)], [10, 20, 40]),
-        ([loop(10, 10, 10), loop(5, 5, 10)], [10, 5, 10]),
+        ([loop(10, 10, 10, 10)] * 2 + [loop(5, 5, 5, 10)], [10, 10, 5, 10]),
+        ([loop(1, 2, 3)] * 2 + [f"await day()\n{loop(1, 2, 3)}"], [1, 2, 3]),
+        ([f"await day()\n{loop(1, 2, 3)}"] * 3 + [loop(1, 2, 3)], [1, 2, 3]),
         (["await call(1); await call(1); await day()", "await call(2); await call(2); await day(); await call(2)"], [1, 1, 2]),
         (["await call(1); await day(); await call(9)", "await day(); await call(9)"], [1, 9]),
         (["await call(1); await race(); await call(9)", "await race(); await call(9)"], [1, 9]),
@@ -90,6 +92,8 @@ def loop(*amounts):
         "a price changes ten times",
         "new prices equal later ones",
         "a later price equals an earlier one",
+        "a wait of the loop's name is added",
+        "a wait of the loop's name is removed",
         "calls without a wait between them",
         "a call before the wait is removed",
         "a call before a wait in a task is removed",
@@ -156,6 +160,7 @@ def test_calls_keep_their_records_if_others_are_added_moved_or_removed(shop, old
         ("await step('a'); await call(1); await day()", "await call(5); await step('a'); await day()", [1]),
         ("send(1); await call(2); await day()", "await call(1); await call(2); await day()", [2]),
         ("await call(1); await day()", "send(5); await day()", [1]),
+        ("await call(1); await day(); await call(2)", "await call(2); await day(); await call(1)", [1, 2]),
         ("await call(1); await day()", "await call(9); assert got == [9]; await call(1); await day()", [1]),
     ],
     ids=[
@@ -168,6 +173,7 @@ def test_calls_keep_their_records_if_others_are_added_moved_or_removed(shop, old
         "moved forward and changed",
         "a send is now awaited",
         "no longer awaited and changed",
+        "reversed around a wait",
         "a failure over another call's outcome",
     ],
 )
@@ -190,6 +196,43 @@ def test_a_call_in_the_place_of_one_that_an_earlier_deploy_has_removed_does_not_
     days = "await day(); await day(); await day()"
     deployed_daily(shop, f"await call(1); {days}", days, f"await call(5); {days}")
     assert "may be new" in shop.reason()
+
+
+def test_a_call_beyond_the_wait_is_new_but_warns_of_the_one_that_is_gone(shop):
+    with pytest.warns(RuntimeWarning, match=r"charge\(amount=9\).* counts as new, .* charge\(amount=1\)"):
+        deployed_daily(shop, "await call(1); await day(); await call(9)", "await day(); await call(9)")
+
+
+def plans(*firsts):
+    return f"""
+        async def plan(first):
+            for amount in range(first, first + 3):
+                await ctx.sleep("pause", timedelta(hours=first))
+                await call(amount)
+        await asyncio.gather(*map(plan, {firsts}))
+    """
+
+
+@pytest.mark.parametrize("new", [(10,), (3, 7, 10), (10, 7)], ids=["removed", "added", "swapped"])
+def test_edited_tasks_repeat_no_call_and_finish_at_the_latest_after_a_rollback(shop, new):
+    shop.deploy(method(plans(7, 10)))
+    handle = shop.order().run.start()
+    shop.system.advance(hours=15)
+    shop.deploy(method(plans(*new)))
+    shop.system.advance(days=5)
+    if not handle.done():
+        shop.deploy(method(plans(*(new := (7, 10)))))
+        shop.system.advance(days=5)
+    assert sorted(handle.result()) == sorted(first + k for first in new for k in range(3))
+    assert len(shop.paid) == len({*shop.paid}) and {*shop.paid} >= {*handle.result()}  # noqa: PT018
+
+
+def test_a_retry_that_gets_further_keeps_the_call_of_its_finally_block(shop, recwarn):
+    body = "try:\n    assert ctx.attempt > 1\n    await step('work')\nfinally:\n    await call(ctx.attempt)"
+    shop.deploy(method(body).replace("    async def run", "    @retried(RetryPolicy(attempts=2))\n    async def run"))
+    handle = shop.order().run.start()
+    shop.system.advance(minutes=1)
+    assert handle.result() == shop.paid == [1]
 
 
 def test_a_loop_may_visit_its_actors_in_another_order(shop):
@@ -215,6 +258,7 @@ def test_an_edit_under_ctx_now_applies_only_to_the_days_that_follow(shop):
 )
 def test_new_work_warns_only_where_the_call_has_already_been(shop, recwarn, work, text):
     deployed_daily(shop, "await day()", f"await day(); await {work}")
+    deployed_daily(shop, "await day()", f"await {work}")
     assert not recwarn
     shop.deploy(method("await day()"))
     shop.order("2").run.start()

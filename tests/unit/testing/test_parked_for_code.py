@@ -6,14 +6,14 @@ from trilogue.client import CallFailed, InvalidArguments
 
 ORDER = """
 @dataclass
-class Quote:
+class PriceQuote:
     cents: int = 0
 
-class Declined(Exception):
+class OfferDeclined(Exception):
     pass
 
 def decline():
-    raise Declined
+    raise OfferDeclined
 
 @app.actor
 @dataclass
@@ -33,11 +33,11 @@ class Order:
     @retried(RetryPolicy(attempts=1, dead_letter="failed"))
     async def place(self, ctx: Context, item: str) -> int:
         try:
-            quote = await ctx.once("quote", lambda: paid.append("quote") or Quote(30))
+            quote = await ctx.once("quote", lambda: paid.append("quote") or PriceQuote(30))
             price = await ctx.actor(Pricer, "1").price()
             try:
                 await ctx.once("card", decline)
-            except Declined:
+            except OfferDeclined:
                 await ctx.once("invoice", paid.append, "invoice")
             await ctx.receive("size", str)
             self.notes[0]
@@ -58,8 +58,8 @@ EDITS = {
     "a renamed parameter": ("item: str", "article: str", "unexpected argument 'item'"),
     "a new parameter": ("item: str", "item: str, count: int", "missing the argument 'count'"),
     "an argument": ("item: str", "item: int", "item"),
-    "a step's result": ("Quote", "Estimate", "step 'quote'"),
-    "a step's exception": ("Declined", "Refused", "step 'card'"),
+    "a step's result": ("PriceQuote", "Estimate", "step 'quote'"),
+    "a step's exception": ("OfferDeclined", "OfferRefused", "step 'card'"),
     "a child's result": ("-> int:\n        return 3", "-> list[int]:\n        return [3]", "call of price"),
     "a signal": ('"size", str', '"size", int', "signal 'size'"),
     "a field": ('label: str = "tea"', "label: int = 0", "label"),
@@ -165,6 +165,27 @@ def test_a_signal_that_does_not_fit_parks_nothing(shop, recwarn):
     handle.signal("size", 7)
     shop.system.settle()
     assert (shop.system.failures, handle.done()) == ([], False)
+
+
+def test_a_scheduled_call_waits_for_code_that_takes_its_arguments(shop):
+    shop.deploy(ORDER)
+    shop.order().place.schedule(after=60)("tea")
+    shop.deploy(edited("a new parameter").replace(', dead_letter="failed"', ""))
+    shop.system.advance(hours=3)
+    assert "missing the argument 'count'" in shop.reason()
+    shop.deploy(ORDER)
+    assert shop.paid == ["quote", "invoice"]
+
+
+def test_a_caught_failure_of_a_child_parks_its_parent_if_its_class_is_renamed(shop):
+    source = ORDER.replace("return 3", "decline()").replace('price = await ctx.actor(Pricer, "1").price()', "")
+    source = source.replace('ctx.once("card", decline)', 'ctx.actor(Pricer, "1").price()')
+    shop.deploy(source)
+    handle = shop.order().place.start("tea")
+    shop.system.settle()
+    shop.deploy(source.replace("OfferDeclined", "OfferRefused"))
+    handle.signal("size", "large")
+    assert "failure of the call of price" in shop.reason()
 
 
 def test_a_one_way_call_waits_for_code_that_can_read_the_state(shop):

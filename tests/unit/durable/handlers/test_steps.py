@@ -35,6 +35,7 @@ class Disk:
     """The committed records of one event. Each commit has two crash points, and `crashes` selects among them."""
 
     machine = CallMachine()
+    session = "disk"
 
     def __init__(self, *crashes):
         self.committed, self._crashes, self._point = {}, crashes, 0
@@ -57,6 +58,9 @@ class Disk:
 
     def now_us(self):
         return 0
+
+    def warn(self, key, text):
+        pass
 
     async def check_newest(self):
         pass

@@ -141,7 +141,7 @@ async def test_resumed_sessions_do_not_crowd_out_parked_ones(system):
         for session in (*passing[0], *passing[1]):
             broken.remove(session)
             await operator_commands.order(system.client, "g", session, "retry")
-        await asyncio.sleep(3)
+        await asyncio.sleep(2)  # A second later, the worker would trim the list by itself.
         assert await parked(20) == (broken, False)
         assert (await parked(6))[1]
         await operator_commands.forget_unparked(system.client, "g")

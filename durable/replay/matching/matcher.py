@@ -121,6 +121,7 @@ class Matcher:
             return None
         prefers_place = record.floor > seeker.any_floor or self._findings.prefers_places(seeker.call)
         if prefers_place and rival is not None and not self._findings.is_barred(rival, Fit.PLACED):
+            self.review.warn_of_shift(seeker, record)
             return None
         if not records.is_behind(record, seeker) and not records.is_ahead(record, seeker):
             return None  # It is barred.

@@ -158,6 +158,13 @@ class Review:
             entries += self._new_orphans()
         return entries
 
+    def warn_of_shift(self, seeker: Seeker, equal: Record) -> None:
+        """Report that a call stays in its section, although a record further on has its arguments (rule 2)."""
+        if self._records.is_singular(equal) and equal.call.shape == seeker.call.shape:
+            text = f"{seeker} counts as the call that was made there, and not as {self._records.describe(equal)}"
+            advice = f"if an earlier call was removed, a later one is skipped, so {REMEDY}"
+            self._findings.warn(f"shifted {seeker.call.method}", f"{text}: {advice}")
+
     def _warn_of_last(self, take: Take) -> None:
         """Apply rule 6."""
         text = f"{take.seeker} counts as made, because it stands in the place of {label_of(take.record.call)}"

@@ -33,7 +33,9 @@ def name_of(cls: type) -> str:
 
 def note_handler_in(module: str) -> None:
     """Note a module that defines a handler or an actor class. Its package is the user's own."""
-    _handler_packages.add(module.partition(".")[0])
+    package = module.partition(".")[0]
+    if package != "trilogue" and package not in sys.stdlib_module_names:  # The benchmarks define handlers too.
+        _handler_packages.add(package)
 
 
 def class_named(name: str, fits: Callable[[type], bool] = lambda _: True) -> type:

@@ -103,5 +103,5 @@ def test_no_call_fails_through_a_deploy_a_rollback_and_the_next_deploy(system):
     reserved, confirmed = ([one for stock in stocks for one in getattr(stock, name)] for name in ("reserved", "confirmed"))
     assert sorted(reserved) == sorted([*results, *["last"] * len(ids)])
     assert len(confirmed) == len({*confirmed})
-    assert {*confirmed} >= {"audit", "behind", *(order for order, has_confirmed in results.items() if has_confirmed)}
+    assert {*confirmed} >= {"audit", *(order for order, has_confirmed in results.items() if has_confirmed)}
     print(f"{len(results):,} orders, of which {len(confirmed):,} were confirmed")

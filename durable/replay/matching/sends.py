@@ -105,7 +105,7 @@ def _records_in(journal: CallJournal, landmarks: Landmarks) -> list[Record]:
         index, call = next(calls if kind == Kind.CALLED else sends)
         if kind == Kind.LEFT:
             section = None if call.after is None else landmarks.section_after(call.after, _SEND_OFFSET)
-            floor = floors.get((call.session, call.branch), -1)
+            floor = -1 if call.branch is None else floors.get((call.session, call.branch), -1)  # Some noted no order either.
             records.append(Record(b"send %d" % index, call, section or _ANYWHERE, order, floor=floor))
             if section is None:
                 unplaced.setdefault(call.session, []).append(records[-1])

@@ -20,7 +20,7 @@ from trilogue.durable.replay.matching.records import ANY, Fit, Record, Seeker
 from trilogue.durable.replay.matching.review import Occasion
 
 _SEND_OFFSET: Final = 2  # For `Landmarks.section_after`.
-_ANYWHERE: Final = Section(BEYOND, 0, BEYOND, is_inserted=False, is_last=True)
+_ANYWHERE: Final = Section(BEYOND, 0, BEYOND, is_inserted=False, is_last=False)
 
 
 class CallMatchers:

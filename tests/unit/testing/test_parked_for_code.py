@@ -162,7 +162,9 @@ def test_a_client_gets_an_error_for_a_call_that_has_not_begun_and_parks_nothing(
 def test_a_signal_that_does_not_fit_parks_nothing(shop, recwarn):
     shop.deploy(ORDER)
     handle = shop.order().place.start("tea")
-    handle.signal("size", 7)
+    shop.system.settle()
+    with pytest.raises(InvalidArguments):
+        handle.signal("size", 7)
     shop.system.settle()
     assert (shop.system.failures, handle.done()) == ([], False)
 

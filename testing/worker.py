@@ -39,7 +39,7 @@ from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.tracebacks import stack_of
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.workers.awaiting.call_outcomes import CallOutcomes
-from trilogue.durable.workers.calls.call_tasks import SuspensionPolicy
+from trilogue.durable.workers.calls.call_table import SuspensionPolicy
 from trilogue.durable.workers.calls.step_work import StepWork
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
 from trilogue.durable.workers.rules.effects import (
@@ -221,14 +221,14 @@ class ProbedPartition(_PartitionWorker):
         return self.waits_for_handlers and all(self._seen.limits_wait_for_clock and self._is_queued(one) for one in others)
 
     def _is_queued(self, handled: HandledSession) -> bool:
-        if (one := self._calls._running.get(handled)) is None or one.began_s is None:
+        if (one := self._calls._table.running.get(handled)) is None or one.began_s is None:
             return True
         return bool(one.needs.queue) or (one.needs.permit is not None and not one.needs.permit.is_held)
 
     def lend_permits(self) -> bool:
         """Lend the permits that queued calls would lend after some real time, and return whether there were any."""
         has_lent = False
-        for one in self._calls._running.values():
+        for one in self._calls._table.running.values():
             if (permit := one.needs.permit) is not None and permit.is_held and one.needs.is_queued:
                 one.needs.lend_permit(one.task)
                 has_lent |= not permit.is_held
@@ -246,12 +246,12 @@ class ProbedPartition(_PartitionWorker):
 
     def suspend_calls(self) -> bool:
         """Suspend the calls that would be suspended after some real time, and return whether there were any."""
-        running = self._calls._running
+        running = self._calls._table.running
         count = len(running)
         for one in [running[handled] for handled in self._sleeps if handled in running]:
             if one.look is not None:
                 one.look.cancel()
-            self._calls._look(one, 0)
+            self._calls.suspensions._look(one, 0)
         return len(running) < count
 
     @property
@@ -294,7 +294,7 @@ class ProbedPartition(_PartitionWorker):
 
     def describe_work(self) -> list[str]:
         """Return a line for each busy session, with the stack at which its handler waits."""
-        stacks = {handled: stack_of(one.task) for handled, one in [*self._calls._running.items()]}
+        stacks = {handled: stack_of(one.task) for handled, one in [*self._calls._table.running.items()]}
         return [
             f"{self._names.group}: session {handled.session!r} "
             + (f"waits at\n{stacks[handled]}" if handled in stacks else "is busy")

@@ -24,7 +24,7 @@ from trilogue.actors.protocol.delivery.feeds import BUSY_SINCE
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.client.client import parts_of
-from trilogue.durable.workers.calls.call_tasks import session_of
+from trilogue.durable.workers.calls.handler_tasks import session_of
 from trilogue.durable.workers.worker import HandlerWorker
 
 LOOK_S: Final = 0.75

@@ -77,9 +77,11 @@ from trilogue.durable.replay.step_runs import StepRun, StepWrapper
 from trilogue.durable.retries import is_expected, needs_newer_code
 from trilogue.durable.workers.awaiting.call_outcomes import CallOutcomes
 from trilogue.durable.workers.awaiting.stop_holds import StopHolds, first_chain_of
-from trilogue.durable.workers.calls.call_tasks import SWEEP_S, Children, RunningCalls, SuspensionPolicy
+from trilogue.durable.workers.calls.call_table import SWEEP_S, SuspensionPolicy
+from trilogue.durable.workers.calls.call_tasks import RunningCalls
 from trilogue.durable.workers.calls.event_writers import EventWriters
 from trilogue.durable.workers.calls.handler_call import HandlerCall, may_wait
+from trilogue.durable.workers.calls.handler_tasks import Children
 from trilogue.durable.workers.calls.isolation import Isolation
 from trilogue.durable.workers.calls.read_only_calls import ReadOnlyServer
 from trilogue.durable.workers.calls.simple_calls import run_if_simple
@@ -466,9 +468,9 @@ class _PartitionWorker:
         leave = partial(self._access.links.ask, self._access.log, lambda _: None, MessageType.DISMISS, names.group, True)
         self.tasks.spawn(retry_forever(leave), "trilogue-leave")
         self._set_shares(0, 0)
-        self._calls.leave()
+        self._calls.hand_overs.leave()
         await self._until(lambda: not self._dispatcher.busy, self.limits.worker_end_ms)
-        self._calls.abandon()
+        self._calls.hand_overs.abandon()
         await self._until(lambda: not self._dispatcher.busy, self.limits.settle_ms)
 
     def end(self) -> None:
@@ -529,7 +531,7 @@ class _PartitionWorker:
             self._counted.set()
         dispatcher.set_shares(shares)
         if lost:
-            self._calls.shares_lost()
+            self._calls.hand_overs.shares_lost()
 
     async def _own(self, gained: int, backlog_upto: int) -> None:
         recovery = recover(self._access, self._names, self._dispatcher, gained, backlog_upto, self._counted)
@@ -958,7 +960,8 @@ class _PartitionWorker:
         session = running_session.get() or ""
         handled = self._dispatcher.busy.get(session)
         uses, party = self._worker.permits.uses_of(settings), "\n".join(self._calls.path_of(handled))
-        return await self._steps.beside_thread(self._calls.wait_for_limit(handled, partial(uses.acquire, cost, party, session)))
+        wait = self._calls.limit_waits.wait_for_limit(handled, partial(uses.acquire, cost, party, session))
+        return await self._steps.beside_thread(wait)
 
     def listen_for(self, call: OutgoingCall) -> Listening | None:
         return self._access.parts.caller.listen(call.group, call.session)
@@ -967,14 +970,14 @@ class _PartitionWorker:
         warn_if_held("awaits an actor")
         self._now().call_awaits(handled)
         began_us = self.now_us()
-        async with self._calls.waiting(handled, None):
+        async with self._calls.waits.waiting(handled, None):
             outcome = await self._worker.outcomes.outcome_of(call, seq, listening)
         if self.now_us() - began_us >= LONG_AWAIT_US:
             self.call_permitted(handled)
         return outcome
 
     async def read_value(self, handled: HandledSession, wanted: ValueRead) -> bytes | None:
-        async with self._calls.reading(handled):
+        async with self._calls.waits.reading(handled):
             return await self._worker.values.read(wanted)
 
     async def stop_call(self, call: OutgoingCall, seq: int) -> None:
@@ -983,8 +986,8 @@ class _PartitionWorker:
     async def wait(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:
         if not woken.done() and not 0 < due_us <= self.now_us():
             self._now().call_awaits(handled)
-            with self._calls.sleeping(handled):
-                async with self._calls.waiting(handled, None):
+            with self._calls.waits.sleeping(handled):
+                async with self._calls.waits.waiting(handled, None):
                     await self._until_woken(handled, woken, due_us)
 
     async def _until_woken(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:

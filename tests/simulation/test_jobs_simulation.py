@@ -17,6 +17,9 @@ from trilogue.durable.replay.unstarted_calls import UnstartedCalls
 from trilogue.durable.workers.awaiting.stop_holds import StopHolds
 from trilogue.durable.workers.calls.call_needs import CallNeeds
 from trilogue.durable.workers.calls.call_tasks import RunningCalls
+from trilogue.durable.workers.calls.hand_overs import HandOvers
+from trilogue.durable.workers.calls.limit_waits import LimitWaits
+from trilogue.durable.workers.calls.suspensions import Suspensions
 
 SEEDS, SEEDS_MAX = 6, 60
 EXPECTED_COVERAGE = [
@@ -25,15 +28,15 @@ EXPECTED_COVERAGE = [
 BUGS = {
     "rate: an outer cost is not renewed": Bug(4, _LimitUse, "_acquire", "[*outer, self]", "[self]"),
     "failed: an outer block keeps the timeout running": Bug(20, TimeoutHold, "lift", "one.count(0, -1)", "pass"),
-    "concurrency: a sleep frees its block": Bug(12, RunningCalls, "_look", "if one.uses or ", "if "),
+    "concurrency: a sleep frees its block": Bug(12, Suspensions, "_look", "if one.uses or ", "if "),
     "concurrency: a working step lends its permit": Bug(23, CallNeeds, "_only_wait", "return ", "return True or "),
     "held up: a queued call keeps its slot": Bug(2, CallNeeds, "_adjust_slot", "self._slots.lend(self.slot)", "pass"),
     "held up: a queued call keeps its permit": Bug(14, CallNeeds, "lend_permit", "self.permit.lend()", "pass"),
-    "held up: a use waits for a lent permit": Bug(15, RunningCalls, "_acquire_with_permit", "LEND_PERMIT_S", "3_600"),
+    "held up: a use waits for a lent permit": Bug(15, LimitWaits, "_acquire_with_permit", "LEND_PERMIT_S", "3_600"),
     "no turn: all jobs share one turn": Bug(2, RunningCalls, "path_of", "if one is None else", "if True else"),
     "not stopped: a job's calls are not held": Bug(0, StopHolds, "holder_of", "in chain if", "in () if"),
     "not stopped: a cancelled call leaves one-way": Bug(12, UnstartedCalls, "is_withdrawn", "return ", "return False  # "),
-    "repeated: a leaving worker begins steps": Bug(18, RunningCalls, "leave", "self._is_leaving = True", "return"),
+    "repeated: a leaving worker begins steps": Bug(18, HandOvers, "leave", "self.is_leaving = True", "return"),
 }
 """Each name begins with the check that must detect the bug."""
 

@@ -27,8 +27,8 @@ from trilogue.client.values.collections.references import State
 from trilogue.client.values.value_format import VALUE_BYTES_MAX, over_limit_text
 from trilogue.durable.handlers.group import Group, Handler
 from trilogue.durable.handlers.resources import Resources
-from trilogue.durable.workers.calls.call_tasks import CALL_TASK
 from trilogue.durable.workers.calls.call_variables import isolate
+from trilogue.durable.workers.calls.handler_tasks import CALL_TASK
 from trilogue.durable.workers.limits.permits import Permits
 from trilogue.durable.workers.limits.places import AwaitedPool
 from trilogue.durable.workers.rules.imports import awaits_decision

@@ -18,7 +18,7 @@ from trilogue.client.values.collections.base import is_unreadable_item
 from trilogue.client.values.collections.references import State
 from trilogue.durable.replay.call_values import ValueWrite
 from trilogue.durable.states import StateCodec
-from trilogue.durable.workers.calls.call_tasks import CallHost
+from trilogue.durable.workers.calls.call_table import CallHost
 from trilogue.durable.workers.calls.call_variables import isolate_arithmetic
 from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult

@@ -37,7 +37,7 @@ class StepWork:
 
     async def run(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Any:
         """Return the function's result, once the call may work."""
-        async with self._calls.waiting(handled, step):
+        async with self._calls.waits.waiting(handled, step):
             work = self._call_step(handled, step, function)
             try:
                 return await (work if self._wrap is None else self._wrap(step, work))
@@ -67,7 +67,7 @@ class StepWork:
         try:
             if not places.pool.request(ticket):
                 with counted_by_timeouts(waits=1):
-                    async with self._calls.queued(handled):
+                    async with self._calls.waits.queued(handled):
                         await places.wait(ticket)
                         while (held := self._calls.held_call(handled)) is not None:
                             places.release(ticket)

@@ -16,7 +16,7 @@ from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.compensation import Compensation
 from trilogue.durable.replay.stopping import Stop
 from trilogue.durable.replay.waits import WaitRunner
-from trilogue.durable.workers.calls import call_tasks
+from trilogue.durable.workers.calls import call_table, call_tasks
 from trilogue.durable.workers.calls.event_requests import EventRequests
 from trilogue.durable.workers.calls.step_work import StepWork
 from trilogue.durable.workers.rules import dispatcher
@@ -253,6 +253,7 @@ class Trip:
 def system(monkeypatch):
     monkeypatch.setattr(cancelling, "STOP_VERDICT_S_MAX", 0)  # Return once the stop is stored.
     monkeypatch.setattr(call_tasks, "SWEEP_S", 0.01)  # A call that pauses claims its session first.
+    monkeypatch.setattr(call_table, "SWEEP_S", 0.01)
     for one in (ran, failures, has_begun, may_continue):
         one.clear()
     may_start.set()

@@ -1,0 +1,318 @@
+"""What a call provides to its handler's `Context`, and to the attempt, steps, waits and awaited calls of its current event."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import nullcontext
+from typing import Any, Final
+
+from trilogue.actors.protocol.format.headers import Content
+from trilogue.actors.protocol.ids import sender_of
+from trilogue.actors.protocol.messages import Message
+from trilogue.client.calls import tracer
+from trilogue.client.calls.early_results import Listening
+from trilogue.client.calls.large_values import ValueRef
+from trilogue.client.calls.one_way import OutgoingCall
+from trilogue.client.calls.unfinished import Expression
+from trilogue.durable.call_machine import RUNNING, CallPhase
+from trilogue.durable.handlers.call_start import NO_START, CallStart
+from trilogue.durable.handlers.emitting import Emitter
+from trilogue.durable.handlers.resources import Resources
+from trilogue.durable.handlers.running_call import UnreadablePart
+from trilogue.durable.replay.attempt import Attempt, Superseded
+from trilogue.durable.replay.awaited_calls import AwaitedCalls
+from trilogue.durable.replay.branches import Branch
+from trilogue.durable.replay.journal import Kind
+from trilogue.durable.replay.loop_hooks import Scope
+from trilogue.durable.replay.once import Steps
+from trilogue.durable.replay.recorder import Recorder
+from trilogue.durable.replay.step_runs import StepRun
+from trilogue.durable.replay.unstarted_calls import UnstartedCalls
+from trilogue.durable.replay.waits import WaitRunner
+from trilogue.durable.states import constant_new_state
+from trilogue.durable.workers.awaiting.stop_holds import StopHolds
+from trilogue.durable.workers.calls.commit_draft import CommitDraft
+from trilogue.durable.workers.calls.event_requests import EventRequests
+from trilogue.durable.workers.calls.event_writers import EventWriters
+from trilogue.durable.workers.calls.worker_services import Host
+from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming
+from trilogue.durable.workers.values.value_transfers import ValueRead
+
+STOP_LOOK_S: Final = 0.02
+STOP_LOOKS_MAX: Final = 100
+
+
+class CallServices(CommitDraft):
+    """Implements `RunningCall`, which documents the public attributes, and the hosts of the replay."""
+
+    __slots__ = (
+        "_emitter",
+        "_holds",
+        "_requests",
+        "_writers",
+        "chain",
+        "expressions",
+        "is_answered",
+        "is_async",
+        "is_refused",
+        "machine",
+        "own_sender",
+        "scope",
+        "start",
+        "stored_steps",
+        "unreadable",
+    )
+
+    def __init__(self, effect: CallHandlerEffect, host: Host, writers: EventWriters | None, holds: StopHolds | None) -> None:
+        super().__init__(effect, host)
+        self._writers = writers
+        self._holds = holds
+        self._emitter: Emitter | None = None
+        self._requests: EventRequests | None = None
+        self.own_sender = effect.handled.sender
+        self.is_async: bool = effect.handled.handler.is_async
+        self.is_answered = False
+        self.unreadable: UnreadablePart | None = None
+        self.is_refused = False
+        self.chain: Sequence[str] = ()
+        self.expressions: list[Expression] = []
+        self.machine = effect.machine
+        self.start = NO_START
+        self.stored_steps = effect.commit.steps  # Those of the first event, until it has finished.
+        self.scope: Scope | None = None
+
+    @property
+    def is_over(self) -> bool:
+        """See `RunningCall`."""
+        return self.machine.is_over
+
+    def now_us(self) -> int:
+        """See `RunningCall`."""
+        return self.host.now_us()
+
+    def has_newer(self) -> bool:
+        """See `RunningCall`."""
+        seq = self.event.seq or self.cursor
+        later = (run for run in reversed(self.handled.waiting) if run.first_seq + len(run.bodies) - 1 > seq)
+        return any(sender_of(run.sender_id) != self.own_sender for run in later)
+
+    def history(self, last: int) -> Awaitable[list[Message]]:
+        """See `RunningCall`."""
+        upto = self.event.seq or self.cursor
+        return self.host.history(self.session, max(0, upto - last), upto)
+
+    @property
+    def attempt(self) -> int:
+        """See `RunningCall`."""
+        commit = self._effect.commit
+        if self.cursor > commit.cursor:
+            return 1
+        return 1 + (self.handled.tries if commit.parked is None else commit.parked.attempts)
+
+    @property
+    def resources(self) -> Resources:
+        """See `RunningCall`."""
+        return self.host.resources
+
+    def warn(self, key: str, text: str) -> None:
+        """See `RunningCall`."""
+        self.host.warn(key, text)
+
+    def whole_start(self) -> CallStart:
+        """See `RequestsHost`."""
+        start = self.start
+        if not (self._done_state or start.state):
+            start = start._replace(state=constant_new_state(self.handled.handler.state) or b"")
+        loaded = () if self._values is None else self._values.argument_names
+        return start if self.runner is None else self.runner.with_defaults(start, self.event.body, loaded)
+
+    def _own_scope(self) -> Scope:
+        if self.scope is None:
+            self.scope = Scope()
+        return self.scope
+
+    # ------------------------------------------------------------------ requests and events
+
+    def own_requests(self) -> EventRequests:
+        """Return the requests of the current event."""
+        if self._requests is None:
+            effect, commit = self._effect, self._effect.commit
+            recorder = Recorder(self.stored_steps, effect.journal, effect.may_log, self._room_bytes, effect.may_be_large)
+            has_begun = bool(self.stored_steps) or (commit.claim is not None and self.cursor == commit.cursor)
+            may_lag = has_begun and commit.suspension is None
+            attempt = Attempt(self, recorder, self._own_scope().own_branches(), bars=self.handled.bars, may_lag=may_lag)
+            self._requests = EventRequests(self, attempt)
+        return self._requests
+
+    @property
+    def begun_attempt(self) -> Attempt | None:
+        """See `EmitterHost`."""
+        return None if self._requests is None else self._requests.attempt
+
+    def drawing_branch(self) -> Branch:
+        """See `RunningCall`."""
+        branches = self._own_scope().own_branches()
+        is_shared = self._requests is not None and self._requests.attempt.journal.get(Kind.SHARED_SERIES, "")
+        return branches.root if is_shared else branches.current()
+
+    def steps(self) -> Steps:
+        """See `RunningCall`."""
+        steps = self.own_requests().own_steps()
+        if self._emitter is not None:
+            self._emitter.follow(steps)
+        return steps
+
+    def work(self, step: StepRun, function: Callable[[], Any]) -> Awaitable[Any]:
+        """See `RequestsHost`."""
+        return self.host.work(self.handled, step, function) if tracer.spans is None else self._traced_work(step, function)
+
+    async def _traced_work(self, step: StepRun, function: Callable[[], Any]) -> Any:
+        with nullcontext() if tracer.spans is None else tracer.spans.step(step.name):
+            return await self.host.work(self.handled, step, function)
+
+    def emitter(self) -> Emitter | None:
+        """See `RunningCall`."""
+        if self._emitter is None and self._writers is not None and self.event.seq and not self.is_over:
+            self._emitter = self._writers.emitter_of(self, self._effect, self.event.seq)
+            if self._requests is not None and self._requests.steps is not None:
+                self._emitter.follow(self._requests.steps)
+        return self._emitter
+
+    def waits(self) -> WaitRunner:
+        """See `RunningCall`."""
+        return self.own_requests().own_waits()
+
+    def wait(self, woken: asyncio.Future[None], due_us: int) -> Awaitable[None]:
+        """See `RequestsHost`."""
+        return self.host.wait(self.handled, woken, due_us)
+
+    @property
+    def event_us(self) -> int:
+        """See `RunningCall`."""
+        waits = None if self._requests is None else self._requests.waits
+        return self.event.at_us if waits is None else max(self.event.at_us, waits.woken_us)
+
+    def signalled(self) -> None:
+        """Act on the machine's new signals and its stop, if the handler has begun in a task."""
+        has_begun = self.scope is not None and self.scope.has_task and self.scope.context is not None
+        if has_begun and not self.is_over and (self._requests is not None or self.machine.phase is not RUNNING):
+            self.own_requests().signalled()
+
+    # ------------------------------------------------------------------ awaited calls
+
+    def awaited_calls(self) -> AwaitedCalls:
+        """See `RunningCall`."""
+        return self.own_requests().own_awaited(self.chain if self.runner is None else [*self.chain, self.session])
+
+    def unstarted_calls(self) -> UnstartedCalls:
+        """See `AwaitingHost`."""
+        return self._own_scope().own_unstarted()
+
+    def send_early(self, sends: Sequence[tuple[str, Content]], awaited_positions: Sequence[int]) -> None:
+        """See `AwaitingHost`."""
+        self.own_requests().awaited_positions += [len(self._done_sends) + position for position in awaited_positions]
+        self._done_sends += sends
+
+    def listen_for(self, call: OutgoingCall) -> Listening | None:
+        """See `AwaitingHost`."""
+        return self.host.listen_for(call)
+
+    def outcome_of(self, call: OutgoingCall, seq: int, listening: Listening | None) -> Awaitable[bytes]:
+        """See `AwaitingHost`."""
+        work = self.host.outcome_of(self.handled, call, seq, listening)
+        spans = tracer.spans
+        return work if spans is None else spans.until(spans.begin_result(call.session, call.method, seq), work)
+
+    def read_outcome(self, call: OutgoingCall, ref: ValueRef) -> Awaitable[bytes | None]:
+        """See `AwaitingHost`."""
+        return self.host.read_value(self.handled, ValueRead(call.session, ref))
+
+    def stop_call(self, call: OutgoingCall, seq: int) -> Awaitable[None]:
+        """See `AwaitingHost`."""
+        return self.host.stop_call(call, seq)
+
+    # ------------------------------------------------------------------ holds (``stop_holds``)
+
+    def hold_awaited(self) -> None:
+        """See `AwaitingHost`."""
+        if self._holds is not None and self.runner is not None:
+            self._holds.announce(self.session, self.machine)
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the current event must begin no work, because an actor that waits for it has a stop."""
+        return self.machine.phase < CallPhase.STOPPING and self._holds is not None and bool(self._holds.holder_of(self.chain))
+
+    async def await_hold(self) -> None:
+        """Wait until the event is no longer held."""
+        assert self._holds is not None
+        await self._holds.wait(self.chain, lambda: self.machine.phase >= CallPhase.STOPPING)
+        await contextvars.Context().run(asyncio.create_task, self._await_own_stop())  # The replay must not see its timers.
+        if self.is_over:
+            raise Superseded
+
+    async def _await_own_stop(self) -> None:
+        """The end of a hold may overtake the event's own stop. Find that, and give it time to cancel the held work."""
+        await self.check_newest()
+        for _ in range(STOP_LOOKS_MAX):
+            if (phase := self.machine.phase) is not RUNNING:
+                await asyncio.sleep(STOP_LOOK_S)
+            if phase is not CallPhase.STOP_DUE:
+                return
+
+    # ------------------------------------------------------------------ commits
+
+    @property
+    def can_claim(self) -> bool:
+        """Whether the call is running, is allowed to claim the session, and has not yet claimed it for this event."""
+        return self.machine.needs_claim(self.cursor) and self._effect.claiming is not Claiming.NEVER
+
+    async def claim(self) -> None:
+        """Commit the finished events with a claim on the session. If that commit fails, the call is over."""
+        if self.can_claim:
+            await self.send_calls()
+
+    async def send_calls(self) -> None:
+        """See `AwaitingHost`. A commit that only repeats the claim is not written."""
+        result = self._result()
+        result.is_claim = True
+        self.machine.commit_written(result.cursor, is_stored=await self.host.keep(self.handled, result))
+
+    async def check_newest(self) -> None:
+        """See `AttemptHost`."""
+        if self.can_claim:
+            await self.send_calls()
+        elif not await self.host.is_newest(self.handled):
+            await self.keep()  # This commit will conflict, so the dispatcher will reload the session.
+
+    async def keep(self, deaths: int = 0) -> None:
+        """See `AttemptHost`. The commit's claim counts this many `deaths`."""
+        if not self.machine.is_over:
+            result = self._result()
+            result.deaths = deaths
+            self.machine.commit_written(result.cursor, is_stored=await self.host.keep(self.handled, result))
+
+    def _result(self) -> CallResult:
+        """Return the progress since the last report."""
+        sends, self._done_sends = self._done_sends, []
+        results, self.results = self.results, {}
+        if self.cursor + 1 in results:  # The method has returned, but its event may yet fail.
+            self.results[self.cursor + 1] = results.pop(self.cursor + 1)
+        timers = self.timers.finished() if self.timers.is_used else self._effect.commit.timers
+        result = CallResult(self.cursor, self._done_state, timers, self.stored_steps, self._effect.timer, sends, results)
+        if self._values is not None:
+            result.values = self._values.take_writes(results, sends)
+            result.logs_state = self._values.logs_state
+        if self.machine.waits is not None:
+            result.waits = self.machine.report()
+        if (requests := self._requests) is not None:
+            result.steps, result.journal = requests.attempt.recorder.report()
+            if requests.awaited is not None:
+                result.awaited_positions, requests.awaited_positions = {*requests.awaited_positions}, []
+                result.seqs_logged = requests.awaited.seqs_logged
+                self._recount_sends()
+                return result
+        result.forgets = self._done_forgets
+        return result

@@ -21,9 +21,9 @@ from trilogue.durable.handlers.emitting import Emitter
 from trilogue.durable.handlers.event import Event
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.timer_table import TimerTable
-from trilogue.durable.replay.awaited_calls import AwaitedCalls
 from trilogue.durable.replay.branches import Branch
 from trilogue.durable.replay.call_values import CallValues
+from trilogue.durable.replay.children.awaited_calls import AwaitedCalls
 from trilogue.durable.replay.loop_hooks import Scope
 from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.waits import WaitRunner

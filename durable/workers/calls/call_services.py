@@ -22,8 +22,8 @@ from trilogue.durable.handlers.emitting import Emitter
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.running_call import UnreadablePart
 from trilogue.durable.replay.attempt import Attempt, Superseded
-from trilogue.durable.replay.awaited_calls import AwaitedCalls
 from trilogue.durable.replay.branches import Branch
+from trilogue.durable.replay.children.awaited_calls import AwaitedCalls
 from trilogue.durable.replay.journal import Kind
 from trilogue.durable.replay.loop_hooks import Scope
 from trilogue.durable.replay.once import Steps
@@ -311,7 +311,7 @@ class CallServices(CommitDraft):
             result.steps, result.journal = requests.attempt.recorder.report()
             if requests.awaited is not None:
                 result.awaited_positions, requests.awaited_positions = {*requests.awaited_positions}, []
-                result.seqs_logged = requests.awaited.seqs_logged
+                result.seqs_logged = requests.awaited.turns.seqs_logged
                 self._recount_sends()
                 return result
         result.forgets = self._done_forgets

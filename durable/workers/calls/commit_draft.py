@@ -12,8 +12,8 @@ from trilogue.durable.handlers.context import SEND_OVERHEAD_BYTES
 from trilogue.durable.handlers.event import Event
 from trilogue.durable.handlers.running_call import MethodRunner
 from trilogue.durable.handlers.timer_table import TimerTable
-from trilogue.durable.replay.awaited_calls import bytes_of_send
 from trilogue.durable.replay.call_values import CallValues
+from trilogue.durable.replay.children.turns import bytes_of_send
 from trilogue.durable.states import long_fields
 from trilogue.durable.workers.calls.worker_services import Host
 from trilogue.durable.workers.rules.effects import CallHandlerEffect

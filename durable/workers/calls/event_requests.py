@@ -16,7 +16,8 @@ from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.handlers.call_start import NO_START, CallStart
 from trilogue.durable.handlers.event import Event, EventWithHeaders
 from trilogue.durable.replay.attempt import Attempt, AttemptHost
-from trilogue.durable.replay.awaited_calls import AwaitedCalls, AwaitingHost
+from trilogue.durable.replay.children.awaited_calls import AwaitedCalls
+from trilogue.durable.replay.children.host import AwaitingHost
 from trilogue.durable.replay.journal import JournalEntry, KeptMessage, Kind, Subject
 from trilogue.durable.replay.matching.findings import Bars
 from trilogue.durable.replay.once import Steps
@@ -141,7 +142,7 @@ class EventRequests:
     def _stop_delivered(self, stop: Stop) -> None:
         self._host.unstarted_calls().withdraw_kept(self.attempt.branches.by_task.values())
         if self.awaited is not None:
-            self.awaited.stop_delivered(stop)
+            self.awaited.stops.stop_delivered(stop)
 
     def suspend(self, brief_us: int) -> bool:
         """Suspend the machine if the event only waits, and is not due within `brief_us`."""
@@ -149,7 +150,7 @@ class EventRequests:
         if self.waits is None or machine.is_over:
             return False
         if host.sends and not self.attempt.order.recorded and machine.waits_beyond(now_us + brief_us):
-            for session, _ in (host.sends if self.awaited is None else self.awaited.held_back())[:1]:
+            for session, _ in (host.sends if self.awaited is None else self.awaited.issuer.held_back())[:1]:
                 text = f"a call to {host.session!r} waits, but what it has sent to {session!r} leaves only when the call ends"
                 advice = "await the call to that actor, or send the message in a step, or else send it after the wait"
                 host.warn("held send", f"{text}: {advice}")
@@ -178,7 +179,7 @@ class EventRequests:
         if has_sends:
             await self._stop.compensation.join_threads()
         if self.awaited is not None:
-            self.awaited.pass_on_stop()
+            self.awaited.stops.pass_on_stop()
         await self._stop.await_children()
 
     def failure_after_stop(self, error: BaseException) -> tuple[BaseException, bool] | None:

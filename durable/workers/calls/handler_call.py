@@ -312,7 +312,7 @@ class HandlerCall(CallServices):
             if requests.attempt.reviews:
                 requests.attempt.review(Occasion.RETURN)
             if requests.awaited is not None or requests.attempt.matchers is not None:
-                self.awaited_calls().finish()
+                self.awaited_calls().issuer.finish()
                 self._recount_sends()
         for expression in self.expressions:
             if not expression.is_finished:

@@ -1,0 +1,145 @@
+"""The outcomes of the calls that one attempt awaits. Like steps, they are recorded, so that each call counts once. Rules:
+
+1. An outcome never changes, and the called actor keeps it. So the handler may see it before it is committed. Of a large
+   outcome, the journal has only the reference, and each attempt reads the value.
+2. If this code cannot read a result, it cannot continue the event.
+3. If a call fails, and the attempt then fails without having acted on that, the next attempt makes a new call.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from trilogue.actors.protocol.errors import CallTimeout, NoResult
+from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
+from trilogue.client.calls.large_values import ref_of_outcome
+from trilogue.client.calls.one_way import OutgoingCall
+from trilogue.client.calls.outcomes import ERROR, LARGE, VALUE, failure_in
+from trilogue.durable.call_machine import CallPhase
+from trilogue.durable.replay.attempt import Attempt
+from trilogue.durable.replay.caught import OpenFailure
+from trilogue.durable.replay.children.host import AwaitingHost
+from trilogue.durable.replay.children.issuing import CallIssuer
+from trilogue.durable.replay.children.stops import ChildStops
+from trilogue.durable.replay.children.turns import CallTurns
+from trilogue.durable.replay.journal import JOURNAL_BYTES_MAX, JournalEntry, Kind
+from trilogue.durable.replay.replay_order import BranchRequest
+from trilogue.durable.replay.stopping import Stop
+
+ORPHANED_CALLS_MAX: Final = 32  # A failure that leaves more calls running gives a warning.
+INLINE_OUTCOMES_BYTES_MAX: Final = 64 * 1024  # While the journal must stay in the commit, it omits outcomes beyond this size.
+_TIMED_OUT: Final = cancelled_outcome(Cancellation.TIMED_OUT)
+
+
+class AwaitedCalls:
+    """Sends and replays awaited calls. `chain` has the actors that wait for this event, including its own."""
+
+    def __init__(self, attempt: Attempt, host: AwaitingHost, chain: Sequence[str], stop: Callable[[], Stop | None]) -> None:
+        self.turns = CallTurns(attempt, host)
+        self.stops = ChildStops(attempt, host, self.turns, stop)
+        self.issuer = CallIssuer(attempt, host, self.turns, self.stops)
+        self._attempt = attempt
+        self._journal = attempt.journal
+        self._host = host
+        self._chain = chain
+        self._unstarted = host.unstarted_calls()
+        self._failed: dict[int, None] = {}  # The calls whose failures have reached this attempt.
+
+    async def result(self, call: OutgoingCall, value_of: Callable[[bytes], Any]) -> Any:
+        """Send the call, unless an earlier attempt has. Return `value_of` its outcome, which raises a failure."""
+        attempt = self._attempt
+        self._unstarted.started(call)
+        with attempt.request() as request:
+            self.issuer.reserve_name(call)
+            self.stops.request_began(request, call)
+            try:
+                index = await self.issuer.index_of(call, request, self._chain)
+                if index in self._journal.failures:
+                    await attempt.replay_failure(request, _label_of(call))
+                return self._value(call, request, index, await self._outcome(call, request, index), value_of)
+            except BaseException as error:
+                self.issuer.free_name(call)
+                if isinstance(error, asyncio.CancelledError):
+                    self._unstarted.withdraw_kept(request.branch.lineage())
+                    self.stops.give_up(request)
+                raise
+            finally:
+                self.stops.request_ended(request)
+
+    def _value(
+        self, call: OutgoingCall, request: BranchRequest, index: int, outcome: bytes, value_of: Callable[[bytes], Any]
+    ) -> Any:
+        try:
+            if outcome == _TIMED_OUT:
+                text = f"{_label_of(call)} did not begin in time, and will never run"
+                why = "does that actor wait for this one, is it parked or asleep, or does it have no worker?"
+                raise CallTimeout(f"{text}: {why} See options(timeout_s=…).")
+            return value_of(outcome)
+        except Exception as error:
+            if outcome.startswith(ERROR) and self._journal.get(Kind.CAUGHT, index) is None:
+                self._attempt.failed(OpenFailure(JournalEntry(Kind.CAUGHT, index), index, None, error), request.branch)
+            elif (failure := failure_in(outcome)) is not None:  # Another program's main script has other classes.
+                self._attempt.check_class(
+                    [one for one in failure.classes[:1] if not one.startswith("__main__:")], _label_of(call)
+                )
+            elif outcome[:1] == VALUE:
+                raise self._attempt.cannot_continue(f"the result of {_label_of(call)} cannot be loaded: {error}") from None
+            raise
+
+    def fail(self) -> None:
+        """Note that the attempt has failed (rule 3)."""
+        for index in self._failed:
+            if self._journal.get(Kind.CAUGHT, index) is None and index not in self._journal.failures:
+                self._attempt.recorder.add(JournalEntry(Kind.RETRIED, index))
+        running = sum(self._journal.get(Kind.RETURNED, index) is None for index in range(len(self._journal.calls)))
+        if self._failed and not self._attempt.overflow and running > ORPHANED_CALLS_MAX:
+            text = f"{self._attempt.host.session!r} has failed, but {running:,} calls that it awaited run on"
+            self._attempt.host.warn(
+                "orphans", f"{text}: gather them with return_exceptions=True, so that a stop can reach them"
+            )
+        self._failed.clear()
+
+    async def _outcome(self, call: OutgoingCall, request: BranchRequest, index: int) -> bytes:
+        attempt, recorder = self._attempt, self._attempt.recorder
+        request.entry = entry = self._journal.get(Kind.RETURNED, index)
+        if entry is None:
+            await attempt.defer(request)
+            attempt.begin(request)
+        outcome: bytes | None = None if entry is None else entry.value
+        if outcome is None:
+            if not (seq := await self.turns.seq_of(index)):
+                raise NoResult(f"{call.session!r} has refused the call of {call.method}, and an operator has skipped it")
+            outcome = await self._host.outcome_of(call, seq, self.turns.listenings.pop(index, None))
+            attempt.check()
+        whole = await self._read_outcome(call, index, outcome) if outcome[:2] == LARGE else outcome
+        if entry is None:
+            if attempt.machine.phase is CallPhase.STOPPING:
+                await self.stops.pause_bystander(request)
+            bytes_max = JOURNAL_BYTES_MAX if recorder.may_log else INLINE_OUTCOMES_BYTES_MAX
+            fits = self._journal.size_bytes + len(outcome) <= bytes_max
+            entry = attempt.arrive(request, Kind.RETURNED, outcome if fits else None)
+            attempt.commit_soon()
+        if whole.startswith(ERROR):
+            self._failed[index] = None
+        await attempt.deliver(request, entry)
+        return whole
+
+    async def _read_outcome(self, call: OutgoingCall, index: int, reference: bytes) -> bytes:
+        ref = ref_of_outcome(reference)
+        assert ref is not None
+        self._attempt.stalls.reading.add(index)
+        try:
+            outcome = await self._host.read_outcome(call, ref)
+        finally:
+            self._attempt.stalls.reading.discard(index)
+        self._attempt.check()
+        if outcome is None:
+            text = f"the large result of the call of {call.method} to {call.session!r} is not stored any more"
+            raise NoResult(f"{text}: was that actor forgotten?")
+        return outcome
+
+
+def _label_of(call: OutgoingCall) -> str:
+    return f"the call of {call.method} to {call.session!r}"

@@ -1,0 +1,48 @@
+"""The interface between the children of an attempt and the worker that runs it."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Sequence
+from typing import Protocol
+
+from trilogue.client.calls.early_results import Listening
+from trilogue.client.calls.large_values import ValueRef
+from trilogue.client.calls.one_way import OutgoingCall
+from trilogue.durable.replay.call_values import CallValues, Send
+from trilogue.durable.replay.unstarted_calls import UnstartedCalls
+
+
+class AwaitingHost(Protocol):
+    """The services that a handler call provides to its awaited calls."""
+
+    sends: list[Send]  # The current event's sends that have not left.
+
+    def early_room(self) -> tuple[int, int]:
+        """Return how many bytes and how many sends the call's next commit has left, apart from the journal."""
+
+    def send_early(self, sends: Sequence[Send], awaited_positions: Sequence[int]) -> None:
+        """Add these sends to the call's next commit."""
+
+    async def send_calls(self) -> None:
+        """Commit the early sends, if there are any. Wait until all awaited calls are stored, and `call_seqs` has them."""
+
+    def listen_for(self, call: OutgoingCall) -> Listening | None:
+        """Ask for the result of a call that is about to leave."""
+
+    def outcome_of(self, call: OutgoingCall, seq: int, listening: Listening | None) -> Awaitable[bytes]:
+        """Wait for the outcome of a stored call. `listening` is what `listen_for` has returned, if this attempt sent it."""
+
+    def read_outcome(self, call: OutgoingCall, ref: ValueRef) -> Awaitable[bytes | None]:
+        """Return the large outcome of a call, or None if it is not stored."""
+
+    def large_values(self) -> CallValues:
+        """Return the call's large values."""
+
+    def stop_call(self, call: OutgoingCall, seq: int) -> Awaitable[None]:
+        """Cancel a stored call, or store a stop for it if it has begun."""
+
+    def hold_awaited(self) -> None:
+        """Tell all workers that this call has a stop, until it has passed that on."""
+
+    def unstarted_calls(self) -> UnstartedCalls:
+        """Return the current event's calls that are not awaited yet."""

@@ -1,0 +1,224 @@
+"""Sends the new calls of one attempt, and knows their seqs. Rules:
+
+1. A call is one of the session's sends. It leaves with a commit that records it, while the event is still unfinished.
+2. The calls that begin in one iteration of the event loop share that commit. If they do not fit, they leave in *turns*, one
+   commit after another, and none gets its outcome before all have left.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
+from trilogue.actors.protocol.format.headers import Content, HeadedBody
+from trilogue.client.calls.call_messages import CALL, pack_call, unpack_call
+from trilogue.client.calls.early_results import Listening
+from trilogue.client.calls.one_way import OutgoingCall
+from trilogue.client.commits.commits import listed_seqs, pack
+from trilogue.durable.replay.attempt import Attempt
+from trilogue.durable.replay.call_values import Send
+from trilogue.durable.replay.children.host import AwaitingHost
+from trilogue.durable.replay.journal import CallRecord, CallTooLong, JournalEntry, Kind
+from trilogue.durable.replay.matching.call_records import call_record, digest_of
+from trilogue.durable.replay.matching.landmarks import AT_START, SendOrigin
+from trilogue.durable.replay.matching.records import Seeker
+from trilogue.durable.replay.replay_order import BranchRequest
+from trilogue.durable.replay.shared_work import SharedWork
+
+CALL_SEQ_BYTES: Final = 24  # An entry of a commit's `call_seqs`, without its session.
+SEND_BYTES: Final = 32  # An entry of a commit's `sends` or `headers`, without its session and its content.
+_FIRST_SENDS: Final = SendOrigin(b"", AT_START, 0)  # Those that precede all requests and tasks.
+
+
+@dataclass(slots=True, eq=False)
+class PendingCall:
+    """A call that has not left."""
+
+    call: OutgoingCall
+    request: BranchRequest
+    chain: Sequence[str]  # The actors that will wait for it.
+    is_new: bool = False  # False while it may take a stored record.
+    seeker: Seeker | None = None  # Set if it has looked for one.
+    is_abandoned: bool = False
+    error: Exception | None = None
+
+    @property
+    def record(self) -> CallRecord:
+        """Its description. That is made on first use, so the first turn of a fan-out does not wait for those of all calls."""
+        call, request = self.call, self.request
+        request.call = request.call or call_record(call.session, call.method, call.arguments, request.branch.id, call.name)
+        return request.call
+
+
+class Leaving(NamedTuple):
+    """A send that waits for its turn. A one-way send has no `wait`."""
+
+    send: Send
+    wait: PendingCall | None
+
+
+class CallTurns:
+    """The sends that are due to leave, and the seqs of the calls that have left."""
+
+    def __init__(self, attempt: Attempt, host: AwaitingHost) -> None:
+        self.leaving: deque[Leaving] = deque()
+        self.listenings: dict[int, Listening | None] = {}  # By index, from when a call leaves until its outcome is awaited.
+        self._attempt = attempt
+        self._journal = attempt.journal
+        self._host = host
+        self.seqs_logged, seqs = listed_seqs(attempt.machine.call_seqs)  # The journal has the seqs of this many calls.
+        self._has_seqs = self.seqs_logged + len(seqs) == len(self._journal.calls)  # An earlier release may have dropped them.
+        self._sending = SharedWork()
+
+    def add(self, sends: Iterable[Leaving], calls: int) -> None:
+        """Queue these sends, of which this many are awaited calls, and fill the next commit."""
+        is_first = not self.leaving
+        self.leaving.extend(sends)
+        try:
+            self._journal.check_room(0, calls)
+        except MessageTooLarge as error:
+            self._refuse_all(error)
+        if is_first:
+            self._take_turn(is_commit_empty=False)
+
+    async def seq_of(self, index: int) -> int:
+        """Send the call if it has not left, and return its seq, or 0 if it was refused."""
+        self.check_seqs()
+        while (seq := self._known_seq(index)) is None:
+            await self.send_all()
+        return seq
+
+    def _known_seq(self, index: int) -> int | None:
+        if (stored := self._journal.get(Kind.STORED, index)) is not None:
+            return int(stored.value)
+        first, seqs = listed_seqs(self._attempt.machine.call_seqs)
+        if index >= first + len(seqs):
+            return None
+        if self._attempt.recorder.is_logged:
+            for seq in seqs[self.seqs_logged - first :]:
+                self._attempt.recorder.add(JournalEntry(Kind.STORED, self.seqs_logged, 0, _as_seq(seq)))
+                self.seqs_logged += 1
+        return _as_seq(seqs[index - first])
+
+    def check_seqs(self) -> None:
+        """Raise `UsageError` if an earlier release has dropped the seqs."""
+        if not self._has_seqs:
+            raise UsageError("the outcome of a call that an earlier attempt awaited is not stored any more")
+
+    async def send_all(self) -> None:
+        """Write a commit, and more while sends wait for their turns. If another branch does that, wait until it stops."""
+        attempt = self._attempt
+        attempt.check()
+        if self._sending.is_running:
+            await self._sending.join()
+            return
+        self._sending.begin()
+        try:
+            while True:
+                await self._host.send_calls()
+                attempt.check()
+                if not self.leaving:
+                    return
+                if not self._journal.calls or self._known_seq(len(self._journal.calls) - 1) is not None:
+                    self._take_turn(is_commit_empty=True)
+        finally:
+            self._sending.end()
+
+    def _take_turn(self, *, is_commit_empty: bool) -> None:
+        """Add as many of the leaving sends to the next commit as fit. Detach or refuse one that fits into no commit."""
+        recorder, sends, positions = self._attempt.recorder, list[Send](), list[int]()
+        room_bytes, room_sends = self._host.early_room()
+        while self.leaving and len(sends) < room_sends:
+            send, wait = self.leaving[0]
+            if wait is not None and wait.is_abandoned:
+                self.leaving.popleft()
+                continue
+            session, content = send
+            record = record_of(self._attempt, send) if wait is None else wait.record
+            send = send if wait is None else (session, _as_awaited(wait, content))
+            size = bytes_of_send(send) + len(session.encode()) + CALL_SEQ_BYTES
+            record_bytes = len(pack(record))
+            left_bytes = room_bytes - (0 if recorder.may_log else recorder.commit_bytes + 2 * record_bytes)
+            if size > left_bytes and (sends or not is_commit_empty):
+                break
+            try:
+                self._journal.check_room(record_bytes, wait is not None)
+                if size > left_bytes:
+                    send = self._host.large_values().detached_send(send)
+                    size = bytes_of_send(send) + len(session.encode()) + CALL_SEQ_BYTES
+                if size > left_bytes:
+                    raise _too_large(record, size, left_bytes, may_log=recorder.may_log)
+            except MessageTooLarge as error:
+                if wait is None or isinstance(error, CallTooLong):  # No call may overtake a one-way send.
+                    self._refuse_all(error)
+                else:
+                    wait.error, wait.is_abandoned = error, True
+                continue
+            self.leaving.popleft()
+            self._record(record, wait)
+            if wait is not None:
+                positions.append(len(sends))
+            sends.append(send)
+            room_bytes -= size
+        self._host.send_early(sends, positions)
+
+    def _record(self, record: CallRecord, wait: PendingCall | None) -> None:
+        attempt, index = self._attempt, len(self._journal.calls)
+        if wait is None:
+            attempt.recorder.add(JournalEntry(Kind.LEFT, "", 0, record))
+        else:
+            attempt.recorder.add(JournalEntry(Kind.CALLED, index, 0, record))
+            self.listenings[index] = self._host.listen_for(wait.call)
+            attempt.identify(wait.request, index)
+            attempt.begin(wait.request)
+
+    def _refuse_all(self, error: MessageTooLarge) -> None:
+        """Fail the calls that have not left. The one-way sends among them wait for the end of the event again."""
+        if isinstance(error, CallTooLong):
+            self._attempt.lacks_room("further calls cannot leave", error)
+        self._host.sends[:0] = [one.send for one in self.leaving if one.wait is None]
+        while self.leaving:
+            if (wait := self.leaving.pop().wait) is not None:
+                wait.error = MessageTooLarge(*error.args)
+
+
+def origin_of(attempt: Attempt, send: object) -> SendOrigin:
+    """Return where the send was made."""
+    return attempt.branches.senders.get(id(send), _FIRST_SENDS)
+
+
+def record_of(attempt: Attempt, send: Send) -> CallRecord:
+    """Describe a one-way send. Its method is "" if it is not a call."""
+    session, content = send
+    body = content.body if isinstance(content, HeadedBody) else content
+    branch, passed, _ = origin_of(attempt, send)
+    if (call := unpack_call(body)) is None:
+        return CallRecord(session, "", digest_of(body), branch, digest_of(body), after=passed.subject)
+    return call_record(session, call.method, call.arguments, branch)._replace(preview="", after=passed.subject)
+
+
+def _as_awaited(wait: PendingCall, content: Content) -> Content:
+    body = pack_call(CALL, wait.call.method, wait.call.arguments, False, [*wait.chain])
+    return HeadedBody(body, content.headers) if isinstance(content, HeadedBody) else body
+
+
+def _as_seq(entry: Any) -> int:
+    return entry if isinstance(entry, int) else 0
+
+
+def bytes_of_send(send: Send) -> int:
+    """Return how much of a commit a send takes. Its headers repeat its session."""
+    session, content = send
+    return len(content) + (len(session.encode()) + SEND_BYTES) * (2 if isinstance(content, HeadedBody) else 1)
+
+
+def _too_large(record: CallRecord, size_bytes: int, room_bytes: int, *, may_log: bool) -> MessageTooLarge:
+    what = f"the call of {record.method}" if record.method else "a message"
+    text = (
+        f"{what} to {record.session!r} takes {size_bytes:,} bytes, but its sender's commit has room for {max(0, room_bytes):,}"
+    )
+    advice = "pass a path or an id in place of a large value"
+    return MessageTooLarge(f"{text}: {advice}" if may_log else f"{text}: {advice}, or upgrade all workers and machines")

@@ -38,6 +38,11 @@ def note_handler_in(module: str) -> None:
         _handler_packages.add(package)
 
 
+def is_own_package(package: str | None) -> bool:
+    """Return whether a module with this `__package__` is the user's own: it belongs to no package, or to one with a handler."""
+    return not package or package.partition(".")[0] in _handler_packages
+
+
 def class_named(name: str, fits: Callable[[type], bool] = lambda _: True) -> type:
     """Return the loaded class with this name, or raise `BadValue`. Only a class that `fits` can be the one that has moved."""
     module, _, qualname = name.partition(":")

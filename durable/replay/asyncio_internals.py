@@ -17,6 +17,7 @@ from types import AsyncGeneratorType, FrameType
 from typing import Any, Final
 from zlib import crc32
 
+from trilogue.client.values.classes import is_own_package
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.step_runs import WithOwnVariables
@@ -152,11 +153,11 @@ def is_shielded(future: Any) -> bool:
 def fail_join(branch: Branch, error: BaseException) -> None:
     """Raise the error in a branch that is in `gather` or `wait`. Those could return the errors of other branches as results.
 
-    A library's own use of them is left alone, because it may expect its tasks to end first.
+    Their use by a package that defines no handler is left alone, because a library may expect its tasks to end first.
     """
     future, frames = awaited_by(branch), frames_of(branch.task)
     callers = [one for one in frames if not _is_in_asyncio(one)]
-    if future is not None and not future.done() and callers and "-packages" not in callers[-1].f_code.co_filename:
+    if future is not None and not future.done() and callers and is_own_package(callers[-1].f_globals.get("__package__")):
         is_in_wait = any(one.f_code.co_name == "_wait" and _is_in_asyncio(one) for one in frames)
         if is_in_wait or hasattr(future, "_children"):
             future.set_exception(error)

@@ -34,7 +34,7 @@ from trilogue.client.commits.signals import Suspension
 from trilogue.client.parts import ClientParts
 from trilogue.cluster.ray_steps import own_ray_work
 from trilogue.durable.handlers.group import Group
-from trilogue.durable.handlers.limit import GrantedUse, waiting_thread
+from trilogue.durable.handlers.limit_host import GrantedUse, waiting_thread
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.tracebacks import stack_of
 from trilogue.durable.replay.step_runs import StepRun

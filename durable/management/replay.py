@@ -30,7 +30,7 @@ from trilogue.client.commits.trails import TIMERS_MAX, Trail, digest_with, trail
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.values.collections.references import SplitState, State
 from trilogue.durable.call_machine import CallMachine
-from trilogue.durable.handlers.limit import GrantedUse, limit_host
+from trilogue.durable.handlers.limit_host import GrantedUse, limit_host
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.management.replayed_answers import ReplayedAnswers
 from trilogue.durable.replay import loop_hooks

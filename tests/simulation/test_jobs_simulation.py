@@ -11,7 +11,7 @@ from real_shells.jobs import KINDS, MIXES, SEEDS_PER_MIX
 from simulations import SIMULATIONS
 from soak import failures_of, play_seeds, play_until_covered
 
-from trilogue.durable.handlers.limit import _LimitUse
+from trilogue.durable.handlers.limit_blocks import LimitBlock
 from trilogue.durable.replay.attempt_timeouts import TimeoutHold
 from trilogue.durable.replay.unstarted_calls import UnstartedCalls
 from trilogue.durable.workers.awaiting.stop_holds import StopHolds
@@ -26,7 +26,7 @@ EXPECTED_COVERAGE = [
     "stopped", "fault: deploy", "fault: kill_worker", "fault: fail_over", *(f"job: {one.order.name}" for one in KINDS),
 ]  # fmt: skip
 BUGS = {
-    "rate: an outer cost is not renewed": Bug(4, _LimitUse, "_acquire", "[*outer, self]", "[self]"),
+    "rate: an outer cost is not renewed": Bug(4, LimitBlock, "_acquire", "[*outer, self]", "[self]"),
     "failed: an outer block keeps the timeout running": Bug(20, TimeoutHold, "lift", "one.count(0, -1)", "pass"),
     "concurrency: a sleep frees its block": Bug(12, Suspensions, "_look", "if one.uses or ", "if "),
     "concurrency: a working step lends its permit": Bug(23, CallNeeds, "_only_wait", "return ", "return True or "),

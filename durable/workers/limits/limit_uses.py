@@ -30,7 +30,7 @@ from trilogue.actors.protocol.delivery.named_limits import (
     UsesGrant,
     WantedUse,
 )
-from trilogue.durable.handlers.limit import RenewedCost, ReturningCost
+from trilogue.durable.handlers.limit_host import RenewedCost, ReturningCost
 
 DELAY_S_MAX: Final = 1.0
 LEAD_TURNS: Final = 16

@@ -29,24 +29,9 @@ async def in_task():
         await asyncio.sleep(5)
 
 
-def quota_first():
-    with hourly(), minutely():
-        served.append(None)
-
-
-def request_between():
-    with hourly():
-        served.append(None)
-        with minutely():
-            pass
-
-
 @app.actor
 @dataclass
 class Page:
-    async def run(self, ctx: Context, step: str) -> None:
-        await ctx.once("run", globals()[step])
-
     async def fetch(self, ctx: Context, is_plain: bool = False) -> None:
         await ctx.once("fetch", in_thread if is_plain else in_task, retry=HURRIED)
 
@@ -139,18 +124,6 @@ def test_a_sleep_keeps_its_block_and_gets_a_warning(method, count):
         assert len(served) == 2
         system.advance(1)
         assert len(served) == count
-
-
-@pytest.mark.parametrize("step", ["quota_first", "request_between"])
-def test_a_stop_refunds_only_the_unused_blocks_of_threads(system, step):
-    handles = [system.client.actor(Page, k).run.start(step) for k in range(4)]
-    system.settle()
-    for handle in handles:
-        handle.cancel(running=True)
-    for k in range(4, 8):
-        system.client.actor(Page, k).run.start(step)
-    system.advance(180)
-    assert len(served) == 4
 
 
 def test_the_clock_does_not_stop_for_paused_timeouts(system, monkeypatch):

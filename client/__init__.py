@@ -62,6 +62,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule
 from trilogue.actors.protocol.rights import Rights
+from trilogue.client.calls.child_handle import ChildHandle
 from trilogue.client.calls.events import CallEvent
 from trilogue.client.calls.methods import ActorMethod, CallHandle, SyncActorMethod, SyncCallHandle
 from trilogue.client.calls.pending_schedules import ScheduledCall
@@ -101,6 +102,7 @@ __all__ = [
     "SyncActorMethod",
     "CallHandle",
     "SyncCallHandle",
+    "ChildHandle",
     "CallEvent",
     "ScheduledCall",
     "DurableList",

@@ -23,8 +23,9 @@ from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client.calls.call_messages import OutgoingCall
+from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.early_results import Listening
-from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import SPAN_US, GroupSessionNames, HandlerCommit, Parked, unpack
@@ -442,6 +443,9 @@ class ProbedPartition(_PartitionWorker):
 
     async def read_value(self, handled: HandledSession, wanted: ValueRead) -> bytes | None:
         return await _job(super().read_value(handled, wanted))
+
+    async def ask(self, request: Callable[[Caller], Awaitable[T]]) -> T:
+        return await _job(super().ask(request))
 
     async def stop_call(self, call: OutgoingCall, seq: int) -> None:
         await _job(super().stop_call(call, seq))

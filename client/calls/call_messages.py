@@ -66,6 +66,19 @@ class CallMessage(NamedTuple):
         return [*map(str, self.detail)] if type(self.detail) is list else []
 
 
+class OutgoingCall(NamedTuple):
+    """A call that a handler has made. `send` identifies it among the event's sends."""
+
+    group: str
+    session: str
+    method: str
+    arguments: Arguments
+    timeout_s: float | None
+    send: object
+    name: str = ""
+    has_default_timeout: bool = False
+
+
 _FIELDS: Final = len(CallMessage._fields)
 
 

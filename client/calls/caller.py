@@ -68,6 +68,9 @@ class StoredCalls(Protocol):
     async def is_done(self, group: str, session: str, seq: int) -> bool:
         """Implement `CallHandle.done`."""
 
+    async def unfinished(self, group: str, session: str, method: str) -> int:
+        """Return the seq for `ActorMethod.handle` without an argument."""
+
     async def cancel(self, group: str, session: str, seq: int, running: bool) -> bool:
         """Implement `CallHandle.cancel`."""
 

@@ -35,6 +35,18 @@ def check_timeout(timeout_s: float | None) -> float | None:
     return timeout_s
 
 
+def seq_or_none(seq: int) -> int | None:
+    """Return the argument of `handle`, or None if it was omitted. An explicit None is refused, because it may be a lost seq."""
+    return None if seq is _UNCHANGED else check_count("seq", seq, 1, SEQ_MAX)
+
+
+def pack_signal(name: str, value: Any) -> bytes:
+    """Encode a signal's value, or raise `UsageError`."""
+    from trilogue.client.values.typed_value import TypedValue  # pydantic would slow down the command line.
+
+    return TypedValue(Any, f"signal {name!r}").dump_untyped(value)
+
+
 class RunInClient(Protocol):
     """Runs a coroutine function in the thread of a `SyncClient`, and returns its result."""
 
@@ -99,17 +111,20 @@ class ActorMethod(Generic[P, R]):
         A result is kept for at least 24 hours. Raises `CallFailed`, `CallTimeout`, or `NoResult`. `NoResult` is also raised
         if that call was to another method, which can be checked until retention deletes the call.
         """
-        return await self._result((await self.handle(seq)).seq)
+        return await self._result((await self.handle(check_count("seq", seq, 1, SEQ_MAX))).seq)
 
-    async def handle(self, seq: int) -> CallHandle[R]:
+    async def handle(self, seq: int = _UNCHANGED) -> CallHandle[R]:
         """Return a handle for the stored call with this seq, even if it is one-way or another process has made it.
 
-        Raises `NoResult` if that call was to another method.
+        Without a seq, return a handle for this method's oldest unfinished call, which is running or waits for its turn.
+        Scheduled calls have no handle. That form raises `Forbidden` if the token may not read the actor's commits.
+
+        Raises `NoResult` if that call was to another method, or if none is unfinished.
         """
         self._use()
-        await self._caller().check_method(
-            self._session, check_count("seq", seq, 1, SEQ_MAX), self._method.name, self._timeout_s
-        )
+        if seq_or_none(seq) is None:
+            return CallHandle(self, await self._caller().stored.unfinished(self._group, self._session, self._method.name))
+        await self._caller().check_method(self._session, seq, self._method.name, self._timeout_s)
         return CallHandle(self, seq)
 
     def send(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, Ack]:
@@ -264,10 +279,8 @@ class CallHandle(Generic[R]):
         Raises `InvalidArguments` if the call is suspended for this signal, and refuses the value's type within 2 s. Raises
         `MessageTooLarge` above 64 KiB, `Overloaded` if too many signals wait, and otherwise the errors of `cancel`.
         """
-        from trilogue.client.values.typed_value import TypedValue
-
         method, name = self._method, check_name("signal", name)
-        packed = TypedValue(Any, f"signal {name!r}").dump_untyped(value)
+        packed = pack_signal(name, value)
         key = None if key is None else check_key(key)
         return await method._caller().stored.signal(method._group, method._session, self.seq, name, packed, key)
 
@@ -299,8 +312,8 @@ class SyncActorMethod(Generic[P, R]):
         """Wait for the result of the call with this seq, like `ActorMethod.result`."""
         return self._run(lambda: self._async.result(seq))
 
-    def handle(self, seq: int) -> SyncCallHandle[R]:
-        """Return a handle for the stored call with this seq, like `ActorMethod.handle`."""
+    def handle(self, seq: int = _UNCHANGED) -> SyncCallHandle[R]:
+        """Return a handle for the stored call with this seq, or for the oldest unfinished one, like `ActorMethod.handle`."""
         return SyncCallHandle(self._run, self._run(lambda: self._async.handle(seq)))
 
     def send(self, /, *args: P.args, **kwargs: P.kwargs) -> Ack:

@@ -5,36 +5,25 @@ from __future__ import annotations
 import copy
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from datetime import datetime
-from typing import Any, Final, Generic, NamedTuple, NoReturn, ParamSpec, Protocol, Self
+from typing import Any, Final, Generic, NoReturn, ParamSpec, Protocol, Self
 
 from typing_extensions import TypeVar
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.client.calls.call_messages import SCHEDULE, SEND, UNSCHEDULE, Arguments, ReplyTarget, check_name
+from trilogue.client.calls.call_messages import SCHEDULE, SEND, UNSCHEDULE, Arguments, OutgoingCall, ReplyTarget, check_name
+from trilogue.client.calls.child_handle import ChildHandle, HandleOwner, HandleRequests, when_awaited
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
-from trilogue.client.calls.methods import DEFAULT_TIMEOUT_S, check_timeout
+from trilogue.client.calls.methods import DEFAULT_TIMEOUT_S, check_timeout, seq_or_none
 from trilogue.client.calls.schedules import Duration, check_schedule_name, new_schedule
 from trilogue.client.calls.unfinished import Expression, Scheduler
 
 P = ParamSpec("P")
 R = TypeVar("R", default=Any)
 _UNCHANGED: Final[Any] = ...
+_SENT: Final = "is one-way, and leaves when the method that sends it has returned"
 
 
-class OutgoingCall(NamedTuple):
-    """A call that a handler has made. `send` identifies it among the event's sends."""
-
-    group: str
-    session: str
-    method: str
-    arguments: Arguments
-    timeout_s: float | None
-    send: object
-    name: str = ""
-    has_default_timeout: bool = False
-
-
-class OneWaySender(Protocol):
+class OneWaySender(HandleOwner, Protocol):
     """The running handler that makes the calls."""
 
     def _send_call(self, session: str, kind: int, method: str, arguments: Arguments, detail: Any) -> tuple[object, Arguments]:
@@ -51,9 +40,6 @@ class OneWaySender(Protocol):
 
     def _own_actor(self) -> tuple[ActorInterface, str] | None:
         """Return the class and the session of the running actor, or None for a plain handler."""
-
-    def _begin_expression(self, expression: Expression) -> Expression:
-        """Warn about `expression` unless it is finished when the event ends, and return it."""
 
     def _warn(self, key: str, text: str) -> None:
         """Report a probable mistake, once for each key."""
@@ -139,7 +125,7 @@ class _OneWayValue(UsageError, TypeError):
 
 
 class OneWayMethod(Generic[P, R]):
-    """A method of an actor, as a handler or another actor sees it: ``ctx.actor(Account, to).deposit(amount)``."""
+    """A method of an actor, as a handler or another actor sees it: ``await ctx.actor(Account, to).deposit(amount)``."""
 
     _replies: tuple[ReplyTarget | None, ReplyTarget | None] | None = None
     _timeout_s: float | None = DEFAULT_TIMEOUT_S
@@ -156,14 +142,50 @@ class OneWayMethod(Generic[P, R]):
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> ActorCall[R]:
         """Call the method exactly once. Raises `InvalidArguments`, or `MessageTooLarge` if the arguments exceed 64 MiB.
 
-        If the call is not awaited, it is one-way, and leaves with the current event's commit. If it is awaited, it leaves at
-        once, and returns the method's result. Its effect then survives a later failure of the caller, as a step's does (G12).
+        Await the call to get the method's result. It then leaves at once, and its effect survives a later failure of the
+        caller, as a step's does (G12). A call that stands as a statement without `await` is the same as `send`.
 
         Awaiting raises `CallFailed` if the method raised, and `UsageError` if the actor already waits for this caller. It
         raises `CallTimeout` if the call has not begun within its timeout; the call then never runs.
         """
         no_result = "" if self._replies is None else "sends its outcome to reply_to and on_error"
         return self._send(SEND, self._method.encode(args, kwargs), self._replies, no_result)
+
+    def send(self, /, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Make a one-way call, which leaves with the current event's commit. It needs no `await`, and has no result.
+
+        It is stored exactly once if the event commits, and not at all otherwise. Raises like a call.
+        """
+        # The returned object explains the mistake if it is awaited, as a client's `send` would be.
+        return self._send(SEND, self._method.encode(args, kwargs), self._replies, _SENT)  # type: ignore[return-value]
+
+    def start(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, ChildHandle[R]]:
+        """Store the call at once, and return its handle without waiting for it to run: ``handle = await method.start(…)``.
+
+        The call counts once, like an awaited one. It runs on if this handler returns or fails, but a stop of this handler
+        stops it too. Raises like a call, and `UsageError` in a step or in a handler that is not async.
+        """
+        self._use()
+        if self._replies is not None:
+            raise UsageError("a started call cannot have reply_to or on_error: use its handle's result, or `send`")
+        arguments = self._method.encode(args, kwargs)
+
+        async def started(requests: HandleRequests) -> ChildHandle[R]:
+            return ChildHandle(self._sender, self._method, await requests.start(self._outgoing(SEND, arguments, None)))
+
+        return when_awaited(self._sender, self._method.label, "start", started)
+
+    async def handle(self, seq: int = _UNCHANGED) -> ChildHandle[R]:
+        """Return a handle for the stored call with this seq, or by default for this method's oldest unfinished call.
+
+        A replay gets the same call. Raises `NoResult` if that call was to another method, or if none is unfinished, and
+        `UsageError` if the actor has no such seq.
+        """
+        self._use()
+        call = OutgoingCall(self._group, self._session, self._method.name, {}, None, None)
+        return ChildHandle(
+            self._sender, self._method, await self._sender._handle_requests("handle").find(call, seq_or_none(seq))
+        )
 
     def options(
         self,
@@ -173,7 +195,7 @@ class OneWayMethod(Generic[P, R]):
         timeout_s: float | None = _UNCHANGED,
         name: str | None = None,
     ) -> Self:
-        """Return this method with other options: ``payment.charge.options(reply_to=self.paid)(amount)``.
+        """Return this method with other options: ``payment.charge.options(reply_to=self.paid).send(amount)``.
 
         Each callback is a method of the calling actor, or a method of `ctx.actor(…)`. It receives the outcome of a one-way call
         exactly once, as a one-way call.
@@ -184,9 +206,9 @@ class OneWayMethod(Generic[P, R]):
                 its method declares a retry policy, just like an awaited call.
             timeout_s: How long an awaited call may wait for its turn, or None for no limit. By default, it waits until its
                 actor has been stuck for about 60 s. Running a step, or waiting for a permit or a named limit, does not count.
-            name: Identifies an awaited call among the event's calls to this method of this actor. In a later attempt, the call
-                with this name gets its outcome, whatever its arguments and its position. It has 1 to 255 characters. Using it
-                again raises `UsageError`, unless its call has failed.
+            name: Identifies an awaited or started call among the event's calls to this method of this actor. In a later
+                attempt, the call with this name gets its outcome, whatever its arguments and its position. It has 1 to 255
+                characters. Using it again raises `UsageError`, unless its call has failed.
         """
         self._use()
         changed = copy.copy(self)
@@ -238,13 +260,16 @@ class OneWayMethod(Generic[P, R]):
         if self._expression is not None:
             self._expression.is_finished = True
 
-    def _send(self, kind: int, arguments: Arguments, detail: Any, no_result: str) -> ActorCall[R]:
+    def _outgoing(self, kind: int, arguments: Arguments, detail: Any) -> OutgoingCall:
         self._use()
         name = self._method.name
         send, arguments = self._sender._send_call(self._session, kind, name, arguments, detail)
-        call = OutgoingCall(
+        return OutgoingCall(
             self._group, self._session, name, arguments, self._timeout_s, send, self._name, self._has_default_timeout
         )
+
+    def _send(self, kind: int, arguments: Arguments, detail: Any, no_result: str) -> ActorCall[R]:
+        call = self._outgoing(kind, arguments, detail)
         made: ActorCall[R] = ActorCall(self._sender, self._method, call, no_result)
         if not no_result:
             self._sender._note_call(made)

@@ -31,6 +31,17 @@ class Expression:
         return f"{written} does nothing by itself: add the method's arguments, as in {written}(…), or () if it has none"
 
 
+class Unawaited(Expression):
+    """A handler's use of a verb such as `start`, until that is awaited."""
+
+    __slots__ = ()
+
+    @property
+    def mistake(self) -> str:
+        """What is wrong if nothing awaits it."""
+        return f"{self._word}(…) of {self._label} was never awaited, so it did nothing: put `await` before it"
+
+
 class ClientExpression(Expression):
     """An expression in a caller's program. Like a coroutine that was never awaited, it warns when it is discarded."""
 

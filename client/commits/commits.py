@@ -48,6 +48,8 @@ WRITER: Final = sender_id_of("$", SHARED_ID)
 SPAN_US: Final = 600_000_000
 AT_ONCE: Final = 0
 """The due time of a wake-up that fires immediately. Operator commands use it to make a worker reload a session."""
+KEPT_MESSAGE: Final = 19
+"""The kind of the journal entry that has a copy of its event's message (``replay.journal``)."""
 SIGNALLED: Final = 1
 """Like `AT_ONCE`, but the worker does not pause the session, because the new commit is already stored."""
 REMOVED: Final = b""

@@ -20,6 +20,7 @@ from trilogue.client.commits.record_io import with_timers
 from trilogue.client.commits.signalling import signal_call
 from trilogue.client.commits.signals import CallSignal, token_of
 from trilogue.client.commits.timers import UnreadTimers
+from trilogue.client.commits.unfinished_call import first_unfinished
 from trilogue.client.parts import ClientParts
 
 RESTRICTED_POLL_S: Final = 1.0
@@ -45,6 +46,11 @@ class CommittedCalls:
         except CallTimeout:
             return False
         return True
+
+    async def unfinished(self, group: str, session: str, method: str) -> int:
+        """See `StoredCalls`."""
+        read = partial(with_partition_for, self._parts, group, session, partial(first_unfinished, session, method))
+        return await retry_until(self._parts.links.deadline(), read)
 
     async def cancel(self, group: str, session: str, seq: int, running: bool) -> bool:
         """See `StoredCalls`."""

@@ -21,9 +21,10 @@ from trilogue.actors.protocol.format.headers import Content, HeadedBody, Headers
 from trilogue.actors.protocol.ids import check_writable
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls import tracer
-from trilogue.client.calls.call_messages import SEND, ActorId, Arguments, CallMessage, check_name, pack_call
+from trilogue.client.calls.call_messages import SEND, ActorId, Arguments, CallMessage, OutgoingCall, check_name, pack_call
+from trilogue.client.calls.child_handle import HandleRequests
 from trilogue.client.calls.interface import ActorInterface
-from trilogue.client.calls.one_way import ActorCall, OutgoingCall
+from trilogue.client.calls.one_way import ActorCall
 from trilogue.client.calls.references import OneWayRef
 from trilogue.client.calls.schedules import Duration, microseconds_in
 from trilogue.client.calls.unfinished import Expression
@@ -195,9 +196,9 @@ class Context:
     def actor(self, cls: A) -> OneWayRef[A]: ...
 
     def actor(self, cls: Any, id: ActorId | None = None) -> OneWayRef[Any]:
-        """Return a reference to a durable actor: ``ctx.actor(Account, "bob").deposit(amount)``, or ``ctx.actor(self)``.
+        """Return a reference to a durable actor: ``ctx.actor(Account, "bob")``, or ``ctx.actor(self)``.
 
-        A call is one-way unless it is awaited. As with `send`, a one-way call is stored exactly once after this event commits.
+        Await a method's call for its result, `send` it one-way, or `start` it for a handle. Each call is stored exactly once.
         Calls to the same actor keep their order.
         """
         self._check_committable("actor")
@@ -333,6 +334,13 @@ class Context:
         """See `OneWaySender`."""
         if (scope := self._call.scope) is not None and scope.unstarted is not None:
             scope.unstarted.withdraw(call)
+
+    def _handle_requests(self, verb: str) -> HandleRequests:
+        """See `HandleOwner`."""
+        self._check_committable(f"actor(…).METHOD.{verb}" if verb in ("start", "handle") else f"actor's handle.{verb}")
+        if not self._call.is_async or self._call.scope is None:
+            raise UsageError(f"{verb}(…) has to be awaited: write the method as `async def`, or use `send` for a one-way call")
+        return self._call.handles(self.key)
 
     def _begin_expression(self, expression: Expression) -> Expression:
         """See `OneWaySender`."""

@@ -11,6 +11,7 @@ from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls.call_messages import CallMessage
+from trilogue.client.calls.child_handle import HandleRequests
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
 from trilogue.client.calls.parties import Party, StoredEvent
 from trilogue.client.calls.unfinished import Expression
@@ -122,6 +123,9 @@ class RunningCall(Protocol):
 
     def awaited_calls(self) -> AwaitedCalls:
         """Return the current event's awaited calls."""
+
+    def handles(self, key: str) -> HandleRequests:
+        """Return what serves the handles of the current event, which has this key."""
 
     def large_values(self) -> CallValues:
         """Return the call's large values."""

@@ -10,17 +10,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context
 from typing import Any, NoReturn
 
 from trilogue.actors.protocol.delivery.named_limits import LimitSettings
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.records import ERASED, Run, part_of
-from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.messages import Message
+from trilogue.client.calls.call_messages import OutgoingCall
+from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.early_results import Listening
-from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess
@@ -235,7 +235,12 @@ class Replay:
         return None
 
     async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int, listening: Listening | None) -> bytes:
-        violated("a replay has sent a call")
+        self._needs_steps = True
+        self._refuse("awaits a call whose outcome is not stored any more")
+
+    async def ask(self, request: Callable[[Caller], Awaitable[Any]]) -> NoReturn:
+        self._needs_steps = True
+        self._refuse("uses a handle whose answers are not stored any more")
 
     async def read_value(self, handled: HandledSession, wanted: ValueRead) -> bytes | None:
         read = self._access.parts.values.read(wanted.actor, wanted.ref)

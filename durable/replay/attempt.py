@@ -114,6 +114,7 @@ class Attempt:
         self.findings: MatchFindings | None = None  # Set once a request looks for its record by its arguments.
         self.reviews: list[Review] = []
         self.obstacle: CannotContinue | None = None  # rule 10
+        self.expected_steps: set[Subject | None] = set()  # They are new because a failed call was replaced, not the code.
         self.stalls = Stalls(self.journal, branches, self.order, self.landmarks)
         self.order.on_stall = self.stalls.look
         self.is_closed = False
@@ -192,7 +193,8 @@ class Attempt:
     def note_new_work(self, request: BranchRequest, what: str) -> None:
         """Warn if the call has already been where this work begins. If it was only waiting there, that wait may be gone."""
         later = self.landmarks.unrepeated_after(request.branch.passed)
-        if later is not None and not (request.is_retry or request.follows_stop or self.landmarks.is_order_lost):
+        is_retry = request.is_retry or request.subject in self.expected_steps
+        if later is not None and not (is_retry or request.follows_stop or self.landmarks.is_order_lost):
             self._new_work = self._new_work or what
             if self.journal.get(Kind.RETURNED, later) is not None:
                 self._warn_of_new_work()
@@ -368,12 +370,12 @@ class Attempt:
             self.recorder.add(JournalEntry(REQUESTED, request.subject, place, origin), is_decisive=has_paused)
 
     def arrive(self, request: BranchRequest, kind: Kind, value: Any) -> JournalEntry:
-        """Give a new outcome its place, and record it unless it is a failure or a wait's."""
+        """Give a new outcome its place, and record it unless it is a failure, a wait's or a start's."""
         assert request.subject is not None
         entry = JournalEntry(kind, request.subject, self.order.place_for(request), value)
         self._record_timers()
         self.order.enqueue(request, entry)
-        return entry if kind in FAILURES or kind == Kind.WOKEN else self.recorder.add(entry)
+        return entry if kind in FAILURES or kind in (Kind.WOKEN, Kind.HANDED) else self.recorder.add(entry)
 
     async def deliver(self, request: BranchRequest, entry: JournalEntry) -> None:
         """Wait until the branch may have this outcome."""
@@ -414,7 +416,8 @@ class Attempt:
             return  # The journal already says how this request ended.
         expired = next((one.expired for one in request.branch.lineage() if one.expired), None)
         kind = Kind.CANCELLED if expired is None else Kind.TIMED_OUT
-        if request.follows_stop and expired is None and request.branch.task and request.branch.task.cancelling() > 1:
+        is_cancelled_again = request.branch.task is not None and request.branch.task.cancelling() > 1
+        if request.follows_stop and expired is None and is_cancelled_again and not self.machine.is_over:
             text = f"a task of the stopped call to {self.host.session!r} was cancelled again during its compensation"
             self.host.warn("cancelled twice", f"{text}: cancel only the tasks whose cancelling() is 0")
         entry = JournalEntry(kind, subject, self.order.place_for(request), self.branches.now_s() - request.began_s)

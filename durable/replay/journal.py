@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.client.commits.chunked_log import packed_in_parts
-from trilogue.client.commits.commits import pack, unpack
+from trilogue.client.commits.commits import KEPT_MESSAGE, pack, unpack
 
 JOURNAL_BYTES_MAX: Final = 256 << 20
 LARGE_RESULT_BYTES: Final = 1 << 20  # A larger result fits into no commit, and is costly to copy.
@@ -55,12 +55,14 @@ class Kind(IntEnum):
     WAITING = 16  # The due time of a wait, or 0 if it has none.
     WOKEN = 17  # A wait's `Woken`.
     STOPPED = 18  # The position in the code at which the handler got its stop.
-    MESSAGE = 19  # A `KeptMessage`.
+    MESSAGE = KEPT_MESSAGE  # A `KeptMessage`.
     STARTED = 20  # A `CallStart`.
     ABSORBED = 21  # How many cancellations of its branch the step's function has caught without raising them again.
     REVOKED = 22  # The place of a step's recorded failure that does not recur, because it has ended a compensation.
     MATCHED = 23  # A `Match`. Its subject is a call's index, b"send " and a send's index, or an agent run's first step.
     RUN = 24  # The digests of the agent's name and of the prompt. Its subject is an agent run's id.
+    HANDED = 25  # The call's seq. Its start has returned its handle.
+    JOINED = 26  # None, or the session and the seq if another event has made the call. A handle's result is awaited.
 
 
 FAILURES: Final = (Kind.FAILED, Kind.TIMED_OUT, Kind.CANCELLED)

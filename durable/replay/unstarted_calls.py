@@ -21,7 +21,8 @@ from types import CellType, CodeType, CoroutineType
 from typing import Any, Final
 from weakref import ref
 
-from trilogue.client.calls.one_way import ActorCall, OutgoingCall
+from trilogue.client.calls.call_messages import OutgoingCall
+from trilogue.client.calls.one_way import ActorCall
 from trilogue.durable.replay.asyncio_internals import frames_of, values_in, variables_of
 from trilogue.durable.replay.branches import Branch, current_task
 from trilogue.durable.replay.call_sites import Use, use_at

@@ -47,8 +47,9 @@ from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks, Timer
+from trilogue.client.calls.call_messages import OutgoingCall
+from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.early_results import Listening
-from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.cancelling import STOP_NOTICE
 from trilogue.client.commits.commits import WRITER, Claim, GroupSessionNames
@@ -979,6 +980,9 @@ class _PartitionWorker:
     async def read_value(self, handled: HandledSession, wanted: ValueRead) -> bytes | None:
         async with self._calls.waits.reading(handled):
             return await self._worker.values.read(wanted)
+
+    async def ask(self, request: Callable[[Caller], Awaitable[T]]) -> T:
+        return await retry_forever(partial(request, self._access.parts.caller))
 
     async def stop_call(self, call: OutgoingCall, seq: int) -> None:
         await self._worker.outcomes.stop(call, seq)

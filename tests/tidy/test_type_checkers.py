@@ -16,7 +16,7 @@ ROOT = Path(__file__).resolve().parents[2]
 MISTAKES = """
 from dataclasses import dataclass, field
 
-from trilogue import App, Client, DurableDict, SyncClient
+from trilogue import App, Client, Context, DurableDict, SyncClient
 from trilogue import Contxt  # wrong
 from trilogue.client import Clinet  # wrong
 from trilogue.cluster import lanch  # wrong
@@ -37,6 +37,16 @@ async def typed(client: Client, sync: SyncClient) -> None:
     app.state(client, "Lamp/1").levels  # wrong
     await app.ids(sync, Lamp)  # wrong
 
+async def verbs(ctx: Context) -> str:
+    lamp = ctx.actor(Lamp, "1")
+    lamp[Lamp.dim].send(1)
+    lamp[Lamp.dim].send("low")  # wrong
+    await lamp[Lamp.dim].send(1)  # wrong
+    await lamp[Lamp.dim].start("low")  # wrong
+    lamp[Lamp.dim].start(1)  # wrong
+    handle = await lamp[Lamp.dim].start(1)
+    return await handle.result()  # wrong
+
 async def untyped(client, sync):
     print(app.state(sync, "Lamp/1").levels, app.ids(sync, Lamp)[0], app.table(sync, Lamp).num_rows)
     print(app.rebuild(sync, Lamp).__doc__, next(app.batches(sync, Lamp)))
@@ -55,6 +65,7 @@ ignore_missing_imports = True
 
 def examples() -> Iterator[tuple[str, str]]:
     """Yield the file name and the code of each example that uses trilogue."""
+    yield "three_children.py", (ROOT / "tests/support/three_children.py").read_text()
     for path in ROOT.glob("examples/*.py"):
         yield f"example_{path.name}", path.read_text()
     for page in (ROOT / "README.md", *ROOT.glob("docs/**/*.md")):

@@ -15,6 +15,7 @@ from typing import Any, Final, Literal, TypedDict
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage
 from trilogue.client.calls.large_values import ref_of_call, ref_of_outcome
 from trilogue.client.calls.outcomes import JSON, failure_in
+from trilogue.client.commits.commits import unpack
 from trilogue.durable.catalogue.readable import may_shorten, readable, schedule_text
 from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.replay.journal import FAILURES, CallJournal, Kind, StepResult, Subject
@@ -118,9 +119,10 @@ def steps_of(
     Up to half of them are the first that are still open, because those hold up the call. The others are the last ones.
     """
     journal = journal_of(records, entries)
-    kinds = Kind.CALLED, Kind.WAITING, Kind.RETURNED, *FAILURES
+    kinds = Kind.CALLED, Kind.WAITING, Kind.JOINED, Kind.RETURNED, *FAILURES
     subjects = dict.fromkeys(one.subject for one in journal.entries if one.kind in kinds)
     ended = {one.subject for one in journal.entries if one.kind in (Kind.RETURNED, Kind.WOKEN)} | journal.failures.keys()
+    ended |= {subject for subject in subjects if _is_only_started(journal, subject)}
     waiting = [] if has_ended else [subject for subject in subjects if subject not in ended]
     shown = {*islice(dict.fromkeys([*waiting[: STEPS_MAX // 2], *islice(reversed(subjects), STEPS_MAX)]), STEPS_MAX)}
     steps = [_request(journal, subject, bytes_max) for subject in subjects if subject in shown]
@@ -135,8 +137,16 @@ def steps_of(
 
 def _request(journal: CallJournal, subject: Subject, bytes_max: float) -> TimelineStep:
     if isinstance(subject, int):
-        return _awaited_call(journal, subject, bytes_max)
+        verb = "start" if _is_only_started(journal, subject) else "await"
+        name = f"{verb} {journal.calls[subject].session} {journal.calls[subject].method}"
+        return _awaited_call(journal, subject, name, bytes_max)
+    if isinstance(subject, str) and journal.get(Kind.JOINED, subject) is not None:
+        return _awaited_call(journal, subject, subject, bytes_max)
     return _step(journal, subject, bytes_max) if isinstance(subject, str) else _wait(journal, subject, bytes_max)
+
+
+def _is_only_started(journal: CallJournal, subject: Subject) -> bool:
+    return journal.get(Kind.HANDED, subject) is not None and journal.get(Kind.JOINED, subject) is None
 
 
 def _wait(journal: CallJournal, subject: bytes, bytes_max: float) -> TimelineStep:
@@ -165,11 +175,12 @@ def _step(journal: CallJournal, name: str, bytes_max: float) -> TimelineStep:
     return TimelineStep(name=name, status="succeeded", result=value_of(result, bytes_max), error=error)
 
 
-def _awaited_call(journal: CallJournal, index: int, bytes_max: float) -> TimelineStep:
-    name = f"await {journal.calls[index].session} {journal.calls[index].method}"
-    if (returned := journal.get(Kind.RETURNED, index)) is None or returned.value is None:
-        is_waiting = returned is None and index not in journal.failures
+def _awaited_call(journal: CallJournal, subject: Subject, name: str, bytes_max: float) -> TimelineStep:
+    returned = journal.get(Kind.RETURNED, subject)
+    outcome = returned and (returned.value if isinstance(subject, int) else unpack(StepResult(*returned.value).packed))
+    if not outcome:
+        is_waiting = returned is None and subject not in journal.failures and not _is_only_started(journal, subject)
         return TimelineStep(name=name, status="waiting" if is_waiting else "done", result=None, error=None)
-    if (failure := failure_in(returned.value)) is not None:
+    if (failure := failure_in(outcome)) is not None:
         return TimelineStep(name=name, status="failed", result=None, error=str(failure))
-    return TimelineStep(name=name, status="succeeded", result=result_of(returned.value, bytes_max), error=None)
+    return TimelineStep(name=name, status="succeeded", result=result_of(outcome, bytes_max), error=None)

@@ -4,6 +4,8 @@
    outcome, the journal has only the reference, and each attempt reads the value.
 2. If this code cannot read a result, it cannot continue the event.
 3. If a call fails, and the attempt then fails without having acted on that, the next attempt makes a new call.
+4. A started call has the same record as an awaited one, so a deploy may turn one into the other. Its chain is empty, because
+   nothing need wait for it.
 """
 
 from __future__ import annotations
@@ -13,18 +15,19 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import CallTimeout, NoResult
+from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
+from trilogue.client.calls.child_handle import StoredCall
 from trilogue.client.calls.large_values import ref_of_outcome
-from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.calls.outcomes import ERROR, LARGE, VALUE, failure_in
 from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.children.host import AwaitingHost
-from trilogue.durable.replay.children.issuing import CallIssuer
+from trilogue.durable.replay.children.issuing import CallIssuer, check_chain
 from trilogue.durable.replay.children.stops import ChildStops
 from trilogue.durable.replay.children.turns import CallTurns
-from trilogue.durable.replay.journal import JOURNAL_BYTES_MAX, JournalEntry, Kind
+from trilogue.durable.replay.journal import JOURNAL_BYTES_MAX, JournalEntry, Kind, Subject
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.stopping import Stop
 
@@ -43,7 +46,7 @@ class AwaitedCalls:
         self._attempt = attempt
         self._journal = attempt.journal
         self._host = host
-        self._chain = chain
+        self.chain = chain
         self._unstarted = host.unstarted_calls()
         self._failed: dict[int, None] = {}  # The calls whose failures have reached this attempt.
 
@@ -55,37 +58,106 @@ class AwaitedCalls:
             self.issuer.reserve_name(call)
             self.stops.request_began(request, call)
             try:
-                index = await self.issuer.index_of(call, request, self._chain)
+                index = await self.issuer.index_of(call, request, self.chain)
+                attempt.order.drop(self._journal.get(Kind.HANDED, index))  # Earlier code has started the call.
                 if index in self._journal.failures:
-                    await attempt.replay_failure(request, _label_of(call))
+                    await attempt.replay_failure(request, label_of(call))
                 return self._value(call, request, index, await self._outcome(call, request, index), value_of)
             except BaseException as error:
                 self.issuer.free_name(call)
-                if isinstance(error, asyncio.CancelledError):
-                    self._unstarted.withdraw_kept(request.branch.lineage())
-                    self.stops.give_up(request)
+                self._interrupted(request, error)
                 raise
             finally:
                 self.stops.request_ended(request)
 
+    def _interrupted(self, request: BranchRequest, error: BaseException) -> None:
+        if isinstance(error, asyncio.CancelledError):
+            self._unstarted.withdraw_kept(request.branch.lineage())
+            self.stops.give_up(request)
+
+    async def start(self, call: OutgoingCall) -> StoredCall:
+        """Send the call, unless an earlier attempt has, and return it once it is stored (rule 4)."""
+        attempt = self._attempt
+        with attempt.request() as request:
+            self.issuer.reserve_name(call)
+            self.stops.request_began(request, call)
+            try:
+                index = await self.issuer.index_of(call, request, ())
+                self.turns.listenings.pop(index, None)
+                request.entry = entry = self._journal.get(Kind.HANDED, index)
+                if is_new := entry is None:
+                    await attempt.replay_failure(request, label_of(call))
+                    await attempt.defer(request)
+                    attempt.begin(request)
+                entry = entry or attempt.arrive(request, Kind.HANDED, await self._seq_of(call, index))
+                await attempt.deliver(request, entry)
+                if is_new:  # Only now is it certain that the call's later cancellations are those of its result.
+                    attempt.recorder.add(entry)
+                    attempt.commit_soon()
+                self.stops.call_started(index, request)
+                return StoredCall(call._replace(arguments={}, send=None), entry.value, index)
+            except BaseException as error:
+                self.issuer.free_name(call)
+                self._interrupted(request, error)
+                raise
+            finally:
+                self.stops.request_ended(request)
+
+    async def started_result(self, request: BranchRequest, stored: StoredCall, value_of: Callable[[bytes], Any]) -> Any:
+        """Like `result`, for a call that this attempt has started."""
+        attempt, call, index = self._attempt, stored.call, stored.record
+        assert index is not None
+        check_chain(call, self.chain)
+        self.stops.request_began(request, call)
+        try:
+            await attempt.replay_failure(request, label_of(call))
+            if self._journal.get(Kind.JOINED, index) is None:
+                attempt.recorder.add(JournalEntry(Kind.JOINED, index))
+                attempt.commit_soon()
+            return self._value(call, request, index, await self._outcome(call, request, index), value_of)
+        except BaseException as error:
+            if not isinstance(error, asyncio.CancelledError):
+                self.issuer.free_name(call)
+            self._interrupted(request, error)
+            raise
+        finally:
+            self.stops.request_ended(request)
+
+    def may_replace_failed(self, index: int) -> bool:
+        """Return whether a call like this one has failed in an earlier attempt (rule 3)."""
+        if (matchers := self._attempt.matchers) is None:
+            return False
+        has_failed, _ = matchers.may_replace_failed(self._journal.calls[index])
+        return has_failed
+
     def _value(
         self, call: OutgoingCall, request: BranchRequest, index: int, outcome: bytes, value_of: Callable[[bytes], Any]
     ) -> Any:
+        is_new = outcome.startswith(ERROR) and self._journal.get(Kind.CAUGHT, index) is None
+        try:
+            return self.value_in(call, outcome, value_of, is_recorded=not is_new)
+        except Exception as error:
+            if is_new:
+                self._attempt.failed(OpenFailure(JournalEntry(Kind.CAUGHT, index), index, None, error), request.branch)
+            raise
+
+    def value_in(
+        self, call: OutgoingCall, outcome: bytes, value_of: Callable[[bytes], Any], *, is_recorded: bool = True
+    ) -> Any:
+        """Return `value_of` an outcome (rule 2). The class of a failure matters once the handler may have caught that."""
         try:
             if outcome == _TIMED_OUT:
-                text = f"{_label_of(call)} did not begin in time, and will never run"
+                text = f"{label_of(call)} did not begin in time, and will never run"
                 why = "does that actor wait for this one, is it parked or asleep, or does it have no worker?"
                 raise CallTimeout(f"{text}: {why} See options(timeout_s=…).")
             return value_of(outcome)
         except Exception as error:
-            if outcome.startswith(ERROR) and self._journal.get(Kind.CAUGHT, index) is None:
-                self._attempt.failed(OpenFailure(JournalEntry(Kind.CAUGHT, index), index, None, error), request.branch)
-            elif (failure := failure_in(outcome)) is not None:  # Another program's main script has other classes.
+            if is_recorded and (failure := failure_in(outcome)) is not None:  # Another program's main script has other classes.
                 self._attempt.check_class(
-                    [one for one in failure.classes[:1] if not one.startswith("__main__:")], _label_of(call)
+                    [one for one in failure.classes[:1] if not one.startswith("__main__:")], label_of(call)
                 )
             elif outcome[:1] == VALUE:
-                raise self._attempt.cannot_continue(f"the result of {_label_of(call)} cannot be loaded: {error}") from None
+                raise self._attempt.cannot_continue(f"the result of {label_of(call)} cannot be loaded: {error}") from None
             raise
 
     def fail(self) -> None:
@@ -109,11 +181,10 @@ class AwaitedCalls:
             attempt.begin(request)
         outcome: bytes | None = None if entry is None else entry.value
         if outcome is None:
-            if not (seq := await self.turns.seq_of(index)):
-                raise NoResult(f"{call.session!r} has refused the call of {call.method}, and an operator has skipped it")
+            seq = await self._seq_of(call, index)
             outcome = await self._host.outcome_of(call, seq, self.turns.listenings.pop(index, None))
             attempt.check()
-        whole = await self._read_outcome(call, index, outcome) if outcome[:2] == LARGE else outcome
+        whole = await self.read_outcome(call, index, outcome) if outcome[:2] == LARGE else outcome
         if entry is None:
             if attempt.machine.phase is CallPhase.STOPPING:
                 await self.stops.pause_bystander(request)
@@ -126,14 +197,20 @@ class AwaitedCalls:
         await attempt.deliver(request, entry)
         return whole
 
-    async def _read_outcome(self, call: OutgoingCall, index: int, reference: bytes) -> bytes:
+    async def _seq_of(self, call: OutgoingCall, index: int) -> int:
+        if not (seq := await self.turns.seq_of(index)):
+            raise NoResult(f"{call.session!r} has refused the call of {call.method}, and an operator has skipped it")
+        return seq
+
+    async def read_outcome(self, call: OutgoingCall, subject: Subject, reference: bytes) -> bytes:
+        """Return the large outcome of the request with this subject."""
         ref = ref_of_outcome(reference)
         assert ref is not None
-        self._attempt.stalls.reading.add(index)
+        self._attempt.stalls.reading.add(subject)
         try:
             outcome = await self._host.read_outcome(call, ref)
         finally:
-            self._attempt.stalls.reading.discard(index)
+            self._attempt.stalls.reading.discard(subject)
         self._attempt.check()
         if outcome is None:
             text = f"the large result of the call of {call.method} to {call.session!r} is not stored any more"
@@ -141,5 +218,6 @@ class AwaitedCalls:
         return outcome
 
 
-def _label_of(call: OutgoingCall) -> str:
+def label_of(call: OutgoingCall) -> str:
+    """Name a call for an error."""
     return f"the call of {call.method} to {call.session!r}"

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Sequence
-from typing import Protocol
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Protocol, TypeVar
 
+from trilogue.client.calls.call_messages import OutgoingCall
+from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.large_values import ValueRef
-from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.durable.replay.call_values import CallValues, Send
+from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.unstarted_calls import UnstartedCalls
+
+T = TypeVar("T")
 
 
 class AwaitingHost(Protocol):
@@ -40,6 +44,12 @@ class AwaitingHost(Protocol):
 
     def stop_call(self, call: OutgoingCall, seq: int) -> Awaitable[None]:
         """Cancel a stored call, or store a stop for it if it has begun."""
+
+    def ask(self, request: Callable[[Caller], Awaitable[T]]) -> Awaitable[T]:
+        """Make a request with the worker's client, and repeat it until the system responds."""
+
+    def steps(self) -> Steps:
+        """Return the current event's steps."""
 
     def hold_awaited(self) -> None:
         """Tell all workers that this call has a stop, until it has passed that on."""

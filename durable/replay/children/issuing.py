@@ -13,8 +13,8 @@ from itertools import filterfalse
 from typing import Final
 
 from trilogue.actors.protocol.errors import UsageError
+from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.large_values import LARGE_ARGUMENTS
-from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.call_values import Send

@@ -4,6 +4,7 @@
    of the tasks that it leaves running while it compensates (``bystanders``).
 2. Until their stops are stored, the commit says that the stop is being *passed on*, and all workers hold them back
    (``stop_holds``).
+3. A started call whose result nothing awaits is given up when the handler ends, so that its compensation can still use it.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from trilogue.client.calls.one_way import OutgoingCall
+from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.children.host import AwaitingHost
@@ -35,6 +36,12 @@ class ChildStops:
         self._turns = turns
         self._stoppable: dict[BranchRequest, OutgoingCall] = {}
         self._unwanted: dict[int, OutgoingCall] = {}  # Those that are about to be stopped, by their indexes.
+        self._started: dict[int, OutgoingCall] = {}
+
+    def call_started(self, index: int, request: BranchRequest) -> None:
+        """Note that a start has returned its handle (rule 3)."""
+        if (call := self._stoppable.get(request)) is not None:
+            self._started[index] = call
 
     def request_ended(self, request: BranchRequest) -> None:
         """Note that nothing awaits the request's call any more."""
@@ -49,16 +56,22 @@ class ChildStops:
             stop.stop_bystanders = self._stop_bystanders
 
     def pass_on_stop(self) -> None:
-        """Stop the calls that branches still await, because the stopped handler has ended."""
+        """Stop the started calls and those that branches still await, because the stopped handler has ended."""
         for request in [*self._stoppable]:
             self.give_up(request)
+        while self._started:
+            self._stop_call(*self._started.popitem())
 
     def give_up(self, request: BranchRequest) -> None:
         """Stop the request's call, if the handler has got its stop."""
-        stop, index, call = self._stop(), request.subject, self._stoppable.pop(request, None)
-        if call is None or stop is None or self._attempt.machine.phase is not CallPhase.STOPPING or self._attempt.is_closed:
+        if (call := self._stoppable.pop(request, None)) is not None and isinstance(request.subject, int):
+            self._stop_call(request.subject, call)
+
+    def _stop_call(self, index: int, call: OutgoingCall) -> None:
+        if (stop := self._stop()) is None or self._attempt.machine.phase is not CallPhase.STOPPING or self._attempt.is_closed:
             return
-        if isinstance(index, int) and self._journal.get(Kind.RETURNED, index) is None:
+        self._started.pop(index, None)
+        if self._journal.get(Kind.RETURNED, index) is None:
             self._unwanted[index] = call
             self._begin_passing(stop)
 

@@ -14,9 +14,8 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.actors.protocol.format.headers import Content, HeadedBody
-from trilogue.client.calls.call_messages import CALL, pack_call, unpack_call
+from trilogue.client.calls.call_messages import CALL, OutgoingCall, pack_call, unpack_call
 from trilogue.client.calls.early_results import Listening
-from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.commits.commits import listed_seqs, pack
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.call_values import Send

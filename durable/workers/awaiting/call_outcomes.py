@@ -24,9 +24,9 @@ from trilogue.actors.protocol.errors import NoResult, Unavailable, VersionMismat
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
 from trilogue.client.calls.early_results import Listening
-from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.commits.amending import CommitConflict
 from trilogue.client.commits.cancelling import Verdict, await_room, cancel_calls
 from trilogue.client.commits.commits import GroupSessionNames

@@ -279,9 +279,14 @@ def open_requests(commit: HandlerCommit, entries: Sequence[bytes], now_us: int) 
     is_working, waits, calls = False, dict[bytes, int](), list[tuple[str, int]]()
     omitted, seqs = listed_seqs(commit.call_seqs)
     for subject in dict.fromkeys(one.subject for one in journal.entries if one.kind in (Kind.REQUESTED, Kind.CALLED)):
-        if subject in journal.failures or journal.get(Kind.RETURNED, subject) or journal.get(Kind.WOKEN, subject):
+        joined = journal.get(Kind.JOINED, subject)  # A handle's result may be awaited again after a timeout.
+        is_given_up = not joined and (subject in journal.failures or journal.get(Kind.HANDED, subject))
+        if is_given_up or journal.get(Kind.RETURNED, subject) or journal.get(Kind.WOKEN, subject):
             continue
-        if isinstance(subject, int):
+        if joined and isinstance(subject, str):
+            session, seq = joined.value
+            calls.append((session, seq))
+        elif isinstance(subject, int):
             stored = journal.get(Kind.STORED, subject)
             seq = stored.value if stored else seqs[subject - omitted] if 0 <= subject - omitted < len(seqs) else 0
             calls.append((journal.calls[subject].session, seq if isinstance(seq, int) else 0))

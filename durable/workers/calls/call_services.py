@@ -6,15 +6,16 @@ import asyncio
 import contextvars
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls import tracer
+from trilogue.client.calls.call_messages import OutgoingCall
+from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.large_values import ValueRef
-from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.calls.unfinished import Expression
 from trilogue.durable.call_machine import RUNNING, CallPhase
 from trilogue.durable.handlers.call_start import NO_START, CallStart
@@ -24,6 +25,7 @@ from trilogue.durable.handlers.running_call import UnreadablePart
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.branches import Branch
 from trilogue.durable.replay.children.awaited_calls import AwaitedCalls
+from trilogue.durable.replay.children.handles import HandleSteps
 from trilogue.durable.replay.journal import Kind
 from trilogue.durable.replay.loop_hooks import Scope
 from trilogue.durable.replay.once import Steps
@@ -39,6 +41,8 @@ from trilogue.durable.workers.calls.event_writers import EventWriters
 from trilogue.durable.workers.calls.worker_services import Host
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming
 from trilogue.durable.workers.values.value_transfers import ValueRead
+
+T = TypeVar("T")
 
 STOP_LOOK_S: Final = 0.02
 STOP_LOOKS_MAX: Final = 100
@@ -205,6 +209,16 @@ class CallServices(CommitDraft):
     def awaited_calls(self) -> AwaitedCalls:
         """See `RunningCall`."""
         return self.own_requests().own_awaited(self.chain if self.runner is None else [*self.chain, self.session])
+
+    def handles(self, key: str) -> HandleSteps:
+        """See `RunningCall`."""
+        requests = self.own_requests()
+        requests.handles = requests.handles or HandleSteps(requests.attempt, self, self.awaited_calls(), key)
+        return requests.handles
+
+    def ask(self, request: Callable[[Caller], Awaitable[T]]) -> Awaitable[T]:
+        """See `AwaitingHost`."""
+        return self.host.ask(request)
 
     def unstarted_calls(self) -> UnstartedCalls:
         """See `AwaitingHost`."""

@@ -17,6 +17,7 @@ from trilogue.durable.handlers.call_start import NO_START, CallStart
 from trilogue.durable.handlers.event import Event, EventWithHeaders
 from trilogue.durable.replay.attempt import Attempt, AttemptHost
 from trilogue.durable.replay.children.awaited_calls import AwaitedCalls
+from trilogue.durable.replay.children.handles import HandleSteps
 from trilogue.durable.replay.children.host import AwaitingHost
 from trilogue.durable.replay.journal import JournalEntry, KeptMessage, Kind, Subject
 from trilogue.durable.replay.matching.findings import Bars
@@ -50,6 +51,7 @@ class EventRequests:
         self.attempt = attempt
         self.steps: Steps | None = None
         self.awaited: AwaitedCalls | None = None
+        self.handles: HandleSteps | None = None
         self.waits: WaitRunner | None = None
         self.awaited_positions: list[int] = []  # Of the awaited calls among the next commit's sends.
         self._host = host
@@ -90,7 +92,7 @@ class EventRequests:
         self.attempt.release()
         if self._stop is not None:
             self._stop.release()
-        self.awaited = None
+        self.awaited = self.handles = None
 
     @property
     def bars_for_restart(self) -> Bars | None:
@@ -199,7 +201,9 @@ class EventRequests:
 
     def _warn_of_unreached_steps(self) -> None:
         host, requested = self._host, () if self.steps is None else self.steps.requested
-        finished = (one.subject for one in self.attempt.journal.entries if one.kind == Kind.RETURNED and one.place)
+        journal = self.attempt.journal
+        returned = (one.subject for one in journal.entries if one.kind == Kind.RETURNED and one.place)
+        finished = (one for one in returned if journal.get(Kind.JOINED, one) is None)
         if (name := next((one for one in finished if isinstance(one, str) and one not in requested), None)) is not None:
             text = f"a call to {host.session!r} was stopped before it got to its finished step {name!r} again"
             advice = "undo it by hand, and let a deploy add waits only after the steps that running calls have made"

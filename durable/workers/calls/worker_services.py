@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
+from trilogue.client.calls.call_messages import OutgoingCall
+from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.early_results import Listening
-from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.workers.rules.effects import CallResult, HandledSession
 from trilogue.durable.workers.values.value_transfers import ValueRead
+
+T = TypeVar("T")
 
 
 class Host(Protocol):
@@ -51,6 +54,9 @@ class Host(Protocol):
 
     async def stop_call(self, call: OutgoingCall, seq: int) -> None:
         """Cancel a stored call to an actor, or store a stop for it if it has begun."""
+
+    async def ask(self, request: Callable[[Caller], Awaitable[T]]) -> T:
+        """Make a request with the worker's client, and repeat it until the system responds."""
 
     async def history(self, session: str, after: int, upto: int) -> list[Message]:
         """Return the untrimmed messages with `after` < seq <= `upto`, retrying until the system responds."""

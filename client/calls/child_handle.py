@@ -1,0 +1,113 @@
+"""The handle that a handler or an actor has of a call. Each use of it is recorded in the handler's journal."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Generic, NamedTuple, Protocol
+
+from typing_extensions import TypeVar
+
+from trilogue.actors.protocol.ids import check_key
+from trilogue.client.calls.call_messages import OutgoingCall, check_name
+from trilogue.client.calls.interface import MethodInterface
+from trilogue.client.calls.methods import pack_signal
+from trilogue.client.calls.unfinished import Expression, Unawaited
+
+R = TypeVar("R", default=Any)
+T = TypeVar("T")
+
+
+class StoredCall(NamedTuple):
+    """A call with its seq. `record` is the index of its record, if the running event has started it."""
+
+    call: OutgoingCall
+    seq: int
+    record: int | None = None
+
+
+class HandleRequests(Protocol):
+    """The running event's requests about stored calls. `ChildHandle` and `OneWayMethod` document them."""
+
+    def start(self, call: OutgoingCall) -> Awaitable[StoredCall]: ...
+
+    def find(self, call: OutgoingCall, seq: int | None) -> Awaitable[StoredCall]: ...
+
+    def result(self, stored: StoredCall, value_of: Callable[[bytes], Any]) -> Awaitable[Any]: ...
+
+    def done(self, stored: StoredCall) -> Awaitable[bool]: ...
+
+    def cancel(self, stored: StoredCall, running: bool) -> Awaitable[bool]: ...
+
+    def signal(self, stored: StoredCall, name: str, value: bytes, key: str | None) -> Awaitable[bool]: ...
+
+
+class HandleOwner(Protocol):
+    """The running handler that has the handles."""
+
+    def _handle_requests(self, verb: str) -> HandleRequests:
+        """Return the current event's requests. Raises `UsageError` where the verb cannot be used."""
+
+    def _begin_expression(self, expression: Expression) -> Expression:
+        """Warn about `expression` unless it is finished when the event ends, and return it."""
+
+
+def when_awaited(
+    owner: HandleOwner, label: str, verb: str, request: Callable[[HandleRequests], Awaitable[T]]
+) -> Coroutine[Any, Any, T]:
+    """Return a coroutine that makes the request. The worker warns if the handler returns without having awaited it."""
+    owner._handle_requests(verb)
+    expression = owner._begin_expression(Unawaited(label, verb))
+
+    async def requested() -> T:
+        expression.is_finished = True
+        return await request(owner._handle_requests(verb))
+
+    requested.__qualname__ = f"{label}.{verb}"
+    return requested()
+
+
+class ChildHandle(Generic[R]):
+    """A stored call, as a handler or an actor's method sees it: ``await ctx.actor(Booking, id).hold.start()``.
+
+    Like a step, each use takes effect once, and a replay gets its recorded outcome. A handle is valid only until its handler
+    returns. To reach the call later, store `seq`, and pass it to `OneWayMethod.handle`.
+    """
+
+    def __init__(self, owner: HandleOwner, method: MethodInterface, stored: StoredCall) -> None:
+        self._owner = owner
+        self._method = method
+        self._stored = stored
+        self.seq = stored.seq
+        """The seq of the call's message in the actor's session."""
+
+    async def result(self) -> R:
+        """Wait for the result. Each wait gets the same outcome, and cancelling one leaves the call as it is.
+
+        For a call that this handler has started, this has the timeout and the errors of an awaited call. For any other call,
+        it waits without a limit, and raises `NoResult` if that call is one-way or its result has expired.
+        """
+        value: R = await self._owner._handle_requests("result").result(self._stored, self._method.value_of)
+        return value
+
+    async def done(self) -> bool:
+        """Return whether the call has ended or is cancelled, without waiting for it."""
+        return await self._owner._handle_requests("done").done(self._stored)
+
+    def cancel(self, *, running: bool = False) -> Coroutine[Any, Any, bool]:
+        """Cancel the call unless it has begun, or stop it if it is `running`, like `CallHandle.cancel`."""
+        return when_awaited(self._owner, self._label, "cancel", lambda requests: requests.cancel(self._stored, running))
+
+    def signal(self, name: str, value: Any = True, *, key: str | None = None) -> Coroutine[Any, Any, bool]:
+        """Store a value for the call's `Context.receive`, like `CallHandle.signal`. It counts once even without a `key`."""
+        packed = pack_signal(check_name("signal", name), value)
+        key = None if key is None else check_key(key)
+        return when_awaited(
+            self._owner, self._label, "signal", lambda requests: requests.signal(self._stored, name, packed, key)
+        )
+
+    @property
+    def _label(self) -> str:
+        return f"{self._method.label}'s handle"
+
+    def __repr__(self) -> str:
+        return f"<call {self.seq} to actor {self._stored.call.session!r}>"

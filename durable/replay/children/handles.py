@@ -1,0 +1,186 @@
+"""What one attempt does with the handles of calls (`ChildHandle`). Rules:
+
+1. A signal, a stop and a question about a call are steps. Their names consist of the verb, the call, and a count of the equal
+   requests before them. So a deploy may move them, and a call that replaces a failed one gets its signals again.
+2. A step may run twice, so a signal has a key that all attempts share. An actor remembers only its last keys, so the signals
+   to one actor take turns, and each is recorded before the next one is sent.
+3. The result of a call that another event has made is recorded like a step's. Its call is never cancelled or made again.
+4. The waits for one result take turns, because they share its record.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable
+from hashlib import blake2b
+from typing import Any, TypeVar
+
+from trilogue.actors.protocol.errors import MessageTooLarge, NoResult
+from trilogue.client.calls.call_messages import OutgoingCall
+from trilogue.client.calls.caller import Caller
+from trilogue.client.calls.child_handle import StoredCall
+from trilogue.client.calls.outcomes import LARGE
+from trilogue.client.commits.commits import pack, unpack
+from trilogue.durable.replay.attempt import Attempt
+from trilogue.durable.replay.children.awaited_calls import AwaitedCalls, label_of
+from trilogue.durable.replay.children.host import AwaitingHost
+from trilogue.durable.replay.children.issuing import check_chain
+from trilogue.durable.replay.journal import JournalEntry, Kind, StepResult
+from trilogue.durable.replay.matching.review import Occasion
+from trilogue.durable.replay.replay_order import BranchRequest
+from trilogue.durable.replay.shared_work import SharedWork
+
+T = TypeVar("T")
+
+
+class HandleSteps:
+    """Implements `HandleRequests`. `key` is the event's `Context.key`."""
+
+    def __init__(self, attempt: Attempt, host: AwaitingHost, awaited: AwaitedCalls, key: str) -> None:
+        self._attempt = attempt
+        self._journal = attempt.journal
+        self._host = host
+        self._awaited = awaited
+        self._key = key
+        self._counts = Counter[str]()
+        self._results = defaultdict[str, SharedWork](SharedWork)
+        self._signalling = defaultdict[str, asyncio.Lock](asyncio.Lock)
+
+    async def start(self, call: OutgoingCall) -> StoredCall:
+        """See `HandleRequests`."""
+        return await self._awaited.start(call)
+
+    # ------------------------------------------------------------------ steps
+
+    async def find(self, call: OutgoingCall, seq: int | None) -> StoredCall:
+        """See `HandleRequests`."""
+
+        async def existing(caller: Caller) -> int:
+            if seq is None:
+                return await caller.stored.unfinished(call.group, call.session, call.method)
+            await caller.stored.is_done(call.group, call.session, seq)  # It refuses a seq that does not exist.
+            await caller.check_method(call.session, seq, call.method, None)
+            return seq
+
+        name = self._numbered(f"find {call.session} {call.method} {seq or 'unfinished'}")
+        return StoredCall(call, await self._step(name, lambda: self._host.ask(existing)))
+
+    def done(self, stored: StoredCall) -> Awaitable[bool]:
+        """See `HandleRequests`."""
+        call, seq = stored.call, stored.seq
+        name = self._name_for("check", stored)
+        return self._step(name, lambda: self._host.ask(lambda caller: caller.stored.is_done(call.group, call.session, seq)))
+
+    def cancel(self, stored: StoredCall, running: bool) -> Awaitable[bool]:
+        """See `HandleRequests`."""
+
+        def cancelled(caller: Caller) -> Awaitable[bool]:
+            return caller.stored.cancel(stored.call.group, stored.call.session, stored.seq, running)
+
+        return self._step(self._name_for("stop" if running else "cancel", stored), lambda: self._host.ask(cancelled))
+
+    def signal(self, stored: StoredCall, name: str, value: bytes, key: str | None) -> Awaitable[bool]:
+        """See `HandleRequests`."""
+        step = self._name_for(f"signal {name!r} to", stored)
+        if key is None:  # The actor also remembers a refusal by its key, and a fix may bring another value.
+            has_failed = self._journal.get(Kind.RETRIED, step) is not None
+            key = blake2b(repr((self._key, step, has_failed and value)).encode(errors="replace")).hexdigest()
+
+        def stores(caller: Caller) -> Awaitable[bool]:
+            return caller.stored.signal(stored.call.group, stored.call.session, stored.seq, name, value, key)
+
+        async def in_turn() -> bool:
+            async with self._signalling[stored.call.session]:
+                await self._attempt.commit()
+                self._attempt.check()
+                return await self._host.ask(stores)
+
+        return self._step(step, in_turn)
+
+    def _name_for(self, verb: str, stored: StoredCall) -> str:
+        name = self._numbered(f"{verb} {_described(stored)}")
+        if stored.record is not None and self._awaited.may_replace_failed(stored.record):
+            self._attempt.expected_steps.add(name)
+        return name
+
+    def _numbered(self, name: str) -> str:
+        self._counts[name] += 1
+        return name if self._counts[name] == 1 else f"{name} (number {self._counts[name]})"
+
+    async def _step(self, name: str, work: Callable[[], Awaitable[T]]) -> T:
+        async def function() -> T:
+            return await work()
+
+        result: T = await self._host.steps().run(name, function, (), {})
+        return result
+
+    # ------------------------------------------------------------------ results
+
+    async def result(self, stored: StoredCall, value_of: Callable[[bytes], Any]) -> Any:
+        """See `HandleRequests`."""
+        name = f"await {_described(stored)}"
+        turn, occasion = self._results[name], self._numbered(name)
+        while turn.is_running:
+            await turn.join()
+        turn.begin()
+        try:
+            with self._attempt.request() as request:
+                self._attempt.identify(request, name if stored.record is None else stored.record)
+                request.branch.requests(occasion)  # The tasks and timers after each wait need ids of their own.
+                if stored.record is None:
+                    return await self._foreign_result(request, name, stored, value_of)
+                return await self._awaited.started_result(request, stored, value_of)
+        finally:
+            turn.end()
+
+    async def _foreign_result(
+        self, request: BranchRequest, name: str, stored: StoredCall, value_of: Callable[[bytes], Any]
+    ) -> Any:
+        attempt, call = self._attempt, stored.call
+        await attempt.replay_failure(request, label_of(call))
+        request.entry = entry = self._journal.get(Kind.RETURNED, name)
+        if is_new := entry is None:
+            await attempt.defer(request)
+            packed = pack(await self._foreign_outcome(request, name, stored))
+            self._check_room(name, len(packed))
+            entry = attempt.arrive(request, Kind.RETURNED, StepResult(packed))
+            attempt.commit_soon()
+        assert entry is not None
+        outcome: bytes = unpack(StepResult(*entry.value).packed)
+        if outcome[:2] == LARGE:
+            outcome = await self._awaited.read_outcome(call, name, outcome)
+        await attempt.deliver(request, entry)
+        if not outcome:
+            raise NoResult(f"{_described(stored)} has no result: it is one-way, or its result has expired")
+        return self._awaited.value_in(call, outcome, value_of, is_recorded=not is_new)
+
+    async def _foreign_outcome(self, request: BranchRequest, name: str, stored: StoredCall) -> bytes:
+        """Wait for the outcome, which is empty if the call has none."""
+        attempt, call, seq = self._attempt, stored.call, stored.seq
+        attempt.review(Occasion.WAIT)
+        if call.session in self._awaited.chain and not await self._host.ask(
+            lambda caller: caller.stored.is_done(call.group, call.session, seq)
+        ):
+            check_chain(call, self._awaited.chain)
+        if self._journal.get(Kind.JOINED, name) is None:
+            self._check_room(name, 0)
+            attempt.recorder.add(JournalEntry(Kind.JOINED, name, 0, (call.session, seq)))
+            attempt.commit_soon()
+        attempt.begin(request)
+        try:
+            outcome = await self._host.outcome_of(call, seq, None)
+        except NoResult:
+            outcome = b""
+        attempt.check()
+        return outcome
+
+    def _check_room(self, name: str, size_bytes: int) -> None:
+        try:
+            self._attempt.recorder.check_room(len(name) + size_bytes, requests=not size_bytes)
+        except MessageTooLarge as error:
+            raise self._attempt.lacks_room(f"{name!r} cannot be recorded", error) from None
+
+
+def _described(stored: StoredCall) -> str:
+    return f"{stored.call.session} call {stored.seq}"

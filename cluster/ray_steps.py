@@ -9,13 +9,15 @@
 4. Ray cannot interrupt a task that blocks outside of Python, so it is killed after `GRACE_S`. An actor is never killed.
 
 Ray has no hook for submissions, and a reference does not tell who has created it. So the two methods through which all
-submissions pass are wrapped. Nothing happens in a process that has not imported Ray.
+submissions pass are wrapped. Nothing happens in a process that has not imported Ray. Those methods are private. If a release of
+Ray lacks one, or calls it in an unknown way, the steps do not own that kind of work, and a warning says so.
 """
 
 from __future__ import annotations
 
 import asyncio
 import functools
+import logging
 import sys
 import threading
 import time
@@ -24,6 +26,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context, ContextVar
 from dataclasses import dataclass, field
+from types import FrameType
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import UsageError
@@ -33,6 +36,9 @@ GRACE_S: Final = 10.0
 WATCH_S_MAX: Final = 600.0
 POLL_S: Final = 0.05
 _OTHER_OWNERS: Final = ("ray.", "trilogue.client.", "trilogue.cluster.")
+_SUBMITTING_MODULES: Final = ("ray.remote_function", "ray.actor")
+_INNER_MODULES: Final = ("ray._", "ray.util.tracing.")  # Unlike Ray's libraries, these would only pass a submission on.
+logger = logging.getLogger(__name__)
 _owner: Final = ContextVar["_StepOnRay | None"]("owner_of_ray_work", default=None)
 
 
@@ -78,7 +84,7 @@ class _StepOnRay:
         _owner.set(self)
         try:
             result = await work
-            if isinstance(result, ray.ObjectRefGenerator | ray.DynamicObjectRefGenerator):
+            if isinstance(result, (ray.ObjectRefGenerator, getattr(ray, "DynamicObjectRefGenerator", ()))):
                 unwanted = [result.completed()] if isinstance(result, ray.ObjectRefGenerator) else []
                 advice = "return a list from the task, or make the step an async function: `[await one async for one in …]`"
                 raise UsageError(f"step {self._run.name!r} is a Ray generator, but a step has one result: {advice}")
@@ -138,16 +144,35 @@ def _hooked_ray() -> Any:
     """Return the module `ray`, whose submissions are reported to their steps from now on."""
     import ray
 
-    kinds: dict[Any, bool] = {ray.remote_function.RemoteFunction: True, ray.actor.ActorMethod: False}
-    for cls, is_task in kinds.items():
-        cls._remote = _reporting(cls._remote, is_task=is_task)
+    for module, name, is_task in ("remote_function", "RemoteFunction", True), ("actor", "ActorMethod", False):
+        try:
+            cls = getattr(getattr(ray, module), name)
+            cls._remote = _reporting(cls._remote, is_task=is_task)
+        except (AttributeError, TypeError):
+            _warn_of_unowned(f"its ray.{module}.{name}._remote cannot be wrapped", is_task)
     return ray
+
+
+@functools.cache
+def _warn_of_unowned(reason: str, is_task: bool) -> None:
+    text = "with this release of Ray, a cancelled step may leave its %s running, because %s: upgrade trilogue"
+    logger.warning(text, "tasks" if is_task else "actor calls", reason)
+
+
+def _is_own_code(frame: FrameType | None, *, is_task: bool) -> bool:
+    """Return whether the submission that this frame passes on comes from the step's own code (rule 1)."""
+    while frame is not None and frame.f_globals.get("__name__") in _SUBMITTING_MODULES:
+        frame = frame.f_back
+    module: str = "" if frame is None else frame.f_globals.get("__name__", "")
+    if module.startswith(_INNER_MODULES):
+        _warn_of_unowned(f"they are submitted through {module}", is_task)
+    return not module.startswith(_OTHER_OWNERS)
 
 
 def _reporting(submit: Callable[..., Any], *, is_task: bool) -> Callable[..., Any]:
     @functools.wraps(submit)
     def submit_and_report(*arguments: Any, **options: Any) -> Any:
-        if (owner := _owner.get()) is None or sys._getframe(2).f_globals.get("__name__", "").startswith(_OTHER_OWNERS):
+        if (owner := _owner.get()) is None or not _is_own_code(sys._getframe(1), is_task=is_task):
             return submit(*arguments, **options)
         return owner.submit(functools.partial(submit, *arguments, **options), is_task=is_task)
 
